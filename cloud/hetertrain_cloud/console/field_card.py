@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from hetertrain.ota.lifecycle import ENDED, Phase
 from hetertrain_cloud.console import charts, words
 from hetertrain_cloud.console.elements import Region, card, empty, stats, switch, tag
 from hetertrain_cloud.console.list_screen import Column, Table
@@ -93,11 +94,11 @@ def absence(release: Mapping[str, Any], *, has_history: bool) -> tuple[str, str]
     if field["vehicles"]:
         return None
     title = "No recent measurement" if has_history else "No measurement yet"
-    if release["state"] in ("unsigned", "exporting", "waiting_for_approval"):
+    if release["state"] in (Phase.UNSIGNED, Phase.EXPORTING, Phase.WAITING_FOR_APPROVAL):
         return title, "No vehicle runs this release yet."
-    if release["state"] == "shadow":
+    if release["state"] == Phase.SHADOW:
         return title, "Applications do not use a shadow's outputs until it is promoted."
-    if field["state"] == "ended" or release["state"] in ("taken_back", "failed"):
+    if field["state"] == "ended" or release["state"] in ENDED:
         return title.removesuffix(" yet"), "The release is not offered to vehicles any more."
     return title, words.sentence(field_text.summary(field))
 

@@ -15,6 +15,7 @@ from hetertrain.storage.files import sha256_of, write_whole
 from hetertrain.storage.outputs import replacing
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.control.db.origin import json_of, origin_of
 from hetertrain_cloud.control.ota import facts
 from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.calls import Row, argument, command, print_json
@@ -69,7 +70,7 @@ def card_of(release: Row, proof: Row, fleet_key: str = "") -> dict[str, Any]:
             "num_erased": num_erased,
         },
         "records": {key: release[key] for key in RECORDS}
-        | {"promotion": release["origin"]["promotion"]},
+        | {"promotion": json_of(origin_of(release).promotion)},
         "proof": proof,
     }
 

@@ -17,10 +17,12 @@ from hetertrain.cli.progress import working
 from hetertrain.core.messages import NAME_PATTERN
 from hetertrain.errors import ControlError, CredentialError, SettingsError, TaskError
 from hetertrain.moved import forward_names
+from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.packages import sign_release as signed_release
 from hetertrain.ota.release import Manifest, portable_watch
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.control.db.origin import origin_of
 from hetertrain_cloud.operator import proofs
 from hetertrain_cloud.operator.calls import confirm_in_terminal
 from hetertrain_cloud.operator.publishers import Keys as Keys
@@ -73,7 +75,7 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
     sys.stderr.write(f"{terms.name}: version {terms.version} is being exported …\n")
     said = _warn_of(release)
     release = _wait_for_export(client, release, terms)
-    if release["state"] == "failed":
+    if release["state"] == Phase.FAILED:
         raise TaskError(f"{terms.name} cannot be exported: {release['reason']}")
     _warn_of(release, said)  # Only the export shows the task's input.
     return _sign(client, release, signer, terms)
@@ -107,7 +109,7 @@ def _checked_name(client: Any, name: str, job: str, wanted: str | None) -> str:
 @working("waits for the export")
 def _wait_for_export(client: Any, release: Any, terms: Terms) -> Any:
     give_up_at = time.monotonic() + EXPORT_SECONDS_MAX
-    while release["state"] == "exporting":
+    while release["state"] == Phase.EXPORTING:
         if time.monotonic() > give_up_at:
             raise TaskError(
                 f"{terms.name} is still being exported. Sign it later: hetertrain {terms.command}"
@@ -165,7 +167,7 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
 def sign_release(client: Any, a: argparse.Namespace) -> Any:
     """Sign a release that somebody else has created. A person confirms terms without a flag."""
     release = client.get(url_path("releases", a.name))
-    if release["state"] != "unsigned":
+    if release["state"] != Phase.UNSIGNED:
         raise ControlError("release_not_unsigned", f"{a.name} is {release['state']}")
     _warn_of(release)
     shown = Terms.shown(release)
@@ -183,7 +185,7 @@ def sign_release(client: Any, a: argparse.Namespace) -> Any:
 def promote_release(client: Any, a: argparse.Namespace) -> Any:
     """Sign for use the very manifest that was signed as a shadow, which begins its rollout."""
     release = client.get(url_path("releases", a.name))
-    if release["state"] != "shadow":
+    if release["state"] != Phase.SHADOW:
         state = release["state"].replace("_", " ")
         raise ControlError("release_not_shadow", f"{a.name} is {state}, and no shadow")
     _warn_of(release)
@@ -210,7 +212,7 @@ def promote_release(client: Any, a: argparse.Namespace) -> Any:
 
 def _warn_of(release: Any, said: Collection[str] = ()) -> list[str]:
     """Print and return what a publisher should know before signing, unless it was ``said``."""
-    warnings = (release["origin"].get("caveat"), *release.get("warnings", ()))
+    warnings = (origin_of(release).caveat, *release.get("warnings", ()))
     new = [each for each in warnings if each and each not in said]
     sys.stderr.writelines(f"warning: {printable(each)}\n" for each in new)
     return new

@@ -12,6 +12,7 @@ from hetertrain.errors import ControlError
 from hetertrain.ota.release import portable_watch
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.control.db.origin import origin_of
 from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.calls import argument, call, command, listing, print_json
 from hetertrain_cloud.operator.card_command import CARD_COMMAND
@@ -66,11 +67,11 @@ def _release_if_better(client: Any, a: argparse.Namespace) -> int:
         if not a.json:
             sys.stdout.write(f"Nothing was released: {printable(detail)}.\n")
         return NOTHING_TO_RELEASE_EXIT_CODE
-    detail = release["origin"]["improvement"]
+    detail = origin_of(release).improvement
     if a.json:
         print_json({"outcome": "released", "detail": detail, "release": release})
     else:
-        how = " as a shadow" * release["origin"].get("is_shadow", False)
+        how = " as a shadow" * origin_of(release).is_shadow
         sys.stdout.write(f"Released{how}, because {printable(detail)}.\n")
         show_release(a, release)
     return 0

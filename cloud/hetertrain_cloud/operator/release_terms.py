@@ -13,6 +13,7 @@ from typing import Any
 
 from hetertrain.errors import CredentialError
 from hetertrain.ota.release import Manifest
+from hetertrain_cloud.control.db.origin import origin_of
 from hetertrain_cloud.operator.proofs import name_of
 
 
@@ -44,7 +45,7 @@ class Terms:
             version=release["version"],
             watch=release["watch"],
             reports=release["reports_min"],
-            shadow=bool(release["origin"].get("is_shadow")),
+            shadow=origin_of(release).is_shadow,
         )
 
     def __str__(self) -> str:

@@ -7,7 +7,9 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator
 
+from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.text import printable
+from hetertrain_cloud.control.db.origin import json_of, origin_of
 from hetertrain_cloud.operator.calls import Row, print_json, show
 from hetertrain_cloud.operator.release_terms import Terms
 from hetertrain_cloud.record_options import recording_rows, span_facts
@@ -209,29 +211,29 @@ def show_release(a: argparse.Namespace, release: Row) -> None:
         return
     name, state = release["name"], release["state"]
     steps = {
-        "exporting": f"release show {name}",
-        "waiting_for_approval": f"release approve {name}",
-        "failed": f"job status {release['job']}",
+        Phase.EXPORTING: f"release show {name}",
+        Phase.WAITING_FOR_APPROVAL: f"release approve {name}",
+        Phase.FAILED: f"job status {release['job']}",
     }
-    if state == "unsigned":
+    if state == Phase.UNSIGNED:
         steps[state] = Terms.shown(release).command
-    if state == "shadow" and release["shadow"]["verdict"] == "better":
+    if state == Phase.SHADOW and release["shadow"]["verdict"] == "better":
         steps[state] = f"release promote {name}"
     title = f"Release {name}: {state.replace('_', ' ')}"
     if release.get("unchecked") and not release_text.num_passed(release):
-        title += ", unchecked" * (state in ("rolling_out", "complete"))
+        title += ", unchecked" * (state in OFFERED)
     if release.get("field", {}).get("state") == "decayed":
         title, steps[state] = f"{title}, decayed", f"release field {name}"
     _print(a, title, _release_lines(release), steps.get(state, f"release vehicles {name}"))
 
 
 def _release_lines(release: Row) -> Iterator[Line]:
-    origin = release["origin"]
-    evaluation, headline = origin.get("evaluation"), origin.get("headline")
+    origin = origin_of(release)
+    evaluation, headline = json_of(origin.evaluation), json_of(origin.headline)
     yield "Reason", release["reason"]
     yield "Now", release.get("aftermath", "")
-    if (field := release.get("field")) and release["state"] in ("rolling_out", "complete"):
-        if field["vehicles"] or field["state"] == "decayed" or release["state"] == "complete":
+    if (field := release.get("field")) and release["state"] in OFFERED:
+        if field["vehicles"] or field["state"] == "decayed" or release["state"] == Phase.COMPLETE:
             yield "In the field", field_text.summary(field)
         yield "Outliers", field_text.outliers(field)
         yield "Kept", field["kept"]
@@ -241,18 +243,18 @@ def _release_lines(release: Row) -> Iterator[Line]:
         yield "Warning", warning
     yield "Model", f"{release['job']}, version {release['version']}"
     yield "Named", (model := release.get("model", "")) * (model != release["job"])
-    yield "Began from", origin.get("parent") or ""
+    yield "Began from", origin.parent or ""
     yield from input_facts(release.get("input")).items()
     if headline:
         yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
-    yield "Metrics", figure_text.figures(origin["metrics"], evaluation, headline) or "none"
-    yield "ε spent", figure_text.epsilon(origin.get("privacy"))
-    yield "Key holder", figure_text.key_holder(origin.get("privacy"))
-    yield "Caveat", origin.get("caveat", "")
+    yield "Metrics", figure_text.figures(origin.metrics, evaluation, headline) or "none"
+    yield "ε spent", figure_text.epsilon(origin.privacy)
+    yield "Key holder", figure_text.key_holder(origin.privacy)
+    yield "Caveat", origin.caveat
     yield "Problems", figure_text.problems(evaluation)
-    yield "Parameters", _pairs(origin["parameters"])
-    yield "Code", origin.get("code") or origin["package"] or ""
-    for download in origin.get("downloads", ()):
+    yield "Parameters", _pairs(origin.parameters)
+    yield "Code", origin.code or origin.package or ""
+    for download in origin.downloads:
         yield "Download", figure_text.download(download)
     yield "For", _pairs(release["labels"]) or "all vehicles"
     if release["watch"]:
@@ -277,8 +279,8 @@ def _shadow_lines(release: Row) -> Iterator[Line]:
         yield "As a shadow", release_text.comparison(shadow)
         for label, group in shadow["groups"].items():
             yield "", f"{label}: {release_text.comparison(shadow, group)}"
-    if promotion := release["origin"].get("promotion"):
-        yield "Promoted", f"{promotion['at']} by {promotion['by']}"
+    if promotion := origin_of(release).promotion:
+        yield "Promoted", f"{promotion.at} by {promotion.by}"
 
 
 def _counts(by_state: Row) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
+from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.alert_box import Details, Remedy, alert_box
@@ -34,20 +35,21 @@ from hetertrain_cloud.console.screens.versions import privacy_facts
 from hetertrain_cloud.console.shadow_card import show_shadow
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence
+from hetertrain_cloud.control.db.origin import Origin, json_of, origin_of
 from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.input_text import input_facts
 
 Release = Mapping[str, Any]
 SECONDS = 5.0
 TONES: dict[str, Tone] = {
-    "exporting": "busy",
-    "unsigned": "warning",
-    "waiting_for_approval": "warning",
-    "shadow": "busy",
-    "rolling_out": "busy",
-    "complete": "good",
-    "taken_back": "bad",
-    "failed": "bad",
+    Phase.EXPORTING: "busy",
+    Phase.UNSIGNED: "warning",
+    Phase.WAITING_FOR_APPROVAL: "warning",
+    Phase.SHADOW: "busy",
+    Phase.ROLLING_OUT: "busy",
+    Phase.COMPLETE: "good",
+    Phase.TAKEN_BACK: "bad",
+    Phase.FAILED: "bad",
 }
 VEHICLE_TONES: dict[str, Tone] = {
     "offered": "quiet",
@@ -63,15 +65,18 @@ VEHICLE_TONES: dict[str, Tone] = {
     "taken_back": "bad",
     "refused": "bad",
 }
-ENDED = ("taken_back", "failed")
 
 
 def state_cell(release: Release) -> dict[str, str]:
     """Return a release's state in a word."""
     state = release["state"]
-    if state == "complete" and release["field"]["state"] == "decayed":
+    if state == Phase.COMPLETE and release["field"]["state"] == "decayed":
         return {"text": "decayed", "tone": "warning"}
-    if state == "complete" and release.get("unchecked") and not release_text.num_passed(release):
+    if (
+        state == Phase.COMPLETE
+        and release.get("unchecked")
+        and not release_text.num_passed(release)
+    ):
         return {"text": "complete, unchecked", "tone": "warning" if release["watch"] else "quiet"}
     return {"text": words.plain(state), "tone": TONES.get(state, "quiet")}
 
@@ -89,7 +94,7 @@ def recent_text(vehicle: Mapping[str, Any]) -> str:
 
 def stage_text(release: Release) -> str:
     """Say how much of the vehicles a release is offered to."""
-    if release["state"] not in ("shadow", "rolling_out", "complete"):
+    if release["state"] not in (Phase.SHADOW, *OFFERED):
         return ""
     num = words.many(release["num_vehicles"], "vehicle")
     return f"{release['shares'][release['stage']]:.0%}: {num}"
@@ -154,7 +159,7 @@ NOTHING = (
 
 def current(releases: Sequence[Release]) -> list[Release]:
     """Return a job's newest release, and its newest complete one if that is another."""
-    complete = next((each for each in releases if each["state"] == "complete"), None)
+    complete = next((each for each in releases if each["state"] == Phase.COMPLETE), None)
     return [each for index, each in enumerate(releases) if not index or each is complete]
 
 
@@ -181,7 +186,7 @@ class JobLinks:
             return
         found: list[Release] = []
         cursor: str | None = ""
-        while cursor is not None and not any(each["state"] == "complete" for each in found):
+        while cursor is not None and not any(each["state"] == Phase.COMPLETE for each in found):
             page = await self._view.api.get("/releases", job=self._job, cursor=cursor)
             found, cursor = found + page["items"], page["next_cursor"]
         self._releases.show(current(found))
@@ -242,7 +247,7 @@ def release_actions(view: View, changed: Callable[[], Awaitable[object]]) -> lis
     if not view.may("releases:write"):
         return []
     return [
-        Action("Approve", approve, lambda release: release["state"] == "waiting_for_approval"),
+        Action("Approve", approve, lambda release: release["state"] == Phase.WAITING_FOR_APPROVAL),
         Action(
             "Take back",
             partial(take_back, view, changed),
@@ -268,16 +273,16 @@ def show_news(view: View, release: Release) -> None:
     if state in ENDED:
         now = release["aftermath"] and words.sentence(f"now {release['aftermath']}")
         callout(words.sentence(f"{words.plain(state)}: {reason}"), now, "bad")
-        if state == "taken_back" and release["worse"]:
+        if state == Phase.TAKEN_BACK and release["worse"]:
             tag("p", CATALOGUE["release_taken_back"].advice, "note")
-    elif state == "unsigned":
+    elif state == Phase.UNSIGNED:
         advice = f"Run `hetertrain release sign {release['name']}` where the publisher's key is."
         _alert(view, "Release waiting", "The release awaits a publisher's signature.", advice)
-    elif state == "waiting_for_approval":
+    elif state == Phase.WAITING_FOR_APPROVAL:
         by = release.get("promoted_by") and f"{release['promoted_by']} promoted it"
         text = f"{by or release['created_by'] + ' created it'}. Another user must approve it."
         callout("Awaiting approval.", text, "warning")
-    elif state == "shadow":
+    elif state == Phase.SHADOW:
         command = f"`hetertrain release promote {release['name']}`"
         with_code(
             "p", f"It runs beside the active model, until a publisher runs {command}.", "note"
@@ -330,25 +335,25 @@ def stage_rows(stages: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     return list({stage["share"]: stage for stage in stages}.values())
 
 
-def show_held_out(origin: Mapping[str, Any]) -> None:
+def show_held_out(origin: Origin) -> None:
     """Show the metrics from a release's creation, in smaller type than its field error."""
-    evaluation = origin["evaluation"]
+    evaluation = json_of(origin.evaluation)
     tag("h2", f"{evaluations.quality_title(evaluation)}, before the release")
-    if found := evaluations.metric_stats(origin["metrics"], evaluation, origin["headline"]):
+    if found := evaluations.metric_stats(origin.metrics, evaluation, json_of(origin.headline)):
         facts({name: f"{value} ({basis})" for name, value, basis in found})
     else:
         tag("p", "No metrics.", "muted")
     evaluations.show_notices(evaluations.notices(evaluation))
-    if origin["caveat"]:
-        callout(words.sentence(origin["caveat"]), tone="warning")
+    if origin.caveat:
+        callout(words.sentence(origin.caveat), tone="warning")
 
 
 def show_facts(release: Release) -> None:
     """Show what a release is, and who answers for it."""
     job, version = release["job"], release["version"]
-    origin, address = release["origin"], to(url_path("jobs", job, "versions", version))
+    origin, address = origin_of(release), to(url_path("jobs", job, "versions", version))
     labels = ", ".join(words.label_texts(release["labels"])) or "all vehicles"
-    parent, code = origin["parent"], origin["code"] or origin["package"]
+    parent, code = origin.parent, origin.code or origin.package
     facts(
         {
             "Model": lambda: link(f"{job}, version {version:,}", address),
@@ -356,26 +361,26 @@ def show_facts(release: Release) -> None:
             "Began from": parent and (lambda: link(parent, to(url_path("releases", parent)))),
             **input_facts(release.get("input")),
             "For": labels,
-            "Download": "; ".join(map(figure_text.download, origin.get("downloads", ()))),
+            "Download": "; ".join(map(figure_text.download, origin.downloads)),
             "Rule": release["watch"] or "none: vehicles keep it",
             "Created": lambda: moment(release["created_at"], ago=False),
             "By": release["created_by"],
             "Signed by": release["publisher"] or "nobody yet",
-            "Promoted by": (origin["promotion"] or {}).get("by", ""),
+            "Promoted by": origin.promotion.by if origin.promotion else "",
             "Approved by": release["approved_by"] or "",
-            **privacy_facts(origin["privacy"]),
-            "Parameters": ", ".join(words.label_texts(origin["parameters"])),
+            **privacy_facts(origin.privacy),
+            "Parameters": ", ".join(words.label_texts(origin.parameters)),
             "Code": code and (lambda: tag("code", code)),
-            "Digest as evaluated": lambda: tag("code", origin["digest"]),
+            "Digest as evaluated": lambda: tag("code", origin.digest),
         }
     )
 
 
-def contributor_rows(origin: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+def contributor_rows(origin: Origin) -> Sequence[Mapping[str, Any]]:
     """Return the greatest contributors, as rows of a table."""
     return [
         {"name": node, "share": {"share": share, "text": f"{100 * share:.1f} %"}}
-        for node, share in origin["contributors"].items()
+        for node, share in origin.contributors.items()
     ]
 
 
@@ -384,13 +389,14 @@ async def build_one(view: View) -> None:
     name = view.path["name"]
     path = url_path("releases", name)
     release = await view.api.get(path)
-    origin = release["origin"]
+    origin = origin_of(release)
     crumbs(("Releases", "/releases"), here=name)
 
     async def refresh() -> None:
         now = await view.api.get(path)
         head.show({key: now[key] for key in HEAD} | {"field": {"state": now["field"]["state"]}})
-        promoted_by = (now["origin"]["promotion"] or {}).get("by")
+        promotion = origin_of(now).promotion
+        promoted_by = promotion.by if promotion else None
         more = {"promoted_by": promoted_by, "is_used": "in_use" in now["vehicles"]}
         news.show({key: now[key] for key in NEWS} | more)
         shadow.show({"shadow": now["shadow"], "is_promoted": bool(promoted_by)})
@@ -411,7 +417,7 @@ async def build_one(view: View) -> None:
     with view.head(name):
         head = Region(show_head, "row")
     news = Region(partial(show_news, view), "stack")
-    if origin["promotion"]:  # What is live comes first.
+    if origin.promotion:  # What is live comes first.
         field, shadow = FieldCard(view, path), Region(show_shadow, "stack")
     else:
         shadow, field = Region(show_shadow, "stack"), FieldCard(view, path)
@@ -428,19 +434,21 @@ async def build_one(view: View) -> None:
         )
     with card():
         show_held_out(origin)
-    if groups := origin["groups"]:
-        other = origin["current"] or {"groups": None}
-        beside = f", beside {other['release']}" if other["groups"] else ""
+    if groups := origin.groups:
+        other = origin.current
+        beside = f", beside {other.release}" if other and other.groups else ""
         with card(f"On the nodes' own data, by label{beside}", "card-flush"):
             worse = release["worse_groups"]
-            show_groups(groups, other["groups"], worse, headline=origin["headline"])
+            show_groups(
+                groups, other.groups if other else None, worse, headline=json_of(origin.headline)
+            )
     with card("Stages", "card-flush") as ended:
         stages = Table("Completed stages", STAGES, key="ended_at")
     with card("Details"):
         about = Region(show_facts)
     with card("Contributors", "card-flush"):
         Table("Contributors by share", CONTRIBUTORS).show(contributor_rows(origin))
-        if more := origin["num_contributors"] - len(origin["contributors"]):
+        if more := origin.num_contributors - len(origin.contributors):
             tag("p", f"Not listed: {words.many(more, 'more contributor')}.", "card-foot muted")
     await view.live(refresh, SECONDS)
 

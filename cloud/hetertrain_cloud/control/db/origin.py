@@ -2,11 +2,12 @@
 
 It is stored as one JSON document, whose fields the API's schema describes. A field that an earlier
 version did not write reads as its default, and stays absent when the document is written back.
-Keys that are not declared here are kept.
+Keys that are not declared here are kept, so commands can also read a newer cloud's answer.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict
@@ -122,3 +123,13 @@ class Origin(Document):
     promotion: Promotion | None = None
     shadow: dict[str, Any] | None = None
     """The comparison at the promotion, which ``control.ota.shadows.ShadowStatus`` parses."""
+
+
+def origin_of(release: Mapping[str, Any]) -> Origin:
+    """Return the origin in the API's description of a release."""
+    return Origin.model_validate(release["origin"])
+
+
+def json_of(document: Document | None) -> dict[str, Any] | None:
+    """Return an optional part of an origin as JSON."""
+    return None if document is None else document.as_json()

@@ -21,7 +21,7 @@ from hetertrain.ota.task_process import export_task
 from hetertrain.ota.ways import Way
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.text import first_of
-from hetertrain_cloud.control.db.origin import Figure
+from hetertrain_cloud.control.db.origin import Figure, json_of
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Release, number_after
 from hetertrain_cloud.control.ota import facts
@@ -147,7 +147,7 @@ def _attempt(
             reports=release.reports_min,
             metrics=origin.metrics,
             basis={name: _basis(figure) for name, figure in figures.items()},
-            headline=origin.headline.as_json() if origin.headline else None,
+            headline=json_of(origin.headline),
             caveat=origin.caveat,
             parameters=origin.parameters,
             input=told.input,
