@@ -87,7 +87,7 @@ def sentence(text: str, *, is_ours: bool = False) -> str:
     return text + ("" if text.endswith((".", "!", "?")) else ".")
 
 
-def label_texts(labels: Mapping[str, str]) -> list[str]:
+def label_texts(labels: Mapping[str, object]) -> list[str]:
     """Write labels for people, and for a field that has one a line."""
     return [f"{key}={value}" for key, value in labels.items()]
 

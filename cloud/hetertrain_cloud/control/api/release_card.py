@@ -68,7 +68,7 @@ def download_code(name: ReleaseName, plane: Plane) -> StreamingResponse:
     """Download the code that trained a release. The archive's SHA-256 is `origin.code`."""
     with plane.database.read() as transaction:
         package = find(transaction, Release, name).origin.package
-    if (path := package and plane.files.fetch(package)) is None:
+    if not package or (path := plane.files.fetch(package)) is None:
         raise not_found(
             "package", f"of {name}: its task is installed, or its code is no longer kept"
         )
