@@ -3,7 +3,7 @@
 To train a PyTorch model, subclass ``Task``, or ``SignalTask`` if the model takes windows of vehicle
 signals. A task reads its data with ``read_table`` or ``read_trips``. To keep your own training
 loop, in any framework, call ``join``. To use the trained model in a vehicle's application, call
-``release`` or ``predictions``.
+``runner``, ``predictions`` or ``release``.
 
 ``hetertrain.metrics`` has metrics that are pooled over the fleet, ``hetertrain.site`` lets several
 machines train as one node, and ``hetertrain.errors`` has the error classes. Names that are neither
@@ -30,13 +30,13 @@ if TYPE_CHECKING:  # Editors find the lazy exports and their docstrings here.
     from hetertrain.arrays import save_initial
     from hetertrain.client import Checkpoint, Session, join
     from hetertrain.core.strategies import Strategy
-    from hetertrain.inference import Prediction, predictions
+    from hetertrain.inference import ModelRunner, Prediction, predictions, runner
     from hetertrain.logs.files import read_log
     from hetertrain.logs.reading import read_trips
     from hetertrain.logs.signal_task import SignalTask
     from hetertrain.logs.split import is_held_out
     from hetertrain.ota.calibration import Calibration
-    from hetertrain.ota.released import release
+    from hetertrain.ota.released import release, report
     from hetertrain.tables import read_table
     from hetertrain.task import Node, Step, Task, load_model
 
@@ -44,6 +44,7 @@ __all__ = [
     "Calibration",
     "Checkpoint",
     "HetertrainError",
+    "ModelRunner",
     "Node",
     "Prediction",
     "Session",
@@ -59,6 +60,8 @@ __all__ = [
     "read_table",
     "read_trips",
     "release",
+    "report",
+    "runner",
     "save_initial",
 ]
 __version__ = "0.7.0.dev0"
@@ -66,6 +69,7 @@ __version__ = "0.7.0.dev0"
 _LATER = {
     "Calibration": "hetertrain.ota.calibration",
     "Checkpoint": "hetertrain.client",
+    "ModelRunner": "hetertrain.inference",
     "Node": "hetertrain.task",
     "Prediction": "hetertrain.inference",
     "Session": "hetertrain.client",
@@ -81,6 +85,8 @@ _LATER = {
     "read_table": "hetertrain.tables",
     "read_trips": "hetertrain.logs.reading",
     "release": "hetertrain.ota.released",
+    "report": "hetertrain.ota.released",
+    "runner": "hetertrain.inference",
     "save_initial": "hetertrain.arrays",
 }
 """Imported when they are used: an agent needs few of them, and the sandbox must be entered before

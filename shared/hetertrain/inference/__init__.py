@@ -1,4 +1,4 @@
-"""Runs a vehicle's released model on its signals, in the application's process, without torch."""
+"""Runs a vehicle's released model in the application's process, without torch."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 from hetertrain.errors import SettingsError
 from hetertrain.inference.calibrating import calibrated
 from hetertrain.inference.model import import_runtime
+from hetertrain.inference.model_runner import ModelRunner, runner
 from hetertrain.inference.owner import OwnerSettings
 from hetertrain.inference.prediction import Outcome, Prediction, Status
 from hetertrain.inference.stream import LiveStream
@@ -18,7 +19,7 @@ from hetertrain.ota.released import releases_folder
 from hetertrain.systems import require_linux
 from hetertrain.wire.topics import check_name
 
-__all__ = ["Outcome", "Prediction", "Status", "predictions"]
+__all__ = ["ModelRunner", "Outcome", "Prediction", "Status", "predictions", "runner"]
 
 
 def predictions(

@@ -1,63 +1,110 @@
-"""Reports a release's error on the declared target to the agent, for its ``--watch`` rule."""
+"""Turns the scores of single predictions into a bounded number of reports to the agent."""
 
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
 
-from hetertrain.inference.prediction import Prediction, Status
-from hetertrain.logging import get_logger
+from hetertrain.errors import TrainError
+from hetertrain.inference.background import Warnings
+from hetertrain.inference.scoring import FROM_COUNTS, Score, combined
 from hetertrain.ota.probation import QUIET_SECONDS_MIN
-from hetertrain.ota.released import Released
+from hetertrain.ota.release import WatchRule
+from hetertrain.ota.released import COUNTS, Released, Shadow, write_pair, write_report
 
 REPORT_SECONDS = 1.0
-"""Errors are averaged over this time, which spares the flash a line for each window."""
+"""In the long run, one report covers this time, which spares the flash a line for each score."""
+BURST_MIN, BURST_MAX = 40, 1000
 IDLE_SECONDS = QUIET_SECONDS_MIN / 3
 """How often an empty report says that there is nothing to measure. Silence would fail a trial."""
+Row = tuple[Score | None, ...]
+"""The active model's score, and in a pair then the shadow's. None stands for a failure."""
 
 
-def metrics_of(errors: Sequence[float]) -> dict[str, float]:
-    """Return ``mae`` and ``mse`` of some signed errors."""
-    mae, mse = sum(map(abs, errors)), sum(each * each for each in errors)
-    return {"mae": mae / len(errors), "mse": mse / len(errors)}
+class Subject(NamedTuple):
+    """What a report must know of the models that predicted, whose files may be gone by then."""
+
+    active: str
+    shadow: str
+    watched: tuple[str, ...]
+    """The metrics of the two models' rules."""
+    burst: int
+    """How many reports may be written at once after a pause: enough for a verdict."""
+
+    @classmethod
+    def of(cls, active: Released, shadow: Shadow | None = None) -> Subject:
+        """Read the manifests."""
+        watched, burst = [], BURST_MIN
+        for manifest in (each.manifest for each in (active, shadow) if each):
+            with suppress(ValueError):  # It has no rule.
+                watched.append(WatchRule.parse(manifest.get("watch") or "").metric)
+                burst = min(max(burst, 2 * manifest.get("reports", 0)), BURST_MAX)
+        return cls(active.digest, shadow.digest if shadow else "", tuple(watched), burst)
 
 
 class ErrorReports:
-    """Collects the errors of one release."""
+    """Collects scores from any thread. A full disk loses reports, and ends no application."""
 
-    def __init__(self, release: Released, *, has_target: bool) -> None:
-        self._release, self._has_target = release, has_target
-        self._errors: list[float] = []
+    def __init__(self, folder: Path, warn: Warnings, *, has_bursts: bool) -> None:
+        self._folder, self._warn, self._has_bursts = folder, warn, has_bursts
+        self._lock = threading.Lock()
+        self._rows: dict[Subject, list[Row]] = {}
+        self._spent_until: dict[Subject, float] = {}
+        """Each report uses up ``REPORT_SECONDS`` of the time that has passed."""
+        self._names: tuple[str, ...] = ()
+        """The metrics of the last score, which are NaN in the report of a failure."""
         self._reported_at = self._idle_at = -math.inf
-        self._has_warned = False
 
-    def add(self, prediction: Prediction, now: float) -> None:
-        """Count a prediction's outcomes. A model's failure makes that second's report NaN."""
-        self._errors += [each.predicted - each.actual for each in prediction.outcomes]
-        if prediction.status is Status.MODEL_FAILED and self._has_target:
-            self._errors.append(math.nan)
-        # Without a target, measuring a model that runs is the application's business.
-        is_idle = self._has_target or prediction.window is None
-        if self._errors and now >= self._reported_at + REPORT_SECONDS:
-            self._reported_at = self._idle_at = now
-            self.flush()
-        elif (
-            is_idle and now >= self._idle_at + IDLE_SECONDS and self._release.manifest.get("watch")
-        ):
+    def add(self, subject: Subject, *row: Score | None) -> None:
+        """Take the active model's score, or a pair of scores."""
+        with self._lock:
+            self._names = tuple(row[0] or row[-1] or self._names)
+            group = subject if len(row) > 1 else subject._replace(shadow="")
+            self._rows.setdefault(group, []).append(row)
+
+    def write(self, now: float, *, is_forced: bool = False) -> None:
+        """Report what was collected, if that is due."""
+        with self._lock:
+            if not (self._rows and (is_forced or now >= self._reported_at + REPORT_SECONDS)):
+                return
+            groups, self._rows, self._reported_at = self._rows, {}, now
+        for subject, rows in groups.items():
+            credit_seconds = subject.burst * REPORT_SECONDS * self._has_bursts
+            since = max(self._spent_until.get(subject, -math.inf), now - credit_seconds)
+            num = max(1, min(len(rows), round((now - since) / REPORT_SECONDS)))
+            self._spent_until[subject] = min(now, since + num * REPORT_SECONDS)
+            rows.sort(key=lambda row: [each is None for each in row])  # Failures spoil few reports.
+            try:
+                for at in range(num):
+                    self._report(subject, rows[at * len(rows) // num : (at + 1) * len(rows) // num])
+            except (OSError, TrainError) as error:
+                self._warn("error_not_reported", error)
+
+    def write_idle(self, release: Released, now: float) -> None:
+        """Say that the application runs and has nothing to measure yet, if that is due."""
+        is_due = now >= max(self._idle_at, self._reported_at) + IDLE_SECONDS
+        if is_due and release.manifest.get("watch"):
             self._idle_at = now
-            self._report()
+            try:
+                release.report()
+            except OSError as error:
+                self._warn("error_not_reported", error)
 
-    def flush(self) -> None:
-        """Report the errors that were collected."""
-        errors, self._errors = self._errors, []
-        if errors:
-            self._report(**metrics_of(errors))
+    def _report(self, subject: Subject, rows: Sequence[Row]) -> None:
+        counts = () if FROM_COUNTS.isdisjoint(subject.watched) else COUNTS
+        failure = dict.fromkeys((*self._names, *subject.watched, *counts), math.nan)
+        sides = [failure if None in each else combined(each) for each in zip(*rows, strict=True)]
+        if not subject.shadow:
+            write_report(self._folder, subject.active, sides[0] or _unnamed(rows))
+        elif names := [name for name in sides[0] if name in sides[1]]:
+            active, candidate = ({name: side[name] for name in names} for side in sides)
+            write_pair(self._folder, subject.active, subject.shadow, candidate, active)
 
-    def _report(self, **metrics: float) -> None:
-        """A full disk loses the report, and ends no application."""
-        try:
-            self._release.report(**metrics)
-        except OSError as error:
-            if not self._has_warned:
-                get_logger(part="predictions").warning("error_not_reported", error=str(error))
-            self._has_warned = True
+
+def _unnamed(rows: Sequence[Row]) -> Score:
+    """Return the report for rows without known metrics. A failure must not look like idleness."""
+    return {"mae": math.nan, "mse": math.nan} if (None,) in rows else {}

@@ -1,4 +1,4 @@
-"""What ``hetertrain.predictions`` yields."""
+"""What ``hetertrain.predictions`` yields, and ``ModelRunner.predict`` returns."""
 
 from __future__ import annotations
 
@@ -48,10 +48,11 @@ class Outcome(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Prediction:
-    """An item of ``hetertrain.predictions``: the outputs for one window, or why there are none."""
+    """A result of ``predictions`` or of a runner: the outputs, or why there are none."""
 
     time: float
-    """The time of the window's last row, in seconds since 1970 or on a replayed log's clock."""
+    """The time of the window's last row, in seconds since 1970 or on a replayed log's clock. For
+    a runner, this is the time of the call."""
     status: Status
     """The prediction's status: ``"ok"`` if it has outputs, and otherwise ``"no_model"``,
     ``"not_allowed"``, ``"no_signal"``, ``"warming_up"`` or ``"model_failed"``."""
@@ -60,10 +61,10 @@ class Prediction:
     release: Released | None = field(default=None, repr=False)
     """The active release, with its ``version`` and its signed figures."""
     outputs: Mapping[str, Any] = field(default_factory=dict)
-    """The model's outputs by name, as finite NumPy values without the batch axis. The mapping is
-    empty unless the status is ``"ok"``."""
+    """The model's outputs by name, as finite NumPy values. They have a batch axis only if a
+    runner's inputs had one. The mapping is empty unless the status is ``"ok"``."""
     window: NDArray[np.float32] | None = field(default=None, repr=False)
-    """The model's input, of shape (window, signals)."""
+    """The model's input, of shape (window, signals). A runner leaves this None."""
     outcomes: tuple[Outcome, ...] = ()
     """The earlier predictions whose true value has arrived since the previous item, each as
     ``(time, predicted, actual)``. The task must declare a target. ``predicted`` is never

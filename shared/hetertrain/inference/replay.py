@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from hetertrain.errors import NoDataError, SettingsError, SignalError
-from hetertrain.inference.model import Model
+from hetertrain.inference.interface import UNNAMED, without_batch
+from hetertrain.inference.model import NO_RELEASE, Model, declared_input
 from hetertrain.inference.prediction import Prediction, Status
-from hetertrain.inference.stream import NO_RELEASE
 from hetertrain.inference.windows import WindowBuffer
 from hetertrain.logs.reading import read_trips
 from hetertrain.logs.trips import Trip, Trips
@@ -33,8 +33,7 @@ def replay_logs(folder: Path, logs: Path, **reader: Any) -> Generator[Prediction
         raise SettingsError(NO_RELEASE.format(job=folder.name))
     if not logs.exists():
         raise SettingsError(f"there is no log {logs}")
-    model = Model(release)
-    declared = model.declared
+    declared, model = declared_input(release), Model(release)
     trips = with_target = _read(logs, declared, declared.signals, **reader)
     if all(len(trip) < declared.window for trip in trips):
         raise NoDataError(f"{logs} has no {declared.window / declared.rate:g} s with all signals")
@@ -56,7 +55,8 @@ def _read(logs: Path, declared: SignalInput, names: Sequence[str], **reader: Any
 
 
 def _predict(model: Model, trips: Trips, with_target: Trips) -> Generator[Prediction, None, None]:
-    buffer, target = WindowBuffer(model.declared), model.declared.target
+    declared = declared_input(model.release)
+    buffer, target = WindowBuffer(declared), declared.target
     for index, trip in enumerate(trips):
         first = round(trip.start * trip.rate)
         truths = _truths(trip, with_target if target else (), target.signal if target else "")
@@ -64,7 +64,8 @@ def _predict(model: Model, trips: Trips, with_target: Trips) -> Generator[Predic
             buffer.add(number / trip.rate, row, truth)
             if buffer.has_new_window:
                 time, window, pairing = buffer.newest()
-                prediction = model.predict(time, window)
+                found = model.predict(time, {UNNAMED: window[None]})
+                prediction = replace(found, outputs=without_batch(found.outputs), window=window)
                 if pairing is not None:
                     pairing.fill(prediction)
                 yield replace(prediction, outcomes=buffer.outcomes())

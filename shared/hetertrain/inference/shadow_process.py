@@ -1,48 +1,71 @@
-"""The process that runs a shadow's graph: ``python shadow_process.py GRAPH ROWS SIGNALS SECONDS``.
+"""The process that runs a shadow's graph: ``python shadow_process.py GRAPH SECONDS``.
 
-It reads float32 windows from its input, and answers each with a line that has the first output, or
-``nan``. It imports nothing of this package, which would double its memory.
+Its standard input is a socket to the application, which carries pickles. The process sends None
+once it has its libraries, then the graph's interface, and then the outputs for each dict of inputs
+(none if the graph fails). A string says why it ends. It imports nothing of this package, which
+would double its memory.
 """
 
 from __future__ import annotations
 
-import math
 import os
+import pickle
 import signal
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 NICENESS = 10
+Tensors = dict[str, tuple[str, tuple[int | None, ...]]]
+"""By name, the ONNX element type and the shape, with None for a dynamic axis."""
 
 
-def main(graph: str, rows: int, signals: int, seconds_max: int) -> None:
-    """Answer windows until the input ends. The process dies if one takes over ``seconds_max``."""
-    os.nice(NICENESS)
+def describe(session: Any) -> list[Tensors]:
+    """Return the inputs and the outputs of an onnxruntime session."""
+    return [
+        {
+            each.name: (
+                each.type.removeprefix("tensor(").removesuffix(")"),
+                tuple(size if isinstance(size, int) else None for size in each.shape),
+            )
+            for each in tensors
+        }
+        for tensors in (session.get_inputs(), session.get_outputs())
+    ]
+
+
+def main(graph: str, seconds_max: int) -> None:
+    """Answer until the input ends. The process dies if one answer takes over ``seconds_max``."""
+    os.nice(NICENESS - min(os.nice(0), 0))
     with suppress(OSError):  # If memory runs out, the kernel should end this process first.
         Path("/proc/self/oom_score_adj").write_text("1000")
     signal.alarm(seconds_max)  # It also ends a process whose application was killed.
-    import numpy as np
+    import numpy as np  # noqa: F401  # The pickles need it.
     import onnxruntime
 
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads, options.log_severity_level = 1, 4
+    _send(None)
     session = onnxruntime.InferenceSession(graph, options, ["CPUExecutionProvider"])
-    name, size_bytes = session.get_inputs()[0].name, 4 * rows * signals
-    signal.alarm(0)
-    while len(content := sys.stdin.buffer.read(size_bytes)) == size_bytes:
-        signal.alarm(seconds_max)
-        value, window = math.nan, np.frombuffer(content, np.float32).reshape(1, rows, signals)
-        with suppress(Exception):  # onnxruntime's errors have no common base.
-            outputs = session.run(None, {name: window})
-            if all(np.isfinite(each).all() for each in outputs):
-                value = float(outputs[0].item())
+    answer: object = describe(session)
+    while True:
         signal.alarm(0)
-        os.write(1, f"{value!r}\n".encode())
+        _send(answer)
+        feed, answer = pickle.load(sys.stdin.buffer), []  # noqa: S301  # from our parent
+        signal.alarm(seconds_max)
+        with suppress(Exception):  # onnxruntime's errors have no common base.
+            answer = session.run(None, feed)
+
+
+def _send(message: object) -> None:
+    content = memoryview(pickle.dumps(message))
+    while content:
+        content = content[os.write(0, content) :]
 
 
 if __name__ == "__main__":
     try:
-        main(sys.argv[1], *map(int, sys.argv[2:]))
-    except Exception as error:  # The application logs a line that is no number.
-        os.write(1, f"{' '.join(str(error).split())[:300]}\n".encode())
+        main(sys.argv[1], int(sys.argv[2]))
+    except Exception as error:
+        _send(f"{type(error).__name__}: {error}"[:300])

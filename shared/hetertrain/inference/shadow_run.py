@@ -1,99 +1,128 @@
-"""Runs a shadow beside the active model, and reports the two errors in pairs.
+"""Runs the model behind the link ``shadow`` on the active model's inputs.
 
-The application's thread only appends to two bounded queues. Once a second, a thread of this module
-gives the newest windows to the shadow, which has a process of its own. So a shadow that is slow
-gets fewer windows, one that crashes is restarted, and neither delays a prediction.
+The application's thread only copies the inputs into a bounded queue. Once a second, a thread of
+this module gives them to the shadow, which has a process of its own. So a shadow that is slow gets
+fewer inputs, one that crashes is restarted, and neither delays a prediction.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import pickle
+import signal
 import socket
 import subprocess
 import sys
 import threading
+import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, BinaryIO
 
 from hetertrain.core.retry import retry_seconds
 from hetertrain.export import GRAPH
-from hetertrain.inference.error_reports import REPORT_SECONDS, metrics_of
-from hetertrain.inference.prediction import Outcome, Prediction
-from hetertrain.live.table import uptime
-from hetertrain.logging import get_logger
+from hetertrain.inference.background import Warnings, start_thread
+from hetertrain.inference.interface import Arrays, Interface, checked_outputs, copied
+from hetertrain.inference.model import target_of
+from hetertrain.ota.release import SHADOW
 from hetertrain.ota.released import Shadow
-from hetertrain.signals.declaration import SignalInput
 
+ROUND_SECONDS = 1.0
 ANSWER_SECONDS = 120
-"""A shadow that takes longer to load, or for one window, counts as crashed."""
+"""A shadow that takes longer to load, or for one input, counts as crashed."""
 RESTART_SECONDS, RESTART_SECONDS_MAX = 10.0, 600.0
-QUEUE_BYTES_MAX, OUTCOMES_MAX = 1 << 22, 1 << 16
-T = TypeVar("T")
+QUEUE_BYTES_MAX, QUEUE_LENGTH_MAX = 1 << 24, 1024
+Answer = Future[Arrays | None]
+"""The shadow's outputs. They are empty if it has failed, and None if that is not its fault."""
 
 
 class ShadowRun:
-    """One shadow, whose ``declared`` input is that of the active model and has a target."""
+    """One shadow beside a model with the interface ``active``."""
 
-    def __init__(self, shadow: Shadow, declared: SignalInput) -> None:
-        self._shadow, self._declared = shadow, declared
-        room = QUEUE_BYTES_MAX // (4 * declared.window * len(declared.signals))
-        size = max(1, min(math.ceil(2 * REPORT_SECONDS * declared.rate), room))
-        self._windows: deque[tuple[float, bytes]] = deque(maxlen=size)
-        self._outcomes: deque[Outcome] = deque(maxlen=OUTCOMES_MAX)
-        self._predicted: dict[float, float] = {}
-        """The shadow's outputs that await their truth, by time, the oldest first."""
-        self._predicted_max = declared.horizon_rows + 2 * size
-        self._closed = threading.Event()
+    def __init__(self, shadow: Shadow, active: Interface, warn: Warnings) -> None:
+        self.shadow, self._active, self._warn = shadow, active, warn
+        self._queue: deque[tuple[Arrays, Answer]] = deque()
+        """An input stays here until it is answered."""
+        self._lock, self._wake = threading.Lock(), threading.Event()
+        self._is_closed = self._has_libraries = False
+        self.is_withdrawn = False
+        """Whether the run has closed itself, because the link no longer led to its model."""
         self.process: subprocess.Popen[bytes] | None = None
-        threading.Thread(target=self._run, name="shadow", daemon=True).start()
+        start_thread("shadow", self._run)
 
-    def add(self, prediction: Prediction) -> None:
-        """Take a prediction of the active model; it never waits."""
-        if prediction.outputs and prediction.window is not None:
-            self._windows.append((prediction.time, prediction.window.tobytes()))
-        self._outcomes.extend(prediction.outcomes)
+    def submit(self, inputs: Arrays) -> Answer | None:
+        """Queue inputs without waiting; return None if the shadow has no room for them."""
+        size_bytes = sum(each.nbytes for each in inputs.values())
+        room = min(QUEUE_LENGTH_MAX, QUEUE_BYTES_MAX / max(size_bytes, 1))
+        with self._lock:
+            if self._is_closed or len(self._queue) >= room:
+                return None
+            self._queue.append((copied(inputs), answer := Answer()))
+        if 2 * len(self._queue) >= room:
+            self._wake.set()
+        return answer
+
+    def wait(self, seconds: float) -> None:
+        """Wait until the queued inputs are answered, and the answers' callbacks have run."""
+        deadline = time.monotonic() + seconds
+        while self._queue and time.monotonic() < deadline:
+            self._wake.set()
+            time.sleep(0.005)
 
     def close(self) -> None:
-        """End the shadow's process; it never waits."""
-        self._closed.set()
+        """End the shadow's process without waiting."""
+        with self._lock:
+            self._is_closed = True
+        self._wake.set()
         if self.process is not None:
             self.process.kill()
 
     def _run(self) -> None:
-        log, num_failures = get_logger(part="predictions"), 0
-        if getattr(sys, "frozen", False):  # Its executable would start the application again.
-            log.warning("shadow_not_run", reason="a frozen application has no interpreter for it")
-            return
-        while not self._closed.is_set():
+        num_failures = 0
+        while not self._is_closed:
             try:
-                with self._started() as link:
-                    self._compare(link)
-            except (OSError, ValueError) as error:
-                if not self._closed.is_set():
-                    log.warning("shadow_failed", reason=str(error))
-            num_failures += 1
-            until = uptime() + retry_seconds(num_failures, RESTART_SECONDS, RESTART_SECONDS_MAX)
-            while uptime() < until and not self._closed.wait(REPORT_SECONDS):
-                self._report([(math.nan, outcome) for outcome in _taken(self._outcomes)])
+                self._has_libraries = False
+                with self._started() as link, link.makefile("rb") as answers:
+                    self._converse(link, answers)
+            except (OSError, pickle.PickleError) as error:
+                num_failures += 1
+                self._rest(error, retry_seconds(num_failures, RESTART_SECONDS, RESTART_SECONDS_MAX))
+        while self._queue:
+            self._queue.popleft()[1].set_result(None)
+
+    def _rest(self, error: Exception, seconds: float) -> None:
+        """Answer in place of a process that has ended, until its restart is due."""
+        is_stopped = self.process is not None and self.process.returncode == -signal.SIGTERM
+        has_graph = os.access(self.shadow.path / GRAPH, os.R_OK)
+        is_blamed = self._has_libraries and has_graph and not is_stopped
+        if not self._is_closed:
+            self._warn(
+                "shadow_failed" if is_blamed else "shadow_not_run", error, self.shadow.digest
+            )
+        self._serve(lambda _: {} if is_blamed else None, time.monotonic() + seconds)
 
     @contextmanager
     def _started(self) -> Iterator[socket.socket]:
-        shape = self._declared.window, len(self._declared.signals)
+        if getattr(sys, "frozen", False):  # Its executable would start the application again.
+            raise ChildProcessError("a frozen application has no interpreter for it")
         script = Path(__file__).with_name("shadow_process.py")
-        command = [sys.executable, script, self._shadow.path / GRAPH, *shape, ANSWER_SECONDS]
+        command = [sys.executable, "-P", script, self.shadow.path / GRAPH, ANSWER_SECONDS]
+        libraries = os.pathsep.join(map(str, sys.path))
         link, theirs = socket.socketpair()
         with link:
             with theirs:
+                theirs.settimeout(None)  # The application may have set a default.
                 self.process = process = subprocess.Popen(  # noqa: S603  # our own script
                     list(map(str, command)),
                     stdin=theirs.fileno(),
-                    stdout=theirs.fileno(),
+                    stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
-                    env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},
+                    env=os.environ | {"OPENBLAS_NUM_THREADS": "1", "PYTHONPATH": libraries},
+                    process_group=0,  # The terminal's Ctrl-C would look like a crash.
                 )
             try:
                 link.settimeout(ANSWER_SECONDS)
@@ -103,36 +132,49 @@ class ShadowRun:
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(ANSWER_SECONDS)
 
-    def _compare(self, link: socket.socket) -> None:
-        """Run rounds until the run is closed; raises ``OSError`` or ``ValueError`` for a crash."""
-        with link.makefile("rb") as answers:
-            while not self._closed.wait(REPORT_SECONDS):
-                # Outcomes first, so that the window of each is in this round or an earlier one.
-                outcomes, windows = _taken(self._outcomes), _taken(self._windows)
-                for time, window in windows:
-                    with suppress(BrokenPipeError):  # The answer says why the process has ended.
-                        link.sendall(window, socket.MSG_NOSIGNAL)
-                    self._predicted[time] = _number(answers.readline())
-                known = (each for each in outcomes if each.time in self._predicted)
-                self._report([(self._predicted.pop(each.time), each) for each in known])
-                while len(self._predicted) > self._predicted_max:  # Their truth has not come.
-                    del self._predicted[next(iter(self._predicted))]
+    def _converse(self, link: socket.socket, answers: BinaryIO) -> None:
+        """Use the process until the run is closed; raises ``OSError`` for a crash."""
+        _receive(answers)
+        self._has_libraries = True
+        interface = Interface(*_receive(answers))
+        if not interface.has_outputs_of(self._active):
+            self._warn("shadow_not_run", "the two models' outputs differ", self.shadow.digest)
+            self.close()
 
-    def _report(self, pairs: list[tuple[float, Outcome]]) -> None:
-        if pairs:
-            candidate = metrics_of([value - outcome.actual for value, outcome in pairs])
-            active = metrics_of([outcome.predicted - outcome.actual for _, outcome in pairs])
-            with suppress(OSError):  # The active model's reports warn of a full disk.
-                self._shadow.report(candidate=candidate, active=active)
+        def answer(inputs: Arrays) -> Arrays | None:
+            try:
+                feed, is_single = interface.feed(inputs)
+            except (TypeError, ValueError) as error:
+                self._warn("shadow_not_run", error, self.shadow.digest)
+                return None
+            link.sendall(pickle.dumps(feed), getattr(socket, "MSG_NOSIGNAL", 0))
+            try:
+                found = checked_outputs(interface.outputs, _receive(answers), is_single=is_single)
+            except ValueError:
+                return {}
+            return copied({name: found[name] for name in self._active.outputs or found})
+
+        self._serve(answer, math.inf)
+
+    def _serve(self, answer: Callable[[Arrays], Arrays | None], until: float) -> None:
+        link = str(self.shadow.path.with_name(SHADOW))
+        while not self._is_closed and time.monotonic() < until:
+            if self._queue:
+                inputs, future = self._queue[0]
+                future.set_result(answer(inputs))
+                self._queue.popleft()
+            elif self._wake.wait(ROUND_SECONDS):
+                self._wake.clear()
+            elif not self._queue and target_of(link) != self.shadow.digest:
+                self.is_withdrawn = True
+                self.close()
 
 
-def _taken(queue: deque[T]) -> list[T]:
-    """Empty a queue to which another thread may append."""
-    return [queue.popleft() for _ in range(len(queue))]
-
-
-def _number(line: bytes) -> float:
+def _receive(answers: BinaryIO) -> Any:
     try:
-        return float(line)
-    except ValueError:
-        raise ValueError(line.decode(errors="replace").strip() or "its process ended") from None
+        message = pickle.load(answers)  # noqa: S301  # from our own script
+    except EOFError:
+        message = "its process ended"
+    if isinstance(message, str):
+        raise ChildProcessError(message)
+    return message

@@ -7,33 +7,28 @@ next prediction, so no queue can grow behind a slow consumer.
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
 from collections.abc import Generator
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from hetertrain.errors import HetertrainError, LogError, SettingsError, SignalError
+from hetertrain.errors import LogError, SettingsError, SignalError
+from hetertrain.inference.background import Warnings
 from hetertrain.inference.error_reports import ErrorReports
-from hetertrain.inference.model import Model
+from hetertrain.inference.interface import UNNAMED, Arrays, without_batch
+from hetertrain.inference.model import ActiveModel, declared_input
+from hetertrain.inference.model_runner import ModelRunner
 from hetertrain.inference.owner import OwnerSettings
 from hetertrain.inference.prediction import Prediction, Status
-from hetertrain.inference.shadow_run import ShadowRun
 from hetertrain.inference.windows import LiveWindows
 from hetertrain.live.sources import SignalSource, source_of
 from hetertrain.live.table import POLL_SECONDS, SignalsHeard, poll_seconds, uptime
-from hetertrain.ota.release import SHADOW, unpack_input
-from hetertrain.ota.released import CURRENT, find_release
 from hetertrain.signals.declaration import SignalInput
 
 STATUS_SECONDS = 1.0
 """How often an unchanged status is repeated, and the owner's settings are read."""
-RELOAD_SECONDS = 10.0
-"""How often a release that could not be loaded is tried again, since the agent may repair it."""
-NO_RELEASE = "the vehicle has no active release of {job}"
 NOT_ALLOWED = "the owner's predict_signals (by default, record_signals) lacks {names}"
 NO_SOURCE = "neither a running agent nor the settings name a source of signals"
 LATE = "the signals are late, because this process gets too little processor time"
@@ -43,16 +38,15 @@ class LiveStream:
     """The predictions of one job, whose releases are in ``folder``."""
 
     def __init__(self, folder: Path, owner: OwnerSettings) -> None:
-        self._folder, self._owner = folder, owner
+        self._owner = owner
         self._settings = owner.current()
         if owner.is_rehearsal:  # A wrong argument is refused before there is any release.
             source_of(self._settings, lambda _: None)
-        self._current = str(folder / CURRENT)
-        self._link: str | None = None
-        self._model: Model | None = None
-        self._reports: ErrorReports | None = None
-        self._shadow: ShadowRun | None = None
-        self._shadow_link: str | None = None
+        self._active = ActiveModel(folder)
+        self._reports = ErrorReports(folder, Warnings(folder.name), has_bursts=False)
+        self._runner = ModelRunner(self._active, _errors, self._reports)
+        self._declared: SignalInput | None = None
+        """The active model's input, if there is a model that declares one."""
         self._obstacle = Status.NO_MODEL, ""
         """Why there are no windows."""
         self._source: SignalSource | None = None
@@ -63,7 +57,7 @@ class LiveStream:
         self._last_report: SignalsHeard | None = None
         """The report that ended a replay."""
         self._told = Status.OK, ""
-        self._tell_at = self._check_at = self._reload_at = -math.inf
+        self._tell_at = self._check_at = -math.inf
 
     def run(self) -> Generator[Prediction, None, None]:
         """Yield predictions until a replay ends; raises ``LogError`` if its log is unreadable."""
@@ -72,10 +66,7 @@ class LiveStream:
                 self._follow(uptime())
                 last = self._last_report
                 if (prediction := self._poll()) is not None:
-                    if self._reports is not None:
-                        self._reports.add(prediction, uptime())
-                    if self._shadow is not None:
-                        self._shadow.add(prediction)
+                    self._report(prediction)
                     yield prediction
                 if last is not None and last.failure:
                     raise LogError(last.failure)
@@ -83,19 +74,25 @@ class LiveStream:
                     return
                 self._wait()
         finally:
-            self._close_shadow()
+            self._runner.close(timeout_seconds=0)
             self._close_source()
-            if self._reports is not None:
-                self._reports.flush()
+            self._reports.write(uptime(), is_forced=True)
+
+    def _report(self, prediction: Prediction) -> None:
+        self._reports.write(now := uptime())
+        if self._owner.is_rehearsal or self._declared is None or prediction.release is None:
+            return
+        # Without a target, measuring a model that runs is the application's business.
+        if self._declared.target is not None or prediction.window is None:
+            self._reports.write_idle(prediction.release, now)
 
     def _follow(self, now: float) -> None:
         """Switch to the active release and to the owner's settings, between two windows."""
-        if (link := _target_of(self._current)) != self._link or now >= self._reload_at:
-            self._link, self._check_at = link, now
-            self._load(now)
+        if self._active.follow(now):
+            self._check_at = now
+            self._adopt_model()
         if now >= self._check_at:
             self._check_at = now + STATUS_SECONDS
-            self._follow_shadow()
             if (settings := self._owner.current()) != self._settings:
                 self._settings = settings
                 self._close_source()
@@ -107,46 +104,20 @@ class LiveStream:
                 self._close_source()
                 self._obstacle = Status.NO_SIGNAL, str(error)
 
-    def _follow_shadow(self) -> None:
-        """Run the active release's shadow, if its error can be measured on the same windows."""
-        if (link := _target_of(str(self._folder / SHADOW))) == self._shadow_link:
-            return
-        self._close_shadow()
-        self._shadow_link, model = link, self._model
-        if model is None or model.declared.target is None or self._owner.is_rehearsal:
-            return
-        with suppress(HetertrainError, OSError, ValueError):  # The agent reports a damaged one.
-            if (shadow := model.release.shadow()) is not None:
-                declared = SignalInput.model_validate(unpack_input(shadow.manifest.get("input")))
-                self._shadow = ShadowRun(shadow, declared) if declared == model.declared else None
-
-    def _close_shadow(self) -> None:
-        if self._shadow is not None:
-            self._shadow.close()
-        self._shadow = self._shadow_link = None
-
-    def _load(self, now: float) -> None:
-        self._close_shadow()
-        if self._reports is not None:
-            self._reports.flush()
-        self._model = self._reports = None  # First, so that two models never share the memory.
+    def _adopt_model(self) -> None:
         with self._changed:
             if self._windows is not None:
                 self._windows.buffer.forget_predictions()
         try:
-            if (release := find_release(self._folder)) is None:
-                raise SettingsError(NO_RELEASE.format(job=self._folder.name))
-            self._model = model = Model(release)
-        except (HetertrainError, OSError) as error:
-            self._obstacle, self._reload_at = (Status.NO_MODEL, str(error)), now + RELOAD_SECONDS
-            return
-        self._reload_at = now + RELOAD_SECONDS if model.failure else math.inf
-        if not self._owner.is_rehearsal:
-            self._reports = ErrorReports(release, has_target=model.declared.target is not None)
+            if self._active.model is None:
+                raise SettingsError(self._active.reason)
+            self._declared = declared_input(self._active.model.release)
+        except SettingsError as error:
+            self._declared, self._obstacle = None, (Status.NO_MODEL, str(error))
 
     def _connect(self) -> None:
         """Read the signals of the model, as far as the owner allows them."""
-        settings, declared = self._settings, self._model.declared if self._model else None
+        settings, declared = self._settings, self._declared
         if declared is not None and settings.signals is None:
             self._obstacle, declared = (Status.NO_SIGNAL, NO_SOURCE), None
         if declared is not None and (forbidden := settings.forbidden_for_models(declared.signals)):
@@ -203,7 +174,7 @@ class LiveStream:
 
     def _poll(self) -> Prediction | None:
         """Return the newest window's prediction, or a status that is due."""
-        model, windows = self._model, self._windows
+        model, windows = self._active.model, self._windows
         if model is None or windows is None:
             return self._tell(self._obstacle, time.time())
         with self._changed:
@@ -221,22 +192,34 @@ class LiveStream:
         prediction = self._tell(status, clock + shift)
         if newest is not None:
             row_time, window, pairing = newest
-            prediction = model.predict(row_time + shift, window)
+            at, inputs = row_time + shift, {UNNAMED: window[None]}
+            if self._owner.is_rehearsal:
+                found = model.predict(at, inputs)
+            else:
+                found = self._runner.predict(inputs, key=str(at) if pairing else None)
+            outputs = without_batch(found.outputs)
+            prediction = replace(found, time=at, outputs=outputs, window=window)
             if pairing is not None:
                 pairing.fill(prediction)
+        return prediction and self._with_outcomes(prediction, windows)
+
+    def _with_outcomes(self, prediction: Prediction, windows: LiveWindows) -> Prediction:
         with self._changed:
-            return prediction and replace(prediction, outcomes=windows.buffer.outcomes())
+            truths, outcomes = windows.buffer.truths(), windows.buffer.outcomes()
+        for at, truth in truths:
+            self._runner.observe(str(at), truth)
+        return replace(prediction, outcomes=outcomes)
 
     def _tell(self, status: tuple[Status, str], at: float) -> Prediction | None:
         is_due, self._told = status != self._told or uptime() >= self._tell_at, status
         if status[0] is Status.OK or not is_due:
             return None
         self._tell_at = uptime() + STATUS_SECONDS
-        return Prediction(at, *status, self._model.release if self._model else None)
+        model = self._active.model if self._declared else None
+        return Prediction(at, *status, model.release if model else None)
 
 
-def _target_of(link: str) -> str | None:
-    try:
-        return os.readlink(link)  # noqa: PTH115  # a Path for each window is slow
-    except OSError:
-        return None
+def _errors(outputs: Arrays, truth: float) -> dict[str, float]:
+    """Score a declared target. Any other metric is the application's to report."""
+    error = next(iter(outputs.values())).item() - truth
+    return {"mae": abs(error), "mse": error * error}

@@ -32,10 +32,10 @@ class Pairing:
     actual: float = math.nan
 
     def fill(self, prediction: Prediction) -> None:
-        """Note the prediction that was made, if it has outputs."""
+        """Note the prediction that was made."""
+        self.time = prediction.time
         if prediction.outputs:
-            first = next(iter(prediction.outputs.values()))
-            self.time, self.predicted = prediction.time, float(first.item())
+            self.predicted = float(next(iter(prediction.outputs.values())).item())
 
 
 class WindowBuffer:
@@ -75,6 +75,10 @@ class WindowBuffer:
             self._pair()
         oldest = self.num_rows % len(self._rows)
         return self._time, np.concatenate([self._rows[oldest:], self._rows[:oldest]]), pairing
+
+    def truths(self) -> list[tuple[float, float]]:
+        """Return the time and truth of the next ``outcomes``, and of failed predictions too."""
+        return [(each.time, each.actual) for each in self._paired]
 
     def outcomes(self) -> tuple[Outcome, ...]:
         """Return the pairings that were completed since the last call."""

@@ -22,15 +22,17 @@ from __future__ import annotations
 
 import json
 import logging
+import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, SupportsFloat
 
 from pydantic import Field
 
 from hetertrain.config import DEFAULT_FILE, Settings, given, load
-from hetertrain.core.results.metrics import check_metrics
+from hetertrain.core.results.metrics import METRICS_MAX, Poolable, check_metrics
 from hetertrain.errors import SettingsError, StoreError, TrainError
 from hetertrain.ota.release import SHADOW, files_of
 from hetertrain.systems import MACOS, require_linux
@@ -39,6 +41,9 @@ if TYPE_CHECKING:
     from hetertrain.ota.calibration import Calibration
 
 CURRENT, MANIFEST, REPORTS, CALIBRATION = "current", "manifest.json", "reports", "calibration"
+PENDING, PENDING_JOURNAL = "pending", "pending-journal"
+COUNTS = ("true_positives", "false_positives", "false_negatives")
+"""The metrics from which a rule on a detector's F1, precision or recall is judged."""
 FOLDER = "releases"
 """In a node's folder."""
 REPORTS_BYTES_MAX = 1 << 20
@@ -105,7 +110,7 @@ class Released:
 
         return Calibration(self.digest, self.path.parent / CALIBRATION)
 
-    def report(self, **metrics: float) -> None:
+    def report(self, **metrics: SupportsFloat) -> None:
         """Report metrics that the application has measured with this model to the vehicle's agent.
 
         Call this method at any time. The agent sends the means to the cloud, and uses them to
@@ -115,20 +120,22 @@ class Released:
         Args:
             metrics: numbers by name, such as ``mae=0.4``. A call without metrics says that the
                 application runs but has nothing to measure, which prevents a rollback for silence.
+                A binary ``metrics.f1`` also reports its ``true_positives``, ``false_positives``
+                and ``false_negatives``.
 
         Raises:
             TrainError: a value is not a number.
             OSError: the application cannot write to the job's ``reports`` file.
         """
-        _append(self.path.parent, {"release": self.digest, "metrics": check_metrics(metrics)})
+        write_report(self.path.parent, self.digest, metrics)
 
     def shadow(self) -> Shadow | None:
         """Return the candidate that is to run beside this release, or None if there is none.
 
-        A candidate comes from ``release create --shadow``. Run it on the same inputs as this
-        model, report both errors with ``Shadow.report``, and use its outputs for nothing else.
-        Its files may be deleted as soon as it is rolled back. ``hetertrain.predictions`` does all
-        of this by itself.
+        A candidate comes from ``release create --shadow``, or is the previous release during a
+        canary period. Run it on the same inputs as this model, report both errors with
+        ``Shadow.report``, and use its outputs for nothing else. Its files may be deleted at any
+        time. ``hetertrain.runner`` and ``hetertrain.predictions`` do all of this by themselves.
 
         Raises:
             StoreError: the candidate's manifest is damaged.
@@ -154,24 +161,108 @@ class Shadow:
     active_digest: str
     """The digest of the release that the candidate is compared with."""
 
-    def report(self, *, candidate: Mapping[str, float], active: Mapping[str, float]) -> None:
+    def report(
+        self, *, candidate: Mapping[str, SupportsFloat], active: Mapping[str, SupportsFloat]
+    ) -> None:
         """Report what the application has measured with both models on the same inputs.
 
         This does not replace ``Released.report`` for the active release.
 
         Args:
             candidate: the candidate's metrics, such as ``{"mae": 0.3}``. Give NaN if it has failed.
-            active: the active release's values of the same metrics.
+            active: the active release's values of the same metrics, likewise.
 
         Raises:
             TrainError: a value is not a number, or the two have different names.
             OSError: the application cannot write to the ``reports`` file.
         """
-        ours, theirs = check_metrics(candidate), check_metrics(active)
-        if lone := ours.keys() ^ theirs.keys():
-            raise TrainError(f"report {min(lone)!r} for both the candidate and the active release")
-        names = {"release": self.active_digest, "shadow": self.digest}
-        _append(self.path.parent, names | {"candidate": ours, "active": theirs})
+        write_pair(self.path.parent, self.active_digest, self.digest, candidate, active)
+
+
+def report(
+    job: str,
+    digest: str,
+    metrics: Mapping[str, SupportsFloat],
+    *,
+    shadow: tuple[str, Mapping[str, SupportsFloat]] | None = None,
+    config: Path | str | None = None,
+    folder: Path | str | None = None,
+) -> None:
+    """Report metrics for the release that made a prediction, even if its files are gone.
+
+    Args:
+        job: the model's name, as in ``release``.
+        digest: the ``Released.digest`` that you stored with the prediction.
+        metrics: that release's metrics, as in ``Released.report``.
+        shadow: the ``Shadow.digest`` and the metrics of the model that ran beside it. The pair is
+            then reported too, as by ``Shadow.report``.
+        config: the vehicle's settings file, as in ``release``.
+        folder: the vehicle's folder ``STATE/NODE/releases``, as in ``release``.
+
+    Raises:
+        PlatformError: this system is neither Linux nor macOS.
+        SettingsError: a digest is malformed, or the vehicle's settings are not found.
+        TrainError: a value is not a number, or the two models' metrics have different names.
+        OSError: the application cannot write to the job's ``reports`` file.
+    """
+    require_linux("hetertrain.report", MACOS)
+    if shadow is not None and not (isinstance(shadow, tuple | list) and len(shadow) == 2):
+        raise SettingsError("give shadow as a pair of its digest and its metrics")
+    for each in (digest, shadow[0]) if shadow else (digest,):
+        if not re.fullmatch("[0-9a-f]{64}", str(each)):
+            raise SettingsError(f"a release's digest has 64 hexadecimal digits, unlike {each!r}")
+    place = (releases_folder(job, config, "report") if folder is None else Path(folder)) / job
+    if shadow is not None:
+        write_pair(place, digest, *shadow, metrics)
+    write_report(place, digest, metrics)
+
+
+def write_report(folder: Path, digest: str, metrics: Mapping[str, SupportsFloat]) -> None:
+    """Append one release's metrics to the reports in a model's folder."""
+    _append(folder, {"release": digest, "metrics": with_counts(metrics)})
+
+
+def write_pair(
+    folder: Path,
+    digest: str,
+    shadow: str,
+    candidate: Mapping[str, SupportsFloat],
+    active: Mapping[str, SupportsFloat],
+) -> None:
+    """Append the metrics of a ``shadow`` and of the active release, which has the ``digest``."""
+    ours, theirs = with_counts(candidate), with_counts(active)
+    if lone := candidate.keys() ^ active.keys():
+        raise TrainError(f"report {min(lone)!r} for both the candidate and the active release")
+    fewer, more = sorted((ours, theirs), key=len)
+    for name in more.keys() - fewer.keys():  # Only one model's metric has come with counts.
+        if all(map(math.isfinite, fewer.values())):
+            del more[name]
+        else:
+            fewer[name] = math.nan
+    _append(folder, {"release": digest, "shadow": shadow, "candidate": ours, "active": theirs})
+
+
+def with_counts(metrics: Mapping[str, SupportsFloat]) -> dict[str, float]:
+    """Return metrics as numbers, with the counts behind the one named ``f1`` if it has any."""
+    found = check_metrics(metrics)
+    if isinstance(metric := metrics.get("f1"), Poolable) and len({*found, *COUNTS}) <= METRICS_MAX:
+        import numpy as np  # The metric has imported these already.
+
+        from hetertrain.core.results.pooling import Kind
+        from hetertrain.metrics import Metric
+
+        if isinstance(metric, Metric) and metric._kind is Kind.F1:
+            rows = np.concatenate(metric._batches)
+            for name, count in detection_counts(*rows.T).items():
+                found.setdefault(name, math.nan if np.isnan(rows).any() else count)
+    return found
+
+
+def detection_counts(predicted: Any, truth: Any) -> dict[str, float]:
+    """Return the ``COUNTS`` of two arrays of classes, in which 1 is positive."""
+    alarms, events = predicted == 1, truth == 1
+    cases = alarms & events, alarms & ~events, ~alarms & events
+    return {name: float(each.sum()) for name, each in zip(COUNTS, cases, strict=True)}
 
 
 def _append(folder: Path, report: Mapping[str, object]) -> None:

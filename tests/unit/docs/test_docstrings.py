@@ -25,7 +25,7 @@ from hetertrain_tools.reference.exports import split_example
 DEFINITIONS = public.definitions()
 DOCTESTS = ("hetertrain.metrics", "is_held_out", "read_log", "read_trips")
 SCRIPTS = ("SignalTask", "Strategy", "Task", "load_model", "read_table", "save_initial")
-NEED_A_FLEET = ("hetertrain", "join", "predictions", "release")
+NEED_A_FLEET = ("hetertrain", "join", "predictions", "release", "runner")
 NEED_A_SITE = ("site.data_parallel", "site.join", "site.pipeline")
 
 
@@ -151,6 +151,7 @@ def test_an_example_that_needs_a_fleet_fits_the_real_signatures(name: str) -> No
         "checkpoint": hetertrain.Checkpoint,
         "prediction": hetertrain.Prediction,
         "released": Released,
+        "runner": hetertrain.ModelRunner,
         "session": hetertrain.Session,
     }
     if name in NEED_A_SITE:

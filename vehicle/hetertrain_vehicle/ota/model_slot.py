@@ -8,6 +8,7 @@
     state.json, .copy    verdicts and recalls (``release_state``)
     reports              what the program has measured (``hetertrain.ota.released``)
     calibration          what the program has fitted (``hetertrain.ota.calibration``)
+    pending, -journal    outputs that await their truth (``hetertrain.inference.pending_file``)
 
 So whatever moment a power cut chooses, ``current`` leads to a whole release.
 """
@@ -26,9 +27,17 @@ from pydantic import ValidationError
 
 from hetertrain.errors import PayloadError
 from hetertrain.ota.difference import unpack_file
-from hetertrain.ota.installation import Install, Inventory
+from hetertrain.ota.installation import Install
+from hetertrain.ota.progress import Inventory
 from hetertrain.ota.release import SHADOW, Manifest
-from hetertrain.ota.released import CALIBRATION, CURRENT, MANIFEST, REPORTS
+from hetertrain.ota.released import (
+    CALIBRATION,
+    CURRENT,
+    MANIFEST,
+    PENDING,
+    PENDING_JOURNAL,
+    REPORTS,
+)
 from hetertrain.ota.ways import span_name
 from hetertrain.storage.files import sha256_of, sync
 
@@ -37,6 +46,7 @@ ACTIVATED = ".activated"
 """No file of a release can have this name."""
 READABLE, ENTERED, WRITTEN = 0o644, 0o755, 0o666
 """The vehicle's program may be another user's. The folder above says who may come in."""
+PROGRAMS_FILES = REPORTS, CALIBRATION, PENDING, PENDING_JOURNAL
 _DIGEST = re.compile("[0-9a-f]{64}")
 
 
@@ -70,7 +80,7 @@ class ModelSlot:
                 files |= {paths[path]: path for path in intact}
                 if len(intact) == len(paths):
                     whole[name] = manifest
-        if whole and not (self.folder / CALIBRATION).exists():  # An older agent installed them.
+        if whole and not set(PROGRAMS_FILES) <= set(names):  # An older agent installed them.
             with suppress(OSError):
                 self._make_programs_files()
         current, shadow = self.current, self._linked(SHADOW)
@@ -118,7 +128,7 @@ class ModelSlot:
 
     def _make_programs_files(self) -> None:
         """Make the files that the program writes to, because it may be unable to create them."""
-        for path in (self.folder / REPORTS, self.folder / CALIBRATION):
+        for path in (self.folder / name for name in PROGRAMS_FILES):
             if not path.exists():
                 path.touch()
             with suppress(PermissionError):  # The program has made it, and so can write to it.

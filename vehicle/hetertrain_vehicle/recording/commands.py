@@ -1,4 +1,4 @@
-"""What an owner can do with recordings and calibrations: list them, and erase them."""
+"""Lets an owner list and erase recordings, calibrations and pending predictions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 
 from hetertrain.errors import StoreError
 from hetertrain.logging import silent_logger
-from hetertrain.ota.released import CALIBRATION, FOLDER
+from hetertrain.ota.released import CALIBRATION, FOLDER, PENDING
 from hetertrain.storage.database import owner_of
 from hetertrain.storage.earlier_names import earlier_names
 from hetertrain_vehicle.recording import ERASED
@@ -62,7 +62,10 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
         "share_recordings": settings.share_recordings,
         "folder": str(archive.folder),
         "jobs": jobs,
-        "calibrations": [path.parent.name for each in own for path in _calibrations(each)],
+        "calibrations": [
+            path.parent.name for each in own for path in _model_files(each, CALIBRATION)
+        ],
+        "pending": [path.parent.name for each in own for path in _model_files(each, PENDING)],
         "earlier_names": [each.node for each in own[1:]],
         "other_names": _other_names(settings),
         "files": [
@@ -98,6 +101,8 @@ def rows_of(report: dict[str, Any]) -> dict[str, str]:
         rows["not listed"] = f"the data of {', '.join(report['other_names'])}; see --node"
     if report["calibrations"]:
         rows["calibrations"] = f"for the models of {', '.join(report['calibrations'])}"
+    if report["pending"]:
+        rows["pending predictions"] = f"of the models of {', '.join(report['pending'])}"
     for name, job in report["jobs"].items():
         asked = f"{', '.join(job['signals'])} at {job['rate']:g} Hz"
         asked += f" when {' and '.join(job['when'])}" if job["when"] else ""
@@ -128,7 +133,7 @@ def _recordings(settings: VehicleSettings) -> list[Recording]:
 
 
 def _other_names(settings: VehicleSettings) -> list[str]:
-    """Return the other names that have recordings or calibrations in the state directory.
+    """Return the other names that have anything to erase in the state directory.
 
     Each is another vehicle's, or an earlier name that enrolment did not record. A name whose agent
     is running is another vehicle's, and is left out.
@@ -139,11 +144,15 @@ def _other_names(settings: VehicleSettings) -> list[str]:
         for folder in sorted(settings.state_directory.glob("*/"))
         if folder.name not in own and os.access(folder, os.X_OK) and owner_of(folder) is None
     ]
-    return [each.node for each in others if _recordings(each) or _calibrations(each)]
+    return [
+        each.node
+        for each in others
+        if _recordings(each) or _model_files(each, CALIBRATION, PENDING)
+    ]
 
 
-def _calibrations(settings: VehicleSettings) -> list[Path]:
-    paths = sorted((settings.directory / FOLDER).glob(f"*/{CALIBRATION}"))
+def _model_files(settings: VehicleSettings, *names: str) -> list[Path]:
+    paths = sorted(p for name in names for p in (settings.directory / FOLDER).glob(f"*/{name}"))
     return [path for path in paths if not path.is_symlink() and path.stat().st_size]
 
 
@@ -152,20 +161,30 @@ def _erase_calibrations(settings: VehicleSettings) -> int:
 
     They are not deleted, because an application may be unable to create them again.
     """
-    paths = _calibrations(settings)
+    paths = _model_files(settings, CALIBRATION)
     for path in paths:
         with path.open("wb") as file:
             os.fsync(file.fileno())
     return len(paths)
 
 
+def _erase_pending(settings: VehicleSettings) -> int:
+    """Empty the files of pending predictions, and return their number."""
+    from hetertrain.inference.pending_file import PendingFile  # An agent needs no inference.
+
+    paths = _model_files(settings, PENDING)
+    for path in paths:
+        PendingFile(path.parent).erase()
+    return len(paths)
+
+
 def erase(arguments: argparse.Namespace) -> int:
-    """Delete all recordings and calibrations, also while the agent and applications run.
+    """Delete all recordings, calibrations and pending predictions, also while they are in use.
 
     This includes those under the vehicle's earlier names.
 
     Raises:
-        StoreError: a recording or a calibration cannot be deleted, or remains under another name.
+        StoreError: one of them cannot be deleted, or remains under another name.
     """
     settings = arguments.settings
     own = [settings, *settings.under_earlier_names()]
@@ -179,6 +198,7 @@ def erase(arguments: argparse.Namespace) -> int:
         num_calibrations = sum(map(_erase_calibrations, own))
     except OSError as error:
         raise StoreError(f"cannot erase the calibrations: {error}") from error
+    num_pending = sum(map(_erase_pending, own))
     num_bytes = sum(each.num_bytes for each in erased)
     folders = " and ".join(str(each.recordings_directory) for each in own)
     text = (
@@ -189,11 +209,14 @@ def erase(arguments: argparse.Namespace) -> int:
         text += (
             f"\nErased the calibrations of {num_calibrations} model{'s' * (num_calibrations > 1)}."
         )
+    if num_pending:
+        text += f"\nErased the pending predictions of {num_pending} model{'s' * (num_pending > 1)}."
     report = {"files": len(erased), "bytes": num_bytes, "calibrations": num_calibrations}
+    report["pending"] = num_pending
     sys.stdout.write(f"{json.dumps(report) if arguments.json else text}\n")
     if others := _other_names(settings):
         raise StoreError(
-            f"{settings.state_directory} still has recordings or calibrations of "
+            f"{settings.state_directory} still has recordings, calibrations or predictions of "
             f"{', '.join(others)}: if this vehicle had such a name, repeat the command with "
             f"--node {others[0]}"
         )

@@ -6,17 +6,18 @@ copy's *own* cost is what it takes inside the application's process.
 
 from __future__ import annotations
 
+import json
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from hetertrain.export import GRAPH
-from hetertrain.inference.model import Model
-from hetertrain.inference.prediction import Outcome
-from hetertrain.inference.shadow_run import ShadowRun
-from hetertrain.ota.released import Released, Shadow
+from hetertrain.inference.interface import Arrays
+from hetertrain.inference.model import ActiveModel, Model
+from hetertrain.inference.model_runner import ModelRunner
+from hetertrain.ota.release import SHADOW
+from hetertrain.ota.released import CURRENT, MANIFEST
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.signals.declaration import Target as Truth
 from hetertrain_lab.bench.harness import Bench, Results, Target, missed
@@ -47,28 +48,34 @@ def run(bench: Bench) -> Results:
 
 def measure(folder: Path, seconds: int) -> Results:
     """Compare the time and memory of a shadow with the model's own; a folder has its graph."""
-    release = Released(folder, 0, "active", {"input": DECLARED.model_dump()})
-    model = Model(release)
-    _predict(model, None, 1)
-    without = _private_bytes("self")
-    second = Model(release)
-    _predict(second, None, 1)
-    own_bytes = _private_bytes("self") - without
-    began = time.process_time()
-    own_seconds, alone = _predict(model, None, seconds)
-    cpu_alone = time.process_time() - began
-    shadow = ShadowRun(Shadow(folder, 0, "shadow", {}, release.digest), DECLARED)
-    try:
-        _predict(model, shadow, WARM_SECONDS)
-        assert shadow.process is not None, "its thread has had seconds to start it"
-        began, other_began = time.process_time(), _cpu_seconds(shadow.process.pid)
-        active_seconds, beside = _predict(model, shadow, seconds)
+    (other := folder.with_name("other")).mkdir()
+    (other / GRAPH).symlink_to(folder.absolute() / GRAPH)
+    for each in (folder, other):
+        (each / MANIFEST).write_text(json.dumps({"version": 0}))
+    folder.with_name(CURRENT).symlink_to(folder.name)
+    active = ActiveModel(folder.parent)
+    with ModelRunner(active, None) as runner:
+        _predict(runner, 1)
+        first, without = active.model, _private_bytes("self")
+        assert first is not None, "its graph was written"
+        active.model = model = _TimedModel(first.release)
+        _predict(runner, 1)
+        own_bytes = _private_bytes("self") - without
+        began, model.cpu_seconds = time.process_time(), 0.0
+        alone = _predict(runner, seconds)
+        cpu_alone, own_seconds = time.process_time() - began, model.cpu_seconds
+        folder.with_name(SHADOW).symlink_to(other.name)
+        _predict(runner, WARM_SECONDS)
+        runner.flush()
+        process = runner._shadow.process if runner._shadow else None
+        assert process is not None, "it has answered"
+        began, other_began, model.cpu_seconds = time.process_time(), _cpu_seconds(process.pid), 0.0
+        beside = _predict(runner, seconds)
+        runner.flush()
         # The active model's own time varies between the two runs, and is no cost of the shadow.
-        in_application = (time.process_time() - began - active_seconds) - (cpu_alone - own_seconds)
-        added_seconds = in_application + _cpu_seconds(shadow.process.pid) - other_began
-        added_bytes = _private_bytes(str(shadow.process.pid))
-    finally:
-        shadow.close()
+        overhead = time.process_time() - began - model.cpu_seconds - (cpu_alone - own_seconds)
+        added_seconds = overhead + _cpu_seconds(process.pid) - other_began
+        added_bytes = _private_bytes(str(process.pid))
     windows = seconds * DECLARED.rate
     return {
         "own_ms_per_window": 1000 * own_seconds / windows,
@@ -80,20 +87,27 @@ def measure(folder: Path, seconds: int) -> Results:
     }
 
 
-def _predict(model: Model, shadow: ShadowRun | None, seconds: int) -> tuple[float, float]:
-    """Predict for a time; return the model's CPU seconds, and the 95th percentile of latency."""
-    rng, cpu_seconds, latencies, start = np.random.default_rng(0), 0.0, [], time.monotonic()
+class _TimedModel(Model):
+    cpu_seconds = 0.0
+
+    def _run(self, inputs: Arrays) -> Arrays:
+        began = time.thread_time()
+        outputs = super()._run(inputs)
+        self.cpu_seconds += time.thread_time() - began
+        return outputs
+
+
+def _predict(runner: ModelRunner, seconds: int) -> float:
+    """Predict and observe for a time; return the 95th percentile of the latency."""
+    rng, latencies, start = np.random.default_rng(0), [], time.monotonic()
     for row in range(int(seconds * DECLARED.rate)):
         time.sleep(max(0.0, start + row / DECLARED.rate - time.monotonic()))
         window = rng.random((DECLARED.window, len(DECLARED.signals)), np.float32)
-        at, cpu_at = time.monotonic(), time.thread_time()
-        prediction = model.predict(at, window)
-        cpu_seconds += time.thread_time() - cpu_at
-        prediction = replace(prediction, outcomes=(Outcome(at, 0.0, 1.0),))
-        if shadow is not None:
-            shadow.add(prediction)
+        at = time.monotonic()
+        runner.predict(window, key=row)
+        runner.observe(row, 1.0)
         latencies.append(time.monotonic() - at)
-    return cpu_seconds, float(np.quantile(latencies, 0.95))
+    return float(np.quantile(latencies, 0.95))
 
 
 def _cpu_seconds(pid: int) -> float:

@@ -138,7 +138,7 @@ def test_it_follows_releases_and_a_rollback_without_losing_a_window(app):
 
 
 def test_a_shadow_runs_in_its_own_process_which_may_hang_or_die(app, monkeypatch):
-    monkeypatch.setattr(shadow_run, "REPORT_SECONDS", 0.1)
+    monkeypatch.setattr(shadow_run, "ROUND_SECONDS", 0.1)
     monkeypatch.setattr(shadow_run, "RESTART_SECONDS", 0.3)
     started, start = [], subprocess.Popen
     monkeypatch.setattr(

@@ -1,0 +1,103 @@
+"""Fits an application's arrays to the inputs and outputs that a graph declares."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hetertrain.errors import SettingsError
+from hetertrain.inference.shadow_process import Tensors
+
+Arrays = Mapping[str, Any]
+UNNAMED = ""
+"""Stands for the name of a graph's only input."""
+_DTYPES = {"float": "float32", "string": "object"}
+"""The ONNX types that NumPy names differently."""
+
+
+class Interface(NamedTuple):
+    """A graph's inputs and outputs."""
+
+    inputs: Tensors
+    outputs: Tensors
+
+    def feed(self, given: Arrays) -> tuple[Arrays, bool]:
+        """Return the inputs in the graph's dtypes, and whether a batch axis was added to them.
+
+        Raises:
+            ValueError: a name, shape or dtype does not fit.
+        """
+        if UNNAMED in given and len(self.inputs) == 1:
+            given = dict.fromkeys(self.inputs, given[UNNAMED])
+        if given.keys() != self.inputs.keys():
+            raise ValueError(f"the model takes a dict of the inputs {', '.join(self.inputs)}")
+        is_single = all(given[n].ndim + 1 == len(shape) for n, (_, shape) in self.inputs.items())
+        feed = {}
+        for name, (kind, shape) in self.inputs.items():
+            array = given[name][None] if is_single else given[name]
+            if not _shapes_agree(shape, array.shape or (-1,)):
+                raise ValueError(f"the input {name} takes {shape}, not {given[name].shape}")
+            feed[name] = cast = array.astype(_DTYPES.get(kind, kind), copy=False)
+            if cast is not array and cast.dtype.kind in "biu" and (cast != array).any():
+                raise ValueError(f"the input {name} takes {kind}, not {array.dtype}")
+        return feed, is_single
+
+    def has_outputs_of(self, other: Interface) -> bool:
+        """Tell whether this graph has each output of another, in the same shape."""
+        return all(
+            name in self.outputs and _shapes_agree(shape, self.outputs[name][1])
+            for name, (_, shape) in other.outputs.items()
+        )
+
+
+def _shapes_agree(one: Sequence[int | None], other: Sequence[int | None]) -> bool:
+    if not (one and other):  # onnxruntime gives an unknown rank as no axes.
+        return True
+    sizes = zip(one, other, strict=False)
+    return len(one) == len(other) and all(a == b or None in (a, b) for a, b in sizes)
+
+
+def as_arrays(inputs: Any) -> Arrays:
+    """Return an application's inputs by name; raises ``SettingsError`` if they are no arrays."""
+    named = inputs if isinstance(inputs, Mapping) else {UNNAMED: inputs}
+    try:
+        arrays = {name: np.asarray(each) for name, each in named.items()}
+        for each in arrays.values():
+            if each.dtype.hasobject and not all(isinstance(item, str) for item in each.flat):
+                raise TypeError("a value is neither a number nor a string")
+    except (TypeError, ValueError, RuntimeError) as error:  # The last is torch's.
+        raise SettingsError(f"predict takes an array, or a dict of arrays: {error}") from error
+    return arrays
+
+
+def is_finite(value: Any) -> bool:
+    """Tell whether an array, or a list of numbers, is free of NaN and infinity."""
+    if isinstance(value, list | tuple):
+        return all(map(is_finite, value))
+    array = np.asarray(value)
+    return array.dtype.kind != "f" or bool(np.isfinite(array).all())
+
+
+def checked_outputs(names: Iterable[str], results: Iterable[Any], *, is_single: bool) -> Arrays:
+    """Name a graph's results; raises ``ValueError`` if one is not finite."""
+    outputs = dict(zip(names, results, strict=True))
+    for name, result in outputs.items():
+        if not is_finite(result):
+            raise ValueError(f"the output {name} is not finite")
+    return without_batch(outputs) if is_single else outputs
+
+
+def without_batch(outputs: Arrays) -> Arrays:
+    """Remove the batch axis from the outputs for one example."""
+    return {
+        name: each[0 if each.shape[:1] == (1,) else ()] if isinstance(each, np.ndarray) else each
+        for name, each in outputs.items()
+    }
+
+
+def copied(values: Arrays) -> Arrays:
+    """Copy the tensors among inputs or outputs, since the application may write to its own."""
+    arrays = {name: np.array(each) for name, each in values.items() if not isinstance(each, list)}
+    return {name: a.astype(str) if a.dtype.hasobject else a for name, a in arrays.items()}

@@ -1,0 +1,166 @@
+"""Keeps the outputs of predictions until their truth arrives: first in memory, then on disk.
+
+A truth that comes quickly costs no write. The rest is saved in one transaction every few seconds,
+within an allowance of bytes that protects the flash. ``add`` never waits for the disk.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import zlib
+from collections import OrderedDict
+from collections.abc import Collection
+from dataclasses import dataclass
+
+import msgpack
+import numpy as np
+
+from hetertrain.errors import StoreError
+from hetertrain.inference.background import Warnings
+from hetertrain.inference.error_reports import Subject
+from hetertrain.inference.interface import Arrays
+from hetertrain.inference.pending_file import PendingFile
+from hetertrain.inference.shadow_run import Answer
+
+SAVE_SECONDS = 3.0
+MEMORY_BYTES_MAX, ENTRY_BYTES = 1 << 26, 1024
+BURST_BYTES, BYTES_PER_SECOND = 1 << 24, 1 << 14
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """A prediction that awaits its truth."""
+
+    subject: Subject
+    outputs: Arrays
+    """The active model's; empty if it has failed."""
+    answer: Answer | None
+    is_reported: bool
+    """Whether the active model's failure has been reported already."""
+    is_saved: bool = False
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the shadow has nothing more to add."""
+        return self.answer is None or self.answer.done()
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the memory that both models' outputs take."""
+        return ENTRY_BYTES + 2 * sum(int(each.nbytes) for each in self.outputs.values())
+
+    def to_bytes(self) -> bytes:
+        """Encode the entry. zlib adds the checksum that SQLite lacks."""
+        other = self.answer.result() if self.answer and self.answer.done() else None
+        sides = [
+            side and {name: (a.dtype.str, a.shape, a.tobytes()) for name, a in side.items()}
+            for side in (self.outputs, other)
+        ]
+        return zlib.compress(msgpack.packb((self.subject, self.is_reported, sides)), 1)
+
+    @classmethod
+    def from_bytes(cls, content: bytes) -> Entry:
+        """Undo ``to_bytes``; raises ``StoreError`` if they are damaged."""
+        try:
+            subject, is_reported, sides = msgpack.unpackb(zlib.decompress(content), use_list=False)
+            outputs, other = (
+                side and {n: np.frombuffer(b, t).reshape(s).copy() for n, (t, s, b) in side.items()}
+                for side in sides
+            )
+            (answer := Answer()).set_result(other)
+            return cls(Subject(*subject), outputs, answer, is_reported, is_saved=True)
+        except (zlib.error, TypeError, ValueError) as error:
+            raise StoreError(f"a stored prediction is damaged: {error}") from error
+
+
+class Pending:
+    """The entries by key; without a ``file``, only in memory. One thread at a time may ``save``."""
+
+    def __init__(self, file: PendingFile | None, warn: Warnings) -> None:
+        self._file, self._warn, self._lock = file, warn, threading.Lock()
+        self._entries: OrderedDict[str, Entry] = OrderedDict()
+        self._unsaved: dict[str, float] = {}
+        """When each entry was added whose final form is still to be written."""
+        self._gone: set[str] = set()
+        """The keys that are still to be deleted from the file."""
+        self._size_bytes, self._allowance_bytes, self._saved_at = 0, 0.0, -math.inf
+
+    def __bool__(self) -> bool:
+        return bool(self._entries or (self._file and self._file.has_rows))
+
+    def add(self, key: str, entry: Entry, now: float) -> None:
+        """Keep an entry in place of any other with this key."""
+        with self._lock:
+            self._forget(key)
+            while self._entries and self._size_bytes + entry.size_bytes > MEMORY_BYTES_MAX:
+                self._forget(next(iter(self._entries)))
+                self._warn("predictions_dropped", "too many outputs in memory await their truth")
+            self._entries[key], self._unsaved[key] = entry, now
+            self._size_bytes += entry.size_bytes
+
+    def find(self, keys: Collection[str]) -> dict[str, Entry]:
+        """Return the entries of those keys that have one."""
+        with self._lock:
+            found = {key: self._entries[key] for key in keys if key in self._entries}
+            missing = [key for key in keys if key not in found and key not in self._gone]
+        try:
+            for key, content in self._file.read(missing).items() if self._file and missing else ():
+                found[key] = Entry.from_bytes(content)
+        except StoreError as error:
+            self._warn("predictions_not_read", error)
+        return found
+
+    def remove(self, key: str) -> None:
+        """Forget a key, so that no truth counts twice."""
+        with self._lock:
+            self._forget(key)
+            if self._file and len(self._gone) < MEMORY_BYTES_MAX // ENTRY_BYTES:
+                self._gone.add(key)
+
+    def save(self, now: float, *, is_forced: bool = False) -> None:
+        """Bring the file up to date, if that is due. What cannot be written stays in memory."""
+        if self._file is None or not (is_forced or now >= self._saved_at + SAVE_SECONDS):
+            return
+        earned_bytes, self._saved_at = (now - self._saved_at) * BYTES_PER_SECOND, now
+        self._allowance_bytes = min(BURST_BYTES, self._allowance_bytes + earned_bytes)
+        with self._lock:
+            due = {
+                k: self._entries[k] for k, t in self._unsaved.items() if is_forced or t < now - 1
+            }
+            gone = set(self._gone)
+        complete = {key for key, entry in due.items() if entry.is_complete}
+        new = self._encoded({k: each for k, each in due.items() if not each.is_saved})
+        changed = self._encoded({k: due[k] for k in complete if due[k].is_saved})
+        try:
+            is_needed = new or changed or (gone and self._file.has_rows)
+            if is_needed and self._file.write(gone, new, changed):
+                self._warn("predictions_dropped", "too many outputs on disk await their truth")
+        except StoreError as error:
+            self._warn("predictions_not_saved", error)
+            return
+        with self._lock:
+            # A key that was observed during the write has yet to be deleted.
+            self._gone -= gone - (new.keys() - self._entries.keys())
+            for key in (key for key in due if self._entries.get(key) is due[key]):
+                due[key].is_saved |= key in new
+                if not due[key].is_saved:
+                    del self._unsaved[key]
+                elif key in complete:
+                    self._forget(key)
+
+    def _encoded(self, entries: dict[str, Entry]) -> dict[str, bytes]:
+        rows = {}
+        for key, entry in entries.items():
+            if self._allowance_bytes > 0 and len(content := entry.to_bytes()) <= BURST_BYTES:
+                rows[key] = content
+                self._allowance_bytes -= len(content)
+            else:
+                reason = "so many outputs would wear the disk: give fewer predictions a key"
+                self._warn("predictions_not_saved", reason, "allowance")
+        return rows
+
+    def _forget(self, key: str) -> None:
+        self._unsaved.pop(key, None)
+        if (entry := self._entries.pop(key, None)) is not None:
+            self._size_bytes -= entry.size_bytes

@@ -1,0 +1,117 @@
+"""A bounded SQLite table of bytes by key, which several applications share.
+
+An application of another user can neither create nor delete a file beside it. So the agent makes
+the database and its journal, and both are only ever truncated. Each use opens the database anew
+under a file lock, which makes it safe to empty the files while applications run.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+from hetertrain.errors import StoreError
+from hetertrain.ota.released import PENDING, PENDING_JOURNAL
+
+FILE_BYTES_MAX = 1 << 25
+LOCK_SECONDS = 5.0
+# Without the exclusive mode, the recovery from a power cut would try to delete the journal.
+_OPEN = """PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = TRUNCATE;
+PRAGMA temp_store = MEMORY; CREATE TABLE IF NOT EXISTS pending (key TEXT UNIQUE, content BLOB)"""
+_USED_BYTES = """SELECT (page_count - freelist_count) * page_size
+FROM pragma_page_count, pragma_freelist_count, pragma_page_size"""
+_DROP_OLDEST = "DELETE FROM pending WHERE rowid = (SELECT min(rowid) FROM pending)"
+
+
+class PendingFile:
+    """The table in a model's folder. Its methods raise ``StoreError``; damage empties it."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / PENDING
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether anything is stored."""
+        with suppress(OSError):
+            return self._path.stat().st_size > 0
+        return False
+
+    def read(self, keys: Iterable[str]) -> dict[str, bytes]:
+        """Return the content of those keys that are stored."""
+        if not self.has_rows:
+            return {}
+        with self._locked(), self._opened() as database:
+            query = "SELECT key, content FROM pending WHERE key = ?"
+            return dict(row for key in keys for row in database.execute(query, (key,)))
+
+    def write(
+        self, gone: Iterable[str], new: Mapping[str, bytes], changed: Mapping[str, bytes]
+    ) -> int:
+        """Delete, insert and update rows at once; return how many old ones had to make room."""
+        room_bytes, num_dropped = FILE_BYTES_MAX - sum(map(len, new.values())), 0
+        with self._locked():
+            with self._opened() as database, database:
+                run = database.execute
+                database.executemany("DELETE FROM pending WHERE key = ?", zip(gone))
+                while run(_USED_BYTES).fetchone()[0] > room_bytes and run(_DROP_OLDEST).rowcount:
+                    num_dropped += 1
+                database.executemany("REPLACE INTO pending VALUES (?, ?)", new.items())
+                for key, content in changed.items():
+                    run("UPDATE pending SET content = ? WHERE key = ?", (content, key))
+                is_empty = not run("SELECT 1 FROM pending LIMIT 1").fetchall()
+            if is_empty:
+                self._truncate()
+        return num_dropped
+
+    def erase(self) -> None:
+        """Empty the database and its journal."""
+        with self._locked():
+            self._truncate()
+
+    def _truncate(self) -> None:
+        for path in (self._path.with_name(PENDING_JOURNAL), self._path):
+            with open(path, "wb", opener=_without_links) as file:
+                os.fsync(file.fileno())
+
+    @contextmanager
+    def _opened(self) -> Iterator[sqlite3.Connection]:
+        try:
+            # Our own lock is held, with which SQLite's would conflict on some systems.
+            address = f"{self._path.absolute().as_uri()}?nolock=1"
+            with closing(sqlite3.connect(address, uri=True)) as database:
+                database.executescript(_OPEN)
+                yield database
+        except (sqlite3.Error, UnicodeDecodeError) as error:
+            code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
+            if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR):
+                self._truncate()
+            raise StoreError(f"cannot use {self._path}: {error}") from error
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        import fcntl  # Windows lacks it, and must be able to import this module.
+
+        deadline = time.monotonic() + LOCK_SECONDS
+        try:
+            with open(self._path, "ab", opener=_without_links) as file:
+                while time.monotonic() < deadline:
+                    with suppress(BlockingIOError):
+                        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                        break
+                    time.sleep(0.002)
+                else:
+                    raise TimeoutError("another process keeps it locked")
+                try:
+                    yield
+                finally:  # A forked child may hold the descriptor too.
+                    fcntl.flock(file, fcntl.LOCK_UN)
+        except OSError as error:
+            raise StoreError(f"cannot use {self._path}: {error}") from error
+
+
+def _without_links(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NOFOLLOW, 0o666)
