@@ -89,13 +89,14 @@ class ReleaseState(Message):
     release: Digest
     """SHA-256 of its manifest."""
     state: Name
-    """``downloading``, ``ready``, ``waiting`` (for the owner's rule), ``in_use``, ``damaged``,
-    ``replaced``, ``taken_back``, ``refused``, ``undisclosed``, ``shadow`` or ``no_shadow``.
-    """
+    """A ``Standing``."""
     why: ShortText = ""
-    """The reason in words. The cloud recognises the prefixes ``failed: ``, ``no reports lately: ``,
-    ``it lacks a signal: `` and ``its owner accepts ``, the ending ``the control plane took it
-    back``, and anywhere ``there is nothing to compare it with`` or ``asked for is``."""
+    """The reason in words. Without ``codes``, the cloud recognises the prefixes ``failed: ``, ``no
+    reports lately: ``, ``it lacks a signal: `` and ``its owner accepts ``, the ending ``the control
+    plane took it back``, and anywhere ``there is nothing to compare it with`` or ``asked for
+    is``."""
+    codes: Count = field(default=0, metadata=SPARSE)
+    """The sum of each ``ReasonCode`` that applies. A reader ignores unknown ones."""
     is_good: bool | None = None
     """What the vehicle found by the release's rule; None: it is too early to say."""
     reports: Count = 0

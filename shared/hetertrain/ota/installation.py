@@ -29,25 +29,15 @@ files of its packages follow from its orders alone, so it may use them too.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
-from pydantic import BaseModel
-
-from hetertrain.core.messages import ReleaseState
 from hetertrain.core.retry import retry_seconds
 from hetertrain.ota.probation import Trial
-from hetertrain.ota.release import (
-    FAILED,
-    LACKS_SIGNAL,
-    NO_SHADOW,
-    RECALLED,
-    SHADOW,
-    UNCHECKED,
-    Manifest,
-    WatchRule,
-)
-from hetertrain.ota.shadow import Paired, PairReport, Pairs
+from hetertrain.ota.progress import Inventory, Progress, Report
+from hetertrain.ota.release import Manifest
+from hetertrain.ota.shadow import PairReport
+from hetertrain.ota.standing import NO_REASON, ReasonCode, Why
 from hetertrain.ota.ways import choose_ways, span_name
 
 SAVE_SECONDS = 30.0
@@ -57,32 +47,8 @@ VERIFY_SECONDS = 86_400.0
 RETELL_SECONDS = 120.0
 """After an order, past verdicts are repeated for this long: the cloud may lack them."""
 TRIALS_MAX, RECALLS_MAX = 8, 32
-WHY_CHARACTERS_MAX = 128
-_NOTED = ("downloading", "ready", "waiting", "in_use")
-"""The states in which an offer's reason also says what is wrong with its signals."""
 Packed = Mapping[str, tuple[str | None, str]]
 """How each file comes, by its SHA-256: the file that it is a difference to, and what is fetched."""
-Report = tuple[str, Mapping[str, float]]
-
-
-class Progress(BaseModel):
-    """What a vehicle remembers of one job's releases, each by the SHA-256 of its manifest."""
-
-    used: list[str] = []
-    """The latest last."""
-    trials: dict[str, Trial] = {}
-    recalled: list[str] = []
-    """Taken back by the control plane, and never used again."""
-    withdrawn: str = ""
-    """The release that the vehicle went back from last."""
-    fetching: list[str] = []
-    """Files whose downloads are kept over a restart."""
-    fetched: str = ""
-    """The last offer that a vehicle which hides its verdicts has installed."""
-    reports_read: tuple[int, int] = (0, 0)
-    """Length and CRC-32 of the reports that are counted here and still in their file."""
-    pairs: Pairs | None = None
-    """The last shadow's comparison."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +60,8 @@ class Offer:
     """The manifest as it was signed."""
     manifest: Manifest
     packed: Sequence[tuple[str, str | None, str]]
-    refusal: str = ""
-    """Why it is not trusted; empty: it is."""
+    refusal: Why = NO_REASON
+    """Why the vehicle does not trust or want it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,23 +73,6 @@ class Order:
     unfit: Sequence[str] | None = None
     """The releases that an older offer replaces; None: any."""
     shadow: Offer | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Inventory:
-    """What is on the disk."""
-
-    current: str = ""
-    whole: Mapping[str, Manifest] = field(default_factory=dict)
-    """The releases in which every byte is as it was signed."""
-    files: Mapping[str, str] = field(default_factory=dict)
-    """The relative path of each intact file, by its SHA-256."""
-    folders: frozenset[str] = frozenset()
-    """Of all releases, damaged and half-made ones included."""
-    shadow: str = ""
-    """The release that the link ``shadow`` leads to."""
-    activated: frozenset[str] = frozenset()
-    """The whole releases that are marked as having been in use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,19 +140,19 @@ class Installation:
         """Whether the disk was looked at since the start."""
         self.package_files: Mapping[str, str] = {}
         """The paths of further bases, by ``span_name``; the driver keeps it up to date."""
-        self.signal_note, self.awaits_signals = "", False
+        self.signal_note, self.awaits_signals = NO_REASON, False
         """What is wrong with the offer's signals, and whether that prevents its activation; the
         driver keeps both up to date."""
-        self._order: Order | None = None
+        self.order: Order | None = None
         self._pending: Effect | None = None
         self._is_fresh = False
         """Nothing has happened since the last ``Verify``."""
         self._must_save, self._may_save = not is_saved, False
-        self._save_at = self._verify_at = self._retell_until = 0.0
+        self._save_at = self._verify_at = self.retell_until = 0.0
         self._failures: dict[type[Effect], tuple[str, float, int]] = {}
         """By kind of effect: why it failed, when it is tried again, and its failures in a row."""
         self._avoids_differences = False
-        self._waits_for = ""
+        self.waits_for = ""
 
     @property
     def is_saved(self) -> bool:
@@ -211,82 +160,34 @@ class Installation:
         pending = self._pending
         return not self._must_save and not (isinstance(pending, Save) and pending.is_decisive)
 
+    @property
+    def failure(self) -> str:
+        """Why an effect has failed and awaits its retry; empty if none has."""
+        return next((text for text, _, _ in self._failures.values()), "")
+
     def take(self, order: Order, now: float) -> None:
         """Take the newest order."""
-        last = self._order
+        last = self.order
         if last is None or (last.offer, last.shadow) != (order.offer, order.shadow):
             self._failures.pop(Install, None)
             self._avoids_differences = False
-        self._order, self._retell_until = order, now + RETELL_SECONDS
+        self.order, self.retell_until = order, now + RETELL_SECONDS
         known = self.progress.recalled
         if news := [name for name in order.recalled if name not in known]:
             self.progress.recalled, self._must_save = [*known, *news][-RECALLS_MAX:], True
 
-    def pass_time(self, seconds: float) -> None:
-        """Count powered time for the release in use, and for its shadow."""
-        if (trial := self._running()) is not None:
-            trial.pass_time(seconds)
-        if (pairs := self._pairs(self.disk.shadow, self.disk.current)) is not None:
-            pairs.pass_time(seconds)
-
     def report(self, reports: Iterable[Report | PairReport]) -> None:
-        """Take what the vehicle's program has measured."""
-        current, trials, trial = self.disk.current, self.progress.trials, self._running()
+        """Count what the application has measured."""
+        verdicts = self.progress.verdicts()
         for report in reports:
-            if isinstance(report, PairReport):
-                self._add_pair(report)
-                continue
-            name, metrics = report
-            if trial is not None and (not metrics or self._watched(current) in metrics):
-                trial.dead_seconds = 0.0
-            # What damaged files answer says nothing about their release.
-            if metrics and name in self.disk.whole:
-                # The program may be faster than the ``Verify`` that follows a switch.
-                verdict = trials.setdefault(name, Trial()).is_good
-                trials[name].add(metrics, self._watched(name))
-                self._must_save |= trials[name].is_good != verdict
-                self._may_save = True
-
-    def _add_pair(self, report: PairReport) -> None:
-        """Count a pair of the present two releases. Other releases begin a new comparison."""
-        shadow, current = names = self.disk.shadow, self.disk.current
-        if report[:2] == names and all(name in self.disk.whole for name in names):
-            new = Pairs(shadow=shadow, active=current, metric=self._watched(shadow))
-            self.progress.pairs, self._may_save = self._pairs(*names) or new, True
-            self.progress.pairs.add(report.metrics)
-
-    def _pairs(self, shadow: str, active: str) -> Pairs | None:
-        pairs = self.progress.pairs
-        return pairs if pairs and (pairs.shadow, pairs.active) == (shadow, active) else None
-
-    def _paired(self, shadow: str, active: str) -> Paired | None:
-        pairs = self._pairs(shadow, active)
-        return pairs.paired(self.disk.whole[shadow].reports) if pairs else None
-
-    def _is_proven(self, name: str) -> bool:
-        """Tell whether a release has met its rule as the shadow of the one before it."""
-        paired, rule = self._paired(name, "".join(self._earlier()[:1])), self._rule(name)
-        return paired is not None and rule is not None and paired.meets(rule)
+            self._may_save |= self.progress.add(report, self.disk)
+        self._must_save |= self.progress.verdicts() != verdicts
 
     def judge(self) -> None:
-        """Judge the release in use, once all reports so far are taken."""
-        current, trial = self.disk.current, self._running()
-        if trial is None:
-            return
-        if trial.is_good is None:
-            manifest, before = self.disk.whole[current], self._trial_before()
-            found = trial.judge(manifest, before, is_proven=self._is_proven(current))
-            trial.is_good, trial.why = found.is_good, found.why
-            self._must_save |= found.is_good is not None
-            self._may_save = True
-        if trial.is_good and (rule := self._rule(current)):
-            trial.fix_baseline(rule, self._trial_before())
-
-    def _trial_before(self) -> Trial:
-        """Return the latest earlier trial that has the metric of the release in use."""
-        measured = (self.progress.trials[name] for name in self._earlier())
-        metric = self._watched(self.disk.current)
-        return next((each for each in measured if metric in each.means), Trial())
+        """Judge the release in use, once all reports so far are counted."""
+        verdicts = self.progress.verdicts()
+        self._may_save |= self.progress.judge(self.disk)
+        self._must_save |= self.progress.verdicts() != verdicts
 
     def next(self, refusal: str, has_file: Callable[[str], bool], now: float) -> Effect | None:
         """Return what to do now. ``refusal``: the owner's rule that forbids a switch."""
@@ -336,14 +237,14 @@ class Installation:
         if now >= self._verify_at:
             yield Verify()
             return
-        offer, packed, target = self._to_install(), self._missing(), self._target()
+        offer, packed, target = self.to_install(), self._missing(), self._target()
         lacks = [file for _, file in packed.values()]
-        if self._order is not None and lacks != self.progress.fetching:
+        if self.order is not None and lacks != self.progress.fetching:
             self.progress.fetching, self._must_save = lacks, True
         if (self._must_save or now >= self._save_at) and (save := self.unsaved()):
             yield save
         current = self.disk.current
-        self._waits_for = refusal if target != current else ""
+        self.waits_for = refusal if target != current else ""
         if target == current:
             self._failures.pop(Switch, None)
         elif not refusal and self._may_switch(now):
@@ -373,7 +274,7 @@ class Installation:
         if self._hides_verdicts and not progress.fetched and whole:
             progress.fetched = max(whole, key=lambda name: whole[name].rank)
         last = progress.used[-1] if progress.used else ""
-        if last not in (current, progress.withdrawn) and self._is_barred(last):
+        if last not in (current, progress.withdrawn) and self.progress.is_barred(last):
             progress.withdrawn, self._must_save = last, True
         if current and current != last:
             progress.used = [*(name for name in progress.used if name != current), current]
@@ -390,61 +291,43 @@ class Installation:
         has_run = trial.seconds > 0 or trial.is_good is not None
         return has_run or name in (self.disk.current, *self.disk.activated)
 
-    def _running(self) -> Trial | None:
-        current = self.disk.current
-        return self.progress.trials[current] if current in self.disk.whole else None
-
-    def _rule(self, name: str) -> WatchRule | None:
-        watch = self.disk.whole[name].watch
-        return WatchRule.parse(watch) if watch else None
-
-    def _watched(self, name: str) -> str:
-        return rule.metric if (rule := self._rule(name)) else ""
-
-    def _verdict(self, name: str) -> bool | None:
-        trial = self.progress.trials.get(name)
-        return None if trial is None else trial.is_good
-
-    def _is_barred(self, name: str) -> bool:
-        return name in self.progress.recalled or self._verdict(name) is False
-
     def _is_usable(self, name: str) -> bool:
-        return name in self.disk.whole and not self._is_barred(name)
-
-    def _earlier(self) -> list[str]:
-        """Return the releases that were in use and have nothing against them, the latest first."""
-        others = (name for name in reversed(self.progress.used) if name != self.disk.current)
-        return [name for name in others if not self._is_barred(name)]
+        return name in self.disk.whole and not self.progress.is_barred(name)
 
     def _ways_back(self) -> list[str]:
-        return [name for name in self._earlier() if name in self.disk.whole]
+        return [name for name in self.progress.earlier(self.disk) if name in self.disk.whole]
 
-    def _refusal(self, offer: Offer) -> str:
-        current, unfit = self.disk.current, self._order.unfit if self._order else None
+    def refusal_of(self, offer: Offer) -> Why:
+        """Return why the vehicle refuses an offer, if it does."""
+        current, unfit = self.disk.current, self.order.unfit if self.order else None
         stays = self._is_usable(current) and unfit is not None and current not in unfit
         if stays and offer.manifest.rank < self.disk.whole[current].rank:
-            return "a newer release is in use, which nobody has taken back"
+            return Why("a newer release is in use, which nobody has taken back")
         return offer.refusal
 
     def _wanted(self) -> Offer | None:
-        offer = None if self._order is None else self._order.offer
-        return None if not offer or self._is_barred(offer.name) or self._refusal(offer) else offer
+        offer = None if self.order is None else self.order.offer
+        return (
+            None
+            if not offer or self.progress.is_barred(offer.name) or self.refusal_of(offer)
+            else offer
+        )
 
     def _wanted_shadow(self) -> Offer | None:
-        shadow = self._order.shadow if self._order and self._allows_shadows else None
+        shadow = self.order.shadow if self.order and self._allows_shadows else None
         if shadow is None or shadow.refusal or shadow.name == self.disk.current:
             return None
-        return None if self._is_barred(shadow.name) else shadow
+        return None if self.progress.is_barred(shadow.name) else shadow
 
     def _shadow_target(self) -> str:
         """Return the release that should be the shadow; without an order, the last one stays."""
-        name = self.disk.shadow if self._order is None and self._allows_shadows else ""
+        name = self.disk.shadow if self.order is None and self._allows_shadows else ""
         name = shadow.name if (shadow := self._wanted_shadow()) else name
         return name if self._is_usable(name) and name != self.disk.current else ""
 
     def _target(self) -> str:
         """Return the release that should be in use, of those that are here; empty: none."""
-        current, offer, order = self.disk.current, self._wanted(), self._order
+        current, offer, order = self.disk.current, self._wanted(), self.order
         offer = None if self.awaits_signals else offer
         if offer is not None and offer.name in self.disk.whole:
             return offer.name
@@ -452,9 +335,9 @@ class Installation:
             return current
         if ways_back := self._ways_back():
             return ways_back[0]
-        if not self._is_barred(current):
+        if not self.progress.is_barred(current):
             return current
-        if self._verdict(current) is False and not self._earlier():
+        if self.progress.verdict(current) is False and not self.progress.earlier(self.disk):
             return ""  # Its signed rule orders the vehicle back to where it was.
         if order is None or offer is not None:
             return current  # Until its replacement is here.
@@ -465,20 +348,23 @@ class Installation:
         """Return the release in use, the one before, the last good one, the next and the shadow."""
         ways_back, coming = self._ways_back(), (self._wanted(), self._wanted_shadow())
         kept = {self.disk.current, self.disk.shadow, *ways_back[:1]}
-        if not (self._is_usable(self.disk.current) and self._verdict(self.disk.current)):
-            kept.update([name for name in ways_back if self._verdict(name)][:1] or ways_back[-1:])
-        if self._order is None:
-            kept.update(name for name in self.disk.whole if not self._is_barred(name))
+        if not (self._is_usable(self.disk.current) and self.progress.verdict(self.disk.current)):
+            kept.update(
+                [name for name in ways_back if self.progress.verdict(name)][:1] or ways_back[-1:]
+            )
+        if self.order is None:
+            kept.update(name for name in self.disk.whole if not self.progress.is_barred(name))
         if self._hides_verdicts:
             kept.add(self.progress.fetched)
         return kept | {each.name for each in coming if each is not None}
 
-    def _to_install(self) -> Offer | None:
+    def to_install(self) -> Offer | None:
+        """Return the release whose files the vehicle needs next, if any."""
         if not self._hides_verdicts:
-            is_useless = self.awaits_signals and self.signal_note.startswith(LACKS_SIGNAL)
+            is_useless = self.awaits_signals and ReasonCode.LACKS_SIGNAL in self.signal_note.codes
             wanted = None if is_useless else self._wanted(), self._wanted_shadow()
             return next((o for o in wanted if o and o.name not in self.disk.whole), None)
-        offer = None if self._order is None else self._order.offer
+        offer = None if self.order is None else self.order.offer
         if offer is None or offer.refusal or offer.name in self.progress.recalled:
             return None
         is_here = offer.name == self.progress.fetched and offer.name in self.disk.whole
@@ -497,102 +383,9 @@ class Installation:
         return {**self.package_files, **sources, **{span_name(f): p for f, p in sources.items()}}
 
     def _missing(self) -> Packed:
-        if (offer := self._to_install()) is None:
+        if (offer := self.to_install()) is None:
             return {}
         wanted = {file.sha256 for file in offer.manifest.files.values()} - self._sources().keys()
         return choose_ways(
             offer.packed, wanted, None if self._avoids_differences else self._bases()
         )
-
-    def states(self, download: str, now: float) -> list[ReleaseState]:
-        """Return what to tell the cloud, the most important first. ``download``: how that goes."""
-        offer, progress = self._order.offer if self._order else None, self.progress
-        names = [offer.name if offer else "", self.disk.current, progress.withdrawn]
-        if now < self._retell_until:
-            names += reversed(progress.trials)
-        states = []
-        for name in dict.fromkeys(filter(None, names)) if self.is_verified else ():
-            trial = progress.trials.get(name) or Trial()
-            state, why = self._state(name, trial, download)
-            window = trial.window(self._rule(name)) if state == "in_use" else None
-            if window is not None:
-                # The window replaces the verdict's figures, so heartbeats do not grow.
-                why = UNCHECKED if UNCHECKED in why else ""
-            if offer is not None and name == offer.name and state in _NOTED:
-                # The cloud reads the beginning, and a missing signal also explains a silence.
-                note = self.signal_note
-                is_cause = state == "in_use" and note.startswith(LACKS_SIGNAL)
-                why = "; ".join(filter(None, (note, why) if is_cause else (why, note)))
-            means = trial.means if name in names[:3] else {}
-            states.append(
-                ReleaseState(
-                    release=name,
-                    state=state,
-                    why=why[:WHY_CHARACTERS_MAX],
-                    is_good=trial.is_good,
-                    reports=max((mean.num for mean in trial.means.values()), default=0),
-                    metrics={metric: mean.value for metric, mean in means.items()},
-                    recent=b"" if window is None else window.to_bytes(),
-                )
-            )
-        shadow = self._shadow_state(download) if self.is_verified else None
-        if shadow is not None and shadow.release not in names:
-            states.insert(2, shadow)
-        return states
-
-    def _shadow_state(self, download: str) -> ReleaseState | None:
-        offer, current = self._order.shadow if self._order else None, self.disk.current
-        name = offer.name if offer else self.disk.shadow
-        if not name or self._is_barred(name):
-            return None
-        if offer is not None and offer.refusal:
-            why = offer.refusal[:WHY_CHARACTERS_MAX]
-            return ReleaseState(release=name, state=NO_SHADOW, why=why)
-        if name != self.disk.shadow or name not in self.disk.whole:
-            why = (self._failure() or download)[:WHY_CHARACTERS_MAX]
-            return ReleaseState(release=name, state="downloading", why=why)
-        pairs, paired = self._pairs(name, current), self._paired(name, current)
-        active, why = self.disk.whole.get(current), ""
-        if active is None:
-            why = "no release is active beside it"
-        elif active.input != self.disk.whole[name].input and pairs is None:
-            why = "the active release declares another input"
-        elif paired is None:
-            num = pairs.differences.num + pairs.num_failed if pairs else 0
-            why = f"too few pairs of {self._watched(name) or 'a metric'}: {num}"
-        return ReleaseState(
-            release=name,
-            state=SHADOW,
-            why=why,
-            metrics={pairs.metric: paired.value}
-            if pairs and paired and not paired.has_failed
-            else {},
-            recent=paired.to_bytes() if paired else b"",
-        )
-
-    def _failure(self) -> str:
-        return next((FAILED + text for text, _, _ in self._failures.values()), "")
-
-    def _state(self, name: str, trial: Trial, download: str) -> tuple[str, str]:
-        offer = self._order.offer if self._order else None
-        failure = self._failure()
-        if self._is_barred(name):
-            why = trial.why if trial.is_good is False else RECALLED
-            if name != self.disk.current:
-                return "taken_back", why
-            # The cloud quotes the part after the last semicolon as the reason for a take-back.
-            obstacle = failure or self._waits_for or "it has not switched back yet"
-            return "waiting", f"{obstacle:.80}; {why}"
-        if name == self.disk.current:
-            if name in self.disk.whole:
-                return "in_use", trial.why
-            return "damaged", failure or "its files are not what the manifest says"
-        if offer is None or name != offer.name:
-            return "replaced", trial.why
-        if refusal := self._refusal(offer):
-            return "refused", refusal
-        if self.progress.fetching and self._to_install() is offer:
-            return "downloading", failure or download
-        if self._waits_for or (self.awaits_signals and self.signal_note):
-            return "waiting", "" if self.awaits_signals else self._waits_for
-        return "ready", failure

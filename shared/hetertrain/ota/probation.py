@@ -19,6 +19,7 @@ from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.rules.comparison import holds
 from hetertrain.ota.field_error import RecentError, Window, is_too_undefined
 from hetertrain.ota.release import SILENT, Judgement, Manifest, Mean, WatchRule
+from hetertrain.ota.standing import ReasonCode
 
 BASELINE_ERRORS = 3.0
 """A release's own mean becomes its baseline with this many standard errors of a window to spare."""
@@ -55,6 +56,8 @@ class Trial(BaseModel):
     means: dict[str, Mean] = {}
     is_good: bool | None = None
     why: str = ""
+    codes: int = 0
+    """The ``ReasonCode`` of ``why``."""
     quiet_seconds: float = 0.0
     """Since the last report of the watched metric for this release."""
     dead_seconds: float = 0.0
@@ -87,7 +90,7 @@ class Trial(BaseModel):
                 self.num_undefined += 1
                 least = max(UNDEFINED_MIN, self.means.get(name, Mean()).num + 1)
                 if self.is_good is None and self.num_undefined >= least:
-                    self.is_good, self.why = False, self._undefined_text(name)
+                    self.is_good, self.why, self.codes = False, self._undefined_text(name), 0
 
     def _undefined_text(self, metric: str) -> str:
         num = self.num_undefined + self.means.get(metric, Mean()).num
@@ -182,7 +185,10 @@ class Trial(BaseModel):
         ):
             return Judgement(False, f"no report of {rule.metric} for {self.dead_seconds:.0f} s")
         if self.quiet_seconds > overdue_seconds:
-            return Judgement(None, f"{SILENT}{here.num} of {manifest.reports} of {rule.metric}")
+            text = f"{SILENT}{here.num} of {manifest.reports} of {rule.metric}"
+            return Judgement(None, text, ReasonCode.SILENT)
         if self.seconds < rule.seconds:
-            return Judgement(None, f"{found.why}; {self.seconds / rule.seconds:.1%} of the time")
-        return Judgement(None, found.why)
+            return Judgement(
+                None, f"{found.why}; {self.seconds / rule.seconds:.1%} of the time", found.codes
+            )
+        return Judgement(None, found.why, found.codes)

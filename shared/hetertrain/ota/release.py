@@ -23,6 +23,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from hetertrain.core.messages import NAME_PATTERN, Metrics, Name, ShortText
 from hetertrain.core.rules.comparison import ORDERS, Comparison, holds, split_ending
+from hetertrain.ota.standing import NO_CODE, ReasonCode
 from hetertrain.signals.declaration import SignalInput
 
 MANIFEST_BYTES_MAX = 8192
@@ -37,16 +38,11 @@ SURE_ERRORS = 4.0
 ZERO_ERRORS = 2.0
 """A baseline of zero allows a mean within this many standard errors, which is three misses."""
 SILENT, FAILED, RECALLED = "no reports lately: ", "failed: ", "the control plane took it back"
-"""Protocol: how ``ReleaseState.why`` begins, or for the last one ends. Older gateways would drop a
-field of its own."""
-DECLINED = "its owner accepts "
-"""Protocol: how ``why`` begins where the owner's settings, and no fault, refuse a release."""
-LACKS_SIGNAL = "it lacks a signal: "
-"""Protocol: how ``why`` begins where a vehicle has found that it cannot feed a release."""
+DECLINED, LACKS_SIGNAL = "its owner accepts ", "it lacks a signal: "
 UNCHECKED, CHECKED = "there is nothing to compare it with", "asked for is"
-"""Protocol: what ``why`` contains where a rule's ``current`` has no value, and where it has one."""
-SHADOW, NO_SHADOW = "shadow", "no_shadow"
-"""Protocol: the states of a vehicle that has a release as its shadow, or refuses to."""
+"""These seven phrases of ``ReleaseState.why`` must not change; ``phrases`` says why."""
+SHADOW = "shadow"
+"""The name of the link to the model that runs beside the active one."""
 _OLDER_RULE = re.compile(
     r"[A-Za-z]\w{0,63}\s*(<=|>=|<|>)\s*(\d+(\.\d+)?\s*\*\s*)?(current|-?\d+(\.\d+)?(e-?\d+)?)"
     r"\s+for\s+\d+(\.\d+)?\s*[smhd]"
@@ -85,6 +81,7 @@ class Judgement:
     is_good: bool | None
     """None: it is too early to say."""
     why: str
+    codes: ReasonCode = NO_CODE
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,19 +151,21 @@ class WatchRule:
         is_unchecked = self.limit is None and not before.num
         if here.num < max(reports_min, 1):
             text = f"{here.num} of {reports_min} reports of {self.metric}"
-            return Judgement(None, f"{text}; {UNCHECKED}" if is_unchecked else text)
+            if is_unchecked:
+                return Judgement(None, f"{text}; {UNCHECKED}", ReasonCode.UNCHECKED)
+            return Judgement(None, text)
         if is_unchecked:
             text = f"{self.metric} is {here.value:.4g}; {UNCHECKED}"
-            return Judgement(True if seconds >= self.seconds else None, text)
+            return Judgement(True if seconds >= self.seconds else None, text, ReasonCode.UNCHECKED)
         limit = self.limit_for(before.value)
         if self.limit is None and not before.value and here.num > 1:
             limit += self.worse * ZERO_ERRORS * here.error
         text = f"{self.metric} is {here.value:.4g}, {CHECKED} {self.sign} {limit:.4g}"
         if seconds >= self.seconds:
-            return Judgement(holds(here.value, self.sign, (limit,)), text)
+            return Judgement(holds(here.value, self.sign, (limit,)), text, ReasonCode.CHECKED)
         margin = SURE_ERRORS * here.error if margin is None else margin
         is_sure = not holds(here.value - self.worse * margin, self.sign, (limit,))
-        return Judgement(False if is_sure else None, text)
+        return Judgement(False if is_sure else None, text, ReasonCode.CHECKED)
 
 
 def _number(text: str) -> float:

@@ -13,9 +13,11 @@ from functools import lru_cache
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import RELEASES_MAX
+from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.messages import RECALLED_MAX, Recall, Release, Shadows
-from hetertrain.ota.release import NO_SHADOW, SHADOW, Manifest, ReleaseFile
-from hetertrain.ota.rollout import GONE, PRESENT, Labels, Record, Rollout
+from hetertrain.ota.release import Manifest, ReleaseFile
+from hetertrain.ota.rollout import Labels, Record, Rollout
+from hetertrain.ota.standing import GONE, PRESENT, Standing
 
 PLACEHOLDER_NUMBER = 1 << 31
 """Older agents take a lower number than their own for a take-back."""
@@ -42,7 +44,7 @@ def order_for(
     order, held = VehicleOrder(), dict[str, Rollout]()
     for rollout in rollouts:
         record = records.get(rollout.digest)
-        if rollout.state == "taken_back":
+        if rollout.state == Phase.TAKEN_BACK:
             _recall(order, rollout, node, labels, record)
             continue
         fits = rollout.fits(labels)
@@ -50,14 +52,21 @@ def order_for(
             order.unfit.append(rollout)
         if rollout.is_retired or (record is not None and record.is_against):
             continue
-        has_used = record is not None and (record.is_good or record.state in ("in_use", "damaged"))
+        has_used = record is not None and (
+            record.is_good or record.state in (Standing.IN_USE, Standing.DAMAGED)
+        )
         is_reached = fits and (has_used or rollout.reaches(node))
         if is_reached:
-            told = order.shadows if rollout.state == SHADOW else order.offers
+            told = order.shadows if rollout.state == Phase.SHADOW else order.offers
             told.setdefault(rollout.job, rollout)
-        elif fits and rollout.shadow_frame and record and record.state not in (*GONE, NO_SHADOW):
+        elif (
+            fits
+            and rollout.shadow_frame
+            and record
+            and record.state not in (*GONE, Standing.NO_SHADOW)
+        ):
             order.shadows.setdefault(rollout.job, rollout)  # It keeps the files for its stage.
-        elif has_used and rollout.state != SHADOW:
+        elif has_used and rollout.state != Phase.SHADOW:
             held.setdefault(rollout.job, rollout)
     for job, rollout in held.items():  # Its labels have changed, and nothing else fits.
         order.offers.setdefault(job, rollout)

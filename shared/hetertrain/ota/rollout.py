@@ -29,18 +29,10 @@ from dataclasses import dataclass, replace
 from hetertrain.core.messages import ReleaseState
 from hetertrain.moved import forward_names
 from hetertrain.ota.field_error import FRESH_SECONDS, Window
-from hetertrain.ota.release import (
-    CHECKED,
-    DECLINED,
-    FAILED,
-    LACKS_SIGNAL,
-    NO_SHADOW,
-    RECALLED,
-    SHADOW,
-    SILENT,
-    UNCHECKED,
-    WatchRule,
-)
+from hetertrain.ota.lifecycle import OFFERED, Phase
+from hetertrain.ota.phrases import codes_of
+from hetertrain.ota.release import WatchRule
+from hetertrain.ota.standing import GONE, NO_CODE, PRESENT, ReasonCode, Standing
 
 WORSE_SHARE_MAX = 0.2
 """Of the vehicles that have judged a release; with more, it goes back everywhere."""
@@ -54,11 +46,7 @@ REFRESH_SECONDS = 30.0
 """A record in which only figures change is rewritten this often at most."""
 KEPT = 5
 """A job's complete releases for each set of labels, and its releases that were taken back."""
-OFFERED = ("rolling_out", "complete")
-PRESENT = ("in_use", "waiting", "damaged")
-"""States in which a vehicle may be using a release."""
-GONE = ("taken_back", "replaced")
-UNDISCLOSED = "undisclosed"
+FAULTS = ReasonCode.SILENT | ReasonCode.FAILED
 UNSTAGE = "undisclosed vehicles give no verdict: take it back, and release without --share"
 Labels = Mapping[str, str]
 Fleet = Mapping[str, Labels]
@@ -77,7 +65,7 @@ class Rollout:
     labels: Labels
     shares: Sequence[float]
     vehicles_min: int
-    state: str = "rolling_out"
+    state: Phase = Phase.ROLLING_OUT
     since: float = 0.0
     """When the state or stage began, in seconds."""
     stage: int = 0
@@ -105,7 +93,9 @@ class Record:
     """What one vehicle has said of one release."""
 
     state: str
+    """A ``Standing``, or a state that only a newer agent knows."""
     why: str
+    codes: ReasonCode = NO_CODE
     is_good: bool | None
     reports: int
     metrics: Mapping[str, float]
@@ -124,7 +114,7 @@ class Record:
     @property
     def is_recalled(self) -> bool:
         """Whether the vehicle remembers an order that took the release back."""
-        return self.why.endswith(RECALLED)
+        return ReasonCode.RECALLED in self.codes
 
     @property
     def is_against(self) -> bool:
@@ -134,19 +124,19 @@ class Record:
     @property
     def lacks_signal(self) -> bool:
         """Whether the vehicle has found that it cannot feed the release."""
-        return self.why.startswith(LACKS_SIGNAL)
+        return ReasonCode.LACKS_SIGNAL in self.codes
 
     @property
     def is_declined(self) -> bool:
         """Whether it will give no verdict, since its owner refuses or it lacks a signal."""
-        is_unwanted = self.state == "refused" and self.why.startswith(DECLINED)
-        is_unable = self.state == "waiting" and self.lacks_signal
+        is_unwanted = self.state == Standing.REFUSED and ReasonCode.DECLINED in self.codes
+        is_unable = self.state == Standing.WAITING and self.lacks_signal
         return (is_unwanted or is_unable) and self.is_good is None
 
     @property
     def is_failing(self) -> bool:
         """Whether something in the vehicle needs repair."""
-        is_faulty = self.state == "damaged" or self.why.startswith((SILENT, FAILED))
+        is_faulty = self.state == Standing.DAMAGED or bool(self.codes & FAULTS)
         return is_faulty and self.state not in GONE
 
 
@@ -189,13 +179,17 @@ def hear(
         new = _merged(old, said, now, _is_unchecked(rollouts[digest], old, said, is_first=is_first))
         if is_online or new.is_good != (old.is_good if old else None):
             after[digest] = new
-    settled = {rollouts[digest].job for digest, said in named.items() if said.state == "in_use"}
+    settled = {
+        rollouts[digest].job for digest, said in named.items() if said.state == Standing.IN_USE
+    }
     for digest in records.keys() - named.keys() if is_online else ():
         old, rollout = records[digest], rollouts[digest]
-        is_back = rollout.state == "taken_back" or old.is_against
+        is_back = rollout.state == Phase.TAKEN_BACK or old.is_against
         is_over = rollout.job in settled or (is_back and old.state not in PRESENT)
         if is_over and old.state not in GONE:
-            after[digest] = replace(old, state="taken_back" if is_back else "replaced")
+            after[digest] = replace(
+                old, state=Standing.TAKEN_BACK if is_back else Standing.REPLACED
+            )
     return {d: r for d, r in after.items() if r.state in PRESENT or not rollouts[d].is_retired}
 
 
@@ -207,9 +201,10 @@ def _is_unchecked(
     Older agents stop saying so when they pass it, and the cloud may have missed the trial. It then
     goes by whether the release ``is_first`` under its name in this vehicle.
     """
-    if not rollout.watch or UNCHECKED in said.why:
+    codes = codes_of(said.why, said.codes)
+    if not rollout.watch or ReasonCode.UNCHECKED in codes:
         return True
-    if CHECKED in said.why or WatchRule.parse(rollout.watch).limit is not None:
+    if ReasonCode.CHECKED in codes or WatchRule.parse(rollout.watch).limit is not None:
         return False
     if old is None:
         return is_first
@@ -217,10 +212,11 @@ def _is_unchecked(
 
 
 def _merged(old: Record | None, said: ReleaseState, now: float, is_unchecked: bool) -> Record:
-    paired, recent = (said.recent, b"") if said.state == SHADOW else (b"", said.recent)
+    paired, recent = (said.recent, b"") if said.state == Standing.SHADOW else (b"", said.recent)
     new = Record(
         state=said.state,
         why=said.why,
+        codes=codes_of(said.why, said.codes),
         is_good=said.is_good,
         reports=said.reports,
         metrics=said.metrics,
@@ -238,10 +234,10 @@ def _merged(old: Record | None, said: ReleaseState, now: float, is_unchecked: bo
     if not said.metrics:
         new = replace(new, metrics=old.metrics, reports=max(old.reports, new.reports))
     if old.is_against and not new.is_against:
-        new = replace(new, is_good=old.is_good, why=old.why)
+        new = replace(new, is_good=old.is_good, why=old.why, codes=old.codes)
     elif said.is_good is None or old.is_good is False:
         new = replace(new, is_good=old.is_good)
-    is_on_trial = new.state == "in_use" and new.is_good is None and not new.is_failing
+    is_on_trial = new.state == Standing.IN_USE and new.is_good is None and not new.is_failing
     is_on_trial = is_on_trial and not new.lacks_signal
     if new.is_good == old.is_good and not (is_on_trial and new.why != old.why):
         new = replace(new, progress_at=old.progress_at)
@@ -267,7 +263,7 @@ def fresh_windows(
     return {
         node: window
         for node, record in records.items()
-        if record.state == "in_use" and node in fleet and rollout.state in OFFERED
+        if record.state == Standing.IN_USE and node in fleet and rollout.state in OFFERED
         if record.recent_at is not None and now - record.recent_at <= FRESH_SECONDS
         if (window := Window.from_bytes(record.recent)) is not None
     }
@@ -278,7 +274,7 @@ def without_fallback(rollout: Rollout, others: Iterable[Rollout], fleet: Fleet) 
     kept = [
         each
         for each in others
-        if each.job == rollout.job and each.state == "complete" and not each.is_retired
+        if each.job == rollout.job and each.state == Phase.COMPLETE and not each.is_retired
     ]
     return [
         node
@@ -321,12 +317,16 @@ def step(
         measured: the vehicles that will have a value for the rule's ``current``; see
             ``measured_vehicles``.
     """
-    if rollout.state == SHADOW:
-        unwilling = {node for node, record in records.items() if record.state == NO_SHADOW}
+    if rollout.state == Phase.SHADOW:
+        unwilling = {node for node, record in records.items() if record.state == Standing.NO_SHADOW}
         return Step(fill_stage(rollout, fleet, unwilling))
     if rollout.state not in OFFERED or rollout.is_retired:
         return Step(rollout)
-    records = {n: each for n, each in records.items() if each.state not in (SHADOW, NO_SHADOW)}
+    records = {
+        n: each
+        for n, each in records.items()
+        if each.state not in (Standing.SHADOW, Standing.NO_SHADOW)
+    }
     expected = (n for n in measured if n in fleet and rollout.fits(fleet[n]) and rollout.reaches(n))
     return _step_offered(rollout, fleet, records, _outranked(records, expected), now, why_keep)
 
@@ -339,7 +339,7 @@ def _step_offered(
     now: float,
     why_keep: Callable[[], str],
 ) -> Step:
-    is_open = rollout.state == "rolling_out"
+    is_open = rollout.state == Phase.ROLLING_OUT
     declining = {node for node, record in records.items() if record.is_declined}
     if is_open:
         rollout = fill_stage(rollout, fleet, _replaced(rollout, fleet, records))
@@ -375,7 +375,7 @@ def _step_offered(
         return _wait(rollout, able, records, needed, now)
     rollout = replace(rollout, since=now, num_judged=num_judged)
     if rollout.stage + 1 == len(rollout.shares):
-        return Step(replace(rollout, state="complete"), True)
+        return Step(replace(rollout, state=Phase.COMPLETE), True)
     return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet, declining), True)
 
 
@@ -401,7 +401,7 @@ def _outranked(records: Mapping[str, Record], expected: Iterable[str]) -> set[st
     )
     if not will_check and not any(
         not each.is_unchecked
-        and (each.is_good is not None or (each.state == "in_use" and not each.is_failing))
+        and (each.is_good is not None or (each.state == Standing.IN_USE and not each.is_failing))
         for each in records.values()
     ):
         return set()
@@ -410,7 +410,7 @@ def _outranked(records: Mapping[str, Record], expected: Iterable[str]) -> set[st
 
 
 def _cannot_judge(record: Record) -> bool:
-    return record.state in (UNDISCLOSED, "refused") and not record.is_declined
+    return record.state in (Standing.UNDISCLOSED, Standing.REFUSED) and not record.is_declined
 
 
 def _on_failures(
@@ -427,19 +427,23 @@ def _on_failures(
     found = "refused it after a restore" if recalling else "failed its rule"
     share = f"{len(failed)} of {num_judged} vehicle{'s' * (num_judged != 1)}"
     if not recalling:  # Else somebody has taken it back already, and only the database forgot.
-        is_complete = rollout.state == "complete"
+        is_complete = rollout.state == Phase.COMPLETE
         if len(failed) == 1 and (is_complete or num_able >= OUTVOTING_VEHICLES):
             return None
         if (is_complete or rollout.stage + 1 == len(rollout.shares)) and (why_kept := why_keep()):
             if is_complete:
                 return Step(rollout, reason=f"{share} {found}", why_kept=why_kept)
             # All vehicles have the offer, and an open rollout would block the job's next release.
-            return Step(replace(rollout, state="complete", since=now, num_judged=num_judged), True)
+            return Step(
+                replace(rollout, state=Phase.COMPLETE, since=now, num_judged=num_judged), True
+            )
     why = failed[node].why
-    if failed[node].state == "waiting":  # What delays its rollback will pass, but the reason stays.
+    if (
+        failed[node].state == Standing.WAITING
+    ):  # What delays its rollback will pass, but the reason stays.
         why = why.rpartition("; ")[2]
     reason = f"{share} {found}; {node}: {why}"
-    return Step(replace(rollout, state="taken_back", since=now), True, reason)
+    return Step(replace(rollout, state=Phase.TAKEN_BACK, since=now), True, reason)
 
 
 def why_keep(
@@ -457,7 +461,7 @@ def why_keep(
         fleet: the active vehicles.
         has_decayed: whether the vehicles that passed it break its rule now, or have done so.
     """
-    is_complete = rollout.state == "complete"
+    is_complete = rollout.state == Phase.COMPLETE
     if is_complete and has_decayed:
         return "its error has also risen in the vehicles that passed it, so the data has changed"
     if (is_complete or has_decayed) and (num := len(without_fallback(rollout, earlier, fleet))):
@@ -472,7 +476,9 @@ def _replaced(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> 
     that lack one can at most double the stage.
     """
     declining = {node for node, record in records.items() if record.is_declined}
-    if not (lacking := sorted(node for node in declining if records[node].state == "waiting")):
+    if not (
+        lacking := sorted(node for node in declining if records[node].state == Standing.WAITING)
+    ):
         return declining
     size = math.ceil(rollout.shares[rollout.stage] * sum(map(rollout.fits, fleet.values())))
     return declining.difference(lacking[max(size, rollout.vehicles_min) :])
@@ -492,9 +498,12 @@ def _good_needed(rollout: Rollout, records: Mapping[str, Record], quorum: int, a
     states = [
         record.state
         for record in records.values()
-        if record.state != "refused" and not record.is_declined
+        if record.state != Standing.REFUSED and not record.is_declined
     ]
-    num_open, needed = len(states) - states.count(UNDISCLOSED), GOOD_SHARE * rollout.num_vehicles
+    num_open, needed = (
+        len(states) - states.count(Standing.UNDISCLOSED),
+        GOOD_SHARE * rollout.num_vehicles,
+    )
     if num_open < len(states):
         # The last stage guards no further vehicles, and would only block the job's next release.
         if rollout.stage + 1 == len(rollout.shares) and len(states) >= needed:
@@ -516,9 +525,16 @@ def _wait(
             kind = "failing" if record.is_failing else record.state.replace("_", " ")
             counts[kind] += 1
             examples.setdefault(kind, f" ({node}: {record.why or kind})")
-            num_able += kind not in ("failing", "refused", UNDISCLOSED) and not record.is_declined
+            num_able += (
+                kind not in ("failing", Standing.REFUSED, Standing.UNDISCLOSED)
+                and not record.is_declined
+            )
     others = ", ".join(f"{n} {kind}{examples.get(kind, '')}" for kind, n in counts.most_common())
-    if UNDISCLOSED in counts and num_able < needed and rollout.stage + 1 < len(rollout.shares):
+    if (
+        Standing.UNDISCLOSED in counts
+        and num_able < needed
+        and rollout.stage + 1 < len(rollout.shares)
+    ):
         others += f"; {UNSTAGE}"
     moved_at = max([rollout.since, *(record.progress_at for record in records.values())])
     return Step(
@@ -532,8 +548,8 @@ def to_retire(rollouts: Sequence[Rollout]) -> Iterator[Rollout]:
     """Yield those whose files and records are no longer kept; ``rollouts`` are newest first."""
     counts = Counter[object]()
     for each in rollouts:
-        if each.state not in ("rolling_out", SHADOW) and not each.is_retired:
-            group = each.job, each.state == "complete" and frozenset(each.labels.items())
+        if each.state not in (Phase.ROLLING_OUT, Phase.SHADOW) and not each.is_retired:
+            group = each.job, each.state == Phase.COMPLETE and frozenset(each.labels.items())
             counts[group] += 1
             if counts[group] > KEPT:
                 yield each

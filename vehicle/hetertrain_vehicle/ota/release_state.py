@@ -11,7 +11,8 @@ from typing import Any
 
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
-from hetertrain.ota.installation import Progress, Save
+from hetertrain.ota.installation import Save
+from hetertrain.ota.progress import Progress
 from hetertrain.storage.files import write_whole
 
 STATE_FILE, COPY_FILE = "state.json", "state.copy"

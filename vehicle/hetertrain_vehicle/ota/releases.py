@@ -27,20 +27,20 @@ from hetertrain.ota.installation import (
     Effect,
     Install,
     Installation,
-    Inventory,
     Offer,
     Order,
-    Progress,
-    Report,
     Save,
     Switch,
     SwitchShadow,
     Verify,
 )
 from hetertrain.ota.messages import Recall, Release, Shadows
-from hetertrain.ota.release import DECLINED, FAILED, NO_SHADOW, SHADOW, Manifest, files_of
+from hetertrain.ota.progress import Inventory, Progress, Report
+from hetertrain.ota.release import DECLINED, SHADOW, Manifest, files_of
+from hetertrain.ota.release_states import failed, plain_state, release_states
 from hetertrain.ota.released import FOLDER, REPORTS
 from hetertrain.ota.shadow import PairReport
+from hetertrain.ota.standing import NO_REASON, ReasonCode, Standing, Why
 from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
 from hetertrain_vehicle.ota.model_slot import ModelSlot
@@ -145,18 +145,15 @@ class Releases:
             if model.machine.is_verified:
                 self._measure(model, seconds)
             self._go_on(model, now)
-            states.append(model.machine.states(self._download_text(model), now))
+            states.append(release_states(model.machine, self._download_text(model), now))
         if not self._settings.shares_verdicts:
             # Even which release is in use would tell how its trial has ended.
             return tuple(
-                ReleaseState(release=offer.name, state="refused", why=offer.refusal[:128])
+                plain_state(offer.name, Standing.REFUSED, offer.refusal)
                 if offer.refusal
-                else ReleaseState(release=offer.name, state="undisclosed", why=UNDISCLOSED)
+                else plain_state(offer.name, Standing.UNDISCLOSED, Why(UNDISCLOSED))
                 for offer in self._offers
-            ) + tuple(
-                ReleaseState(release=each.name, state=NO_SHADOW, why=each.refusal[:128])
-                for each in self._shadows
-            )
+            ) + tuple(plain_state(s.name, Standing.NO_SHADOW, s.refusal) for s in self._shadows)
         return tuple(filter(None, chain(*zip_longest(*states))))[:STATES_MAX]
 
     def close(self) -> None:
@@ -171,13 +168,13 @@ class Releases:
         since its application must then feed the model itself.
         """
         offers = (each for each in self._offers if each.manifest.job == job and not each.refusal)
-        note, must_wait = "", False
+        note, must_wait = NO_REASON, False
         if (offer := next(offers, None)) and (declared := offer.manifest.input):
-            note = NO_SOURCE
+            note = Why(NO_SOURCE)
             if self._settings.signals is not None:
                 note, must_wait = self.signal_check.check(offer.name, declared)
         if note and note != machine.signal_note:
-            self._log.warning("release_lacks_signals", job=job, reason=note)
+            self._log.warning("release_lacks_signals", job=job, reason=note.text)
         machine.signal_note, machine.awaits_signals = note, must_wait
 
     def _open(self, job: str) -> None:
@@ -255,27 +252,27 @@ class Releases:
             if isinstance(error, StoreError):
                 self._read_at = now + RETRY_SECONDS
         name = hashlib.sha256(release.manifest).hexdigest()
-        refusal = self._declined(manifest) or self._why_no_shadows() * is_shadow or refusal
+        why = self._declined(manifest) or (is_shadow and self._why_no_shadows()) or Why(refusal)
         taken = manifest.only(self._settings.model_formats)
-        return Offer(name, release.manifest, taken, release.packed, refusal)
+        return Offer(name, release.manifest, taken, release.packed, why)
 
-    def _why_no_shadows(self) -> str:
+    def _why_no_shadows(self) -> Why:
         """A shadow serves only its comparison, which a vehicle that hides verdicts withholds."""
         if not self._settings.accept_shadows:
-            return f"{DECLINED}no shadows"
-        return "" if self._settings.shares_verdicts else UNDISCLOSED
+            return _accepts("no shadows")
+        return NO_REASON if self._settings.shares_verdicts else Why(UNDISCLOSED)
 
-    def _declined(self, manifest: Manifest) -> str:
+    def _declined(self, manifest: Manifest) -> Why:
         """Say why the owner does not want a release; empty: no setting is against it."""
         jobs, formats = self._settings.accept_models, self._settings.model_formats
         if not any(fnmatch(manifest.job, pattern) for pattern in jobs):
-            return DECLINED + (f"only models of {', '.join(jobs)}" if jobs else "no models")
+            return _accepts(f"only models of {', '.join(jobs)}" if jobs else "no models")
         if formats and not files_of(formats, manifest.files):
-            return f"{DECLINED}only the formats {', '.join(formats)}, which the release lacks"
+            return _accepts(f"only the formats {', '.join(formats)}, which the release lacks")
         signals = manifest.input.signals if manifest.input and self._settings.signals else ()
         if forbidden := self._settings.forbidden_for_models(signals):
-            return f"{DECLINED}only models within predict_signals, which lacks {forbidden[0]}"
-        return ""
+            return _accepts(f"only models within predict_signals, which lacks {forbidden[0]}")
+        return NO_REASON
 
     def _measure(self, model: JobModel, seconds: float) -> None:
         machine = model.machine
@@ -285,7 +282,7 @@ class Releases:
             machine.report(reports)
             return machine.is_saved
 
-        machine.pass_time(seconds)
+        machine.progress.pass_time(seconds, machine.disk)
         model.reports.drain(take)
         machine.progress.reports_read = model.reports.read
         machine.judge()
@@ -344,11 +341,15 @@ class Releases:
             outcome.is_mismatch = isinstance(error, PayloadError)
             self._log.error(_FAILURES[type(effect)], job=slot.folder.name, error=str(error))
 
-    def _download_text(self, model: JobModel) -> str:
+    def _download_text(self, model: JobModel) -> Why:
         if self._downloads.failure:
-            return FAILED + self._downloads.failure
+            return failed(self._downloads.failure)
         files = model.machine.progress.fetching
-        return f"{sum(map(self._downloads.share, files)) / max(1, len(files)):.0%}"
+        return Why(f"{sum(map(self._downloads.share, files)) / max(1, len(files)):.0%}")
+
+
+def _accepts(what: str) -> Why:
+    return Why(DECLINED + what, ReasonCode.DECLINED)
 
 
 def _sizes(offer: Offer) -> Iterator[tuple[str, int]]:

@@ -14,7 +14,7 @@ from typing import Any
 from hetertrain.core.results.metrics import check_metrics
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import Logger
-from hetertrain.ota.installation import Report
+from hetertrain.ota.progress import Report
 from hetertrain.ota.released import REPORTS_BYTES_MAX
 from hetertrain.ota.shadow import PairReport
 

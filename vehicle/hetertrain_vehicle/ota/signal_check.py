@@ -16,6 +16,7 @@ from pydantic import BaseModel
 from hetertrain.errors import SignalError, StoreError
 from hetertrain.live.table import SignalsHeard, as_number
 from hetertrain.ota.release import LACKS_SIGNAL
+from hetertrain.ota.standing import NO_REASON, ReasonCode, Why
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.signals.units import conversion
 from hetertrain.storage.files import write_whole
@@ -83,27 +84,28 @@ class SignalCheck:
         with suppress(StoreError):  # The next drive tells the same.
             write_whole(self._path, (self._saved.encode(),))
 
-    def check(self, release: str, declared: SignalInput) -> tuple[str, bool]:
+    def check(self, release: str, declared: SignalInput) -> tuple[Why, bool]:
         """Return what is wrong with a release's signals, if anything, and whether it must wait.
 
         A release passes once for all: its owner may allow the switch only while the car charges,
-        when some signals are missing. The text begins with ``LACKS_SIGNAL`` only for a lasting
+        when some signals are missing. The reason has the code ``LACKS_SIGNAL`` only for a lasting
         fault, since a rollout then takes another vehicle.
         """
         fault, memory = self._fault(declared), self._memory
         if fault or release in memory.passed:
-            return fault and LACKS_SIGNAL + fault, release not in memory.passed
+            why = Why(LACKS_SIGNAL + fault, ReasonCode.LACKS_SIGNAL) if fault else NO_REASON
+            return why, release not in memory.passed
         if min(map(self._wanted_seconds, declared.signals)) < SETTLE_SECONDS:
-            return "", True
+            return NO_REASON, True
         is_active = self._now - self._active_at < SETTLE_SECONDS
         if missing := [
             name
             for name in declared.signals
             if name not in memory.units or (is_active and self._missed[name])
         ]:
-            return f"the source has not delivered {', '.join(missing)} yet", True
+            return Why(f"the source has not delivered {', '.join(missing)} yet"), True
         memory.passed = [*memory.passed, release][-PASSED_MAX:]
-        return "", False
+        return NO_REASON, False
 
     def _wanted_seconds(self, name: str) -> float:
         return self._now - self._wanted_at.get(name, self._now)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, cast
 
 from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
+from hetertrain.ota.standing import Standing
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.alert_box import Details, Remedy, alert_box
@@ -53,17 +54,17 @@ TONES: dict[str, Tone] = {
 }
 VEHICLE_TONES: dict[str, Tone] = {
     "offered": "quiet",
-    "downloading": "busy",
-    "ready": "busy",
-    "waiting": "warning",
-    "shadow": "busy",
-    "no_shadow": "quiet",
-    "in_use": "good",
-    "undisclosed": "quiet",
-    "damaged": "bad",
-    "replaced": "quiet",
-    "taken_back": "bad",
-    "refused": "bad",
+    Standing.DOWNLOADING: "busy",
+    Standing.READY: "busy",
+    Standing.WAITING: "warning",
+    Standing.SHADOW: "busy",
+    Standing.NO_SHADOW: "quiet",
+    Standing.IN_USE: "good",
+    Standing.UNDISCLOSED: "quiet",
+    Standing.DAMAGED: "bad",
+    Standing.REPLACED: "quiet",
+    Standing.TAKEN_BACK: "bad",
+    Standing.REFUSED: "bad",
 }
 
 
@@ -397,7 +398,7 @@ async def build_one(view: View) -> None:
         head.show({key: now[key] for key in HEAD} | {"field": {"state": now["field"]["state"]}})
         promotion = origin_of(now).promotion
         promoted_by = promotion.by if promotion else None
-        more = {"promoted_by": promoted_by, "is_used": "in_use" in now["vehicles"]}
+        more = {"promoted_by": promoted_by, "is_used": Standing.IN_USE in now["vehicles"]}
         news.show({key: now[key] for key in NEWS} | more)
         shadow.show({"shadow": now["shadow"], "is_promoted": bool(promoted_by)})
         standing.show({"vehicles": now["vehicles"]})

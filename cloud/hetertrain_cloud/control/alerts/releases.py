@@ -13,7 +13,8 @@ from sqlalchemy.orm import load_only
 
 from hetertrain.core.messages import NodeState
 from hetertrain.ota.lifecycle import OFFERED, Phase
-from hetertrain.ota.release import FAILED, RECALLED, SILENT
+from hetertrain.ota.rollout import FAULTS
+from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain_cloud.control.alerts.catalogue import Alert, first_sentence, raised
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict
@@ -110,10 +111,10 @@ def release_alerts(
 
 
 def _troubled(transaction: Transaction) -> Iterator[Found]:
-    why, offered = ReleaseVerdict.why, select(Release.name).where(Release.state.in_(OFFERED))
+    offered = select(Release.name).where(Release.state.in_(OFFERED))
     is_active = ReleaseVerdict.node.in_(select(Node.name).where(releases.IS_VEHICLE))
-    has_returned = why.endswith(RECALLED) & ReleaseVerdict.release.in_(offered)
-    may_fail = or_(ReleaseVerdict.state == "damaged", *map(why.startswith, (SILENT, FAILED)))
+    has_returned = verdicts.has_code(ReasonCode.RECALLED) & ReleaseVerdict.release.in_(offered)
+    may_fail = or_(ReleaseVerdict.state == Standing.DAMAGED, verdicts.has_code(FAULTS))
     for code, which, text in (
         ("release_returned", has_returned, "is offered again after a restore, and refused by"),
         ("release_failing", may_fail, "has a problem in"),
@@ -127,7 +128,12 @@ def _troubled(transaction: Transaction) -> Iterator[Found]:
 
 
 def _unknown(transaction: Transaction, states: Iterable[NodeState]) -> Iterator[Found]:
-    used = [(s.node, each.release) for s in states for each in s.releases if each.state == "in_use"]
+    used = [
+        (s.node, each.release)
+        for s in states
+        for each in s.releases
+        if each.state == Standing.IN_USE
+    ]
     rows = transaction.scalars(select(Release).options(load_only(Release.manifest))) if used else ()
     known = set(map(releases.digest_of, rows))
     nodes = {node for node, digest in used if digest not in known}

@@ -15,6 +15,7 @@ from sqlalchemy.orm import load_only
 
 from hetertrain.core.software import UNKNOWN
 from hetertrain.identity.security import KeyStore, reported_key_store
+from hetertrain.ota.standing import Standing
 from hetertrain.wire.node.received import by_cause
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -307,7 +308,7 @@ def explain_node(name: NodeName, plane: Plane) -> Explanation:
 @router.get("/nodes/{name}/releases", dependencies=[needs("nodes:read", "releases:read")])
 def list_node_releases(name: NodeName, plane: Plane) -> Page[NodeRelease]:
     """List the releases that a node has reported and not replaced, newest first."""
-    own = ReleaseVerdict.node == name, ReleaseVerdict.state != "replaced"
+    own = ReleaseVerdict.node == name, ReleaseVerdict.state != Standing.REPLACED
     query = select(Release, ReleaseVerdict).join(ReleaseVerdict).where(*own)
     query = query.options(load_only(Release.job, Release.version))
     with plane.database.read() as transaction:

@@ -20,6 +20,7 @@ from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
 from hetertrain.ota.shadow import Paired
+from hetertrain.ota.standing import Standing
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -408,7 +409,10 @@ def _as_shadow(row: ReleaseVerdict) -> dict[str, Any]:
     if (paired := Paired.from_bytes(row.paired)) is None:
         return {"change": None}
     change = None if paired.has_failed else paired.share(paired.value - paired.active)
-    return {"change": change, "reports": paired.pairs if row.state == Phase.SHADOW else row.reports}
+    return {
+        "change": change,
+        "reports": paired.pairs if row.state == Standing.SHADOW else row.reports,
+    }
 
 
 def _recent(row: ReleaseVerdict) -> RecentShown | None:

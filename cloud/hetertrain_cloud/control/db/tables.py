@@ -520,6 +520,7 @@ class ReleaseVerdict(Table):
     node: Mapped[str] = mapped_column(_NAME, primary_key=True, index=True)
     state: Mapped[str] = mapped_column(_NAME)
     why: Mapped[str] = mapped_column(Text)
+    codes: Mapped[int] = mapped_column(default=0, server_default="0")
     is_good: Mapped[bool | None] = mapped_column()
     reports: Mapped[int] = mapped_column(BigInteger)
     metrics: Mapped[dict[str, float]] = mapped_column(JSON)

@@ -17,6 +17,7 @@ from sqlalchemy import Text, cast, delete, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain.ota.standing import NO_CODE
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import conflict
@@ -123,10 +124,9 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
     # A verdict still counts: else forgetting a vehicle could let a bad release go on.
     for released, _, record in list(verdicts.read(transaction, ReleaseVerdict.node == name)):
         mine = update(ReleaseVerdict).filter_by(release=released, node=name)
-        why = record.why if record.is_recalled else ERASED
-        transaction.execute(
-            mine.values(node=alias, why=why, metrics={}, recent=None, recent_at=None, paired=None)
-        )
+        why, codes = (record.why, record.codes) if record.is_recalled else (ERASED, NO_CODE)
+        mine = mine.values(node=alias, why=why, codes=int(codes))
+        transaction.execute(mine.values(metrics={}, recent=None, recent_at=None, paired=None))
     asked = select(Addressee.question).where(Addressee.node == name, Addressee.report.is_(None))
     for question in transaction.scalars(
         select(Question).where(Question.name.in_(asked)).with_for_update()

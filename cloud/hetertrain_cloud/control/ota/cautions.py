@@ -9,8 +9,9 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.export import GRAPH
 from hetertrain.ota.lifecycle import ENDED, UNDER_WAY
-from hetertrain.ota.release import LACKS_SIGNAL, Manifest, WatchRule, is_portable_watch
-from hetertrain.ota.rollout import UNDISCLOSED, measured_vehicles
+from hetertrain.ota.release import Manifest, WatchRule, is_portable_watch
+from hetertrain.ota.rollout import measured_vehicles
+from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
 from hetertrain.text import first_of
 from hetertrain_cloud.control.db.origin import Origin
@@ -23,6 +24,7 @@ from hetertrain_cloud.control.ota.releases import (
     input_of,
     rollout_of,
 )
+from hetertrain_cloud.control.ota.verdicts import has_code
 
 REASONS_SHOWN, GROUPS_SHOWN = 3, 10
 UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
@@ -75,7 +77,9 @@ def _unchecked(transaction: Transaction, release: Release, nodes: set[str]) -> l
         return []
     earlier = list(earlier_records(transaction, release))
     able = measured_vehicles(rollout_of(release), earlier)
-    able |= {node for node, record in earlier if record.state == UNDISCLOSED}  # Nobody can tell.
+    able |= {
+        node for node, record in earlier if record.state == Standing.UNDISCLOSED
+    }  # Nobody can tell.
     if not (num := len(nodes - able)):
         return []
     return [
@@ -109,8 +113,8 @@ def _held_back(transaction: Transaction, release: Release) -> list[str]:
     why, count = ReleaseVerdict.why, func.count()
     query = select(why, count, func.min(ReleaseVerdict.node)).where(
         ReleaseVerdict.release == release.name,
-        ReleaseVerdict.state.in_(("waiting", "refused"))
-        | ((ReleaseVerdict.state == "in_use") & why.startswith(LACKS_SIGNAL)),
+        ReleaseVerdict.state.in_((Standing.WAITING, Standing.REFUSED))
+        | ((ReleaseVerdict.state == Standing.IN_USE) & has_code(ReasonCode.LACKS_SIGNAL)),
         why != "",
     )
     rows = transaction.execute(query.group_by(why).order_by(count.desc(), why)).all()
@@ -143,7 +147,9 @@ def _undisclosed(transaction: Transaction, release: Release, nodes: set[str]) ->
 
     Heartbeats do not show a pinned key holder, so the count comes from past verdict records.
     """
-    query = select(ReleaseVerdict.node).where(ReleaseVerdict.state == UNDISCLOSED).distinct()
+    query = (
+        select(ReleaseVerdict.node).where(ReleaseVerdict.state == Standing.UNDISCLOSED).distinct()
+    )
     if num := len(nodes.intersection(transaction.scalars(query))):
         return f"{num} of its {many(len(nodes), 'vehicle')} disclosed no verdict on a release"
     if release.origin.privacy:

@@ -8,7 +8,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.lifecycle import ENDED, Phase
-from hetertrain.ota.rollout import PRESENT, UNDISCLOSED
+from hetertrain.ota.standing import PRESENT, Standing
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota.releases import IS_VEHICLE, active_vehicles, rollout_of
@@ -81,9 +81,11 @@ def aftermath(transaction: Transaction, release: Release) -> str:
 
 def _running(states: dict[str, str], taken_back: str) -> tuple[str, str, str]:
     """Describe one vehicle by its state for each release: a singular, a plural and the rest."""
-    if states[taken_back] == UNDISCLOSED:
+    if states[taken_back] == Standing.UNDISCLOSED:
         return "vehicle does", "vehicles do", " not disclose a model"
-    active = [name for name, state in states.items() if state in ("in_use", "damaged")]
+    active = [
+        name for name, state in states.items() if state in (Standing.IN_USE, Standing.DAMAGED)
+    ]
     if others := [name for name in active if name != taken_back]:
         return "vehicle runs", "vehicles run", f" {others[0]}"
     if states[taken_back] in PRESENT:

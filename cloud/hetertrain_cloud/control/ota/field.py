@@ -21,6 +21,7 @@ from hetertrain.ota.field_error import FieldVerdict, Window, judge_field, summar
 from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
 from hetertrain.ota.release import WatchRule
 from hetertrain.ota.rollout import Fleet, Record, Rollout, fresh_windows, without_fallback
+from hetertrain.ota.standing import Standing
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.tables import FieldSample, Release
@@ -132,7 +133,7 @@ def assess(
     verdict = judge_field(windows, sign, num_vehicles=num_vehicles, was_decayed=was_decayed)
     named = {node: windows[node].value for node in verdict.outliers[:OUTLIERS_NAMED]}
     sound = {node: windows[node] for node in windows.keys() - set(verdict.outliers)}
-    passed = (n for n, each in records.items() if each.is_good and each.state == "in_use")
+    passed = (n for n, each in records.items() if each.is_good and each.state == Standing.IN_USE)
     groups = _groups(sound, fleet, sign)
     labels = {key for node in sound for key in fleet[node]}
     return FieldStatus(

@@ -16,6 +16,7 @@ from hetertrain.ota import rollout as machine
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
 from hetertrain.ota.rollout import Labels, Record, Rollout
+from hetertrain.ota.standing import PRESENT
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
@@ -211,5 +212,5 @@ class Rollouts:
             release = change.find(Release, name)
             with change.to(release, "release_retired"):
                 release.tally = verdicts.tally(change.transaction, release)
-            past = ReleaseVerdict.release == name, ReleaseVerdict.state.not_in(machine.PRESENT)
+            past = ReleaseVerdict.release == name, ReleaseVerdict.state.not_in(PRESENT)
             change.transaction.execute(delete(ReleaseVerdict).where(*past))

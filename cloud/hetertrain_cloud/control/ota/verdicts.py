@@ -11,6 +11,7 @@ from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.rollout import Record
+from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
 
 TIMES = ("heard_at", "progress_at", "recent_at")
@@ -22,7 +23,13 @@ def read(
     """Yield records, each after the names of its release and its vehicle."""
     for row in transaction.execute(select(ReleaseVerdict.__table__).where(*which)).mappings():
         plain = dict(row) | {name: row[name] and row[name].timestamp() for name in TIMES}
+        plain["codes"] = ReasonCode(row["codes"])
         yield plain.pop("release"), plain.pop("node"), Record(**plain)
+
+
+def has_code(codes: ReasonCode) -> ColumnElement[bool]:
+    """Return the condition that a record has one of some reason codes."""
+    return ReleaseVerdict.codes.bitwise_and(int(codes)) != 0
 
 
 def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | None]) -> None:
@@ -32,7 +39,7 @@ def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | N
     rows = [
         asdict(record)
         | {name: _moment(getattr(record, name)) for name in TIMES}
-        | {"release": release, "node": node}
+        | {"release": release, "node": node, "codes": int(record.codes)}
         | {"why": record.why.replace("\0", " ")}  # PostgreSQL would refuse the whole batch.
         for (release, node), record in records.items()
         if record is not None

@@ -13,6 +13,7 @@ from hetertrain import SignalTask
 from hetertrain.core.frames import unpack
 from hetertrain.errors import TaskError
 from hetertrain.export.windows import check_windows
+from hetertrain.ota.phrases import codes_of
 from hetertrain.ota.release import DECLINED, INPUT_BYTES_MAX, Manifest, pack_input
 from hetertrain.ota.rollout import Record
 from hetertrain.ota.task_bases import is_signal_task
@@ -114,7 +115,10 @@ def test_recording_follows_the_job_and_a_manifest_its_version(bench, create, mon
     others = {"car": ("waiting", "the fourth reason"), "taxi": ("waiting", "the fifth reason")}
     usual = {"is_good": None, "reports": 0, "metrics": {}, "heard_at": 0, "progress_at": 0}
     heard = (said | others).items()
-    records = {("fleet-1", n): Record(state=s, why=why, **usual) for n, (s, why) in heard}
+    records = {
+        ("fleet-1", n): Record(state=s, why=why, codes=codes_of(why), **usual)
+        for n, (s, why) in heard
+    }
     with bench.plane.database.begin() as transaction:
         verdicts.write(transaction, records)
     release = client.get("/api/v1/releases/fleet-1").json()
