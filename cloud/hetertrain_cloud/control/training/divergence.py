@@ -111,6 +111,8 @@ def judge(history: JobHistory, headline: Headline, kept: int | None) -> Divergen
     # Scores from before a drift are of other data. Only the best version has been evaluated again.
     drifted_at = comparison.drifted_at if (comparison := read_comparison(history)) else 0
     versions = sorted(v for v in records if v >= first and (v >= drifted_at or v == kept))
+    if kept is not None:
+        versions = [v for v in versions if not _lacks_events(records[v], headline)]
     with_results = {*versions[-ENTRIES_KEPT:], kept} if source == "nodes" else set()
     points = [
         _point(records[v], headline, history if v in with_results else None) for v in versions
@@ -122,6 +124,12 @@ def judge(history: JobHistory, headline: Headline, kept: int | None) -> Divergen
         untrained=_point(records[0], headline, None).value if 0 in records else None,
         best_version=kept if source == "nodes" else None,
     )
+
+
+def _lacks_events(record: Record, headline: Headline) -> bool:
+    """Tell whether a sample gives no score to a version or to the best, as without positives."""
+    summary = record.summary
+    return summary.sample is not None and headline.name not in summary.figures and not record.rival
 
 
 def _places(first: int, newest: int) -> set[int]:

@@ -174,3 +174,11 @@ def _check_relative(values: dict[str, float], current: Groups, rule: WatchRule, 
     if lacking := sorted(values.keys() - limits.keys()):
         where = f"{rule.metric} where {', '.join(lacking)}"
         raise conflict("groups_unknown", f"no released model has a value of {where} for current")
+    # Without positives, an F1 is 0 for any number of false alarms.
+    zero = [label for label, value in values.items() if value == olds[label] == 0]
+    zero = [
+        n for n in zero if current[n].get("basis", {}).get(rule.metric, "").startswith("pooled")
+    ]
+    if zero and rule.sign.startswith(">"):
+        where = f"{rule.metric} is 0 where {', '.join(zero)}"
+        raise conflict("groups_unknown", f"{where} with both models, which compares nothing")

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from math import fsum
+from math import fsum, isnan
 from statistics import median_low
 
 from hetertrain.core.results.evaluation import (
@@ -14,15 +14,14 @@ from hetertrain.core.results.evaluation import (
     Headline,
     Result,
     bounded_weights,
+    compare_pooled,
     perfect_value,
-    pooled_scores,
     scores_by_node,
 )
+from hetertrain.core.results.influence import num_trimmed
 
 EXAMPLES_TOLERANCE = 0.1
 """A node's data has changed between two evaluations if their examples differ by this share."""
-NODES_PER_TRIMMED = 50
-"""One node is left out at each end of the gains, and one more for each this many nodes."""
 ERROR_FLOOR = 0.1
 """A node's error counts as at least this share of the median: near zero, noise is a large gain."""
 
@@ -65,13 +64,15 @@ def gain_over(
     the sound ones. Of two nodes the lower gain counts. Where only the candidate lacks a finite
     value, the gain is -1, and where only the released model's is NaN or infinite, it is 1.
 
+    A pooled F1, AUC or R² has one gain for all nodes together: see ``compare_pooled``.
+
     Args:
         headline: the metric to compare.
         candidate: the new model's results, by node.
         released: the released model's results from the same round, by node.
 
     Returns:
-        The gain, or None if too few nodes have comparable results.
+        The gain, or None if too few nodes have comparable results, or none of them has events.
     """
     paired = {
         node
@@ -83,21 +84,21 @@ def gain_over(
     }
     ours, theirs = ({node: side[node] for node in paired} for side in (candidate, released))
     new, old = scores_by_node(headline, ours), scores_by_node(headline, theirs)
-    pooled = pooled_scores(headline, ours, theirs)
+    pooled = compare_pooled(headline, ours, theirs)
     repaired = {node for node in new if theirs[node].is_non_finite(headline.name)}
-    num_nodes = len(old) + len(repaired) if pooled is None else len(paired)
+    num_nodes = len(old) + len(repaired) if pooled is None else pooled.nodes
     num_with_data = sum(bool(each.examples) or not each.is_held_out for each in candidate.values())
     least = 2 if len(candidate) >= DOMINANCE_NODES_MIN else 1
     if num_nodes < max(least, num_with_data / 2):
         return None
     is_on_nodes = any(each.request for each in ours.values())
     if pooled is not None:
-        share = _gains(headline, {"": pooled[0]}, {"": pooled[1]})[""]
-        return Gain(share, num_nodes, is_of_one_node=is_on_nodes and num_nodes == 1)
+        gain = Gain(pooled.gain, num_nodes, is_of_one_node=is_on_nodes and num_nodes == 1)
+        return None if isnan(gain.share) else gain
     gains = (_gains(headline, new, old) if old else {}) | dict.fromkeys(repaired, 1.0)
     if num_nodes < DOMINANCE_NODES_MIN:
         return Gain(min(gains.values()), num_nodes, is_of_one_node=is_on_nodes)
-    trimmed = 1 + num_nodes // NODES_PER_TRIMMED
+    trimmed = num_trimmed(num_nodes)
     kept = sorted(gains, key=lambda node: (gains[node], node))[trimmed:-trimmed]
     weights = bounded_weights({node: max(released[node].examples, 1) for node in kept})
     total = fsum(weights[node] * gains[node] for node in kept)

@@ -80,7 +80,8 @@ class Score:
     """One model's headline metric over a fleet, in a form that no single node decides."""
 
     value: float
-    """The median of three or more nodes; else, and for a pooled F1, AUC or quantile, the figure."""
+    """The median of three or more nodes; else, and for a pooled F1, AUC or quantile, the figure
+    without a node that dominates it."""
     least: float
     most: float
     nodes: int
@@ -113,7 +114,8 @@ class Score:
         """Describe a figure, by its median where one node could move it without bound."""
         is_unbounded = figure.pooled in ("", "rmse", "r2")
         median = figure.usual if is_unbounded and figure.nodes >= DOMINANCE_NODES_MIN else None
-        value = figure.mean if median is None else median
+        value = figure.mean if is_unbounded or figure.mean_without is None else figure.mean_without
+        value = value if median is None else median
         return cls(value, figure.least, figure.most, figure.nodes, median is not None)
 
 
@@ -303,7 +305,9 @@ def _compare(
     """
     if point.value is None or not isfinite(point.value):
         return best_value, None, None
-    if point.is_sample and point.rival is not None:
+    # The nodes' own values of a pooled metric miss the false alarms of those without events.
+    is_pooled = point.is_pooled and point.nodes > 1 and 2 * point.nodes >= best.nodes
+    if (point.is_sample or is_pooled) and point.rival is not None:
         is_behind = scale.is_worse(point.rival, point.value)
         return (point.rival, point.value, point.nodes) if is_behind else None
     by_means = (best_value, point.value, None) if scale.is_worse(best_value, point.value) else None

@@ -8,22 +8,21 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from math import fsum, isfinite
+from math import fsum, isfinite, isnan, nan
 from statistics import median_low
 from typing import Annotated, Literal
 
 from pydantic import Field
 
 from hetertrain.core.messages import Count, MetricName, Name, RawMetrics, TensorNames, Text
+from hetertrain.core.results.influence import SCORES, WEIGHT_MEDIANS_MAX, BoundedPool, num_trimmed
 from hetertrain.core.results.metrics import EXAMPLES, METRICS_MAX, Reading
-from hetertrain.core.results.pooling import Kind, Statistic, pool
+from hetertrain.core.results.pooling import Statistic, pool
 from hetertrain.core.results.sample import Sample
 
 Direction = Literal["min", "max"]
 NAMED_MAX = 20
 """A summary counts all nodes that lack a value, and names this many."""
-WEIGHT_MEDIANS_MAX = 4
-"""In a comparison, a node's examples count up to this many times the median node's."""
 DOMINANCE_NODES_MIN = 3
 """Of two nodes that disagree, neither is the exception."""
 _ERROR_WORD = re.compile(
@@ -116,7 +115,7 @@ class Figure:
     examples: int
     dominant: str = ""
     """The node that alone doubles or halves the mean's distance from a perfect value, and moves it
-    by more than the others differ; empty: none does."""
+    by more than the others differ, or stands out in a ``BoundedPool``; empty: none does."""
     mean_without: float | None = None
     """The mean of the others; None: no node dominates."""
     pooled: str = ""
@@ -268,19 +267,24 @@ def _combined(name: str, results: list[Result]) -> Figure | None:
     None: it has no value.
     """
     pairs = {r.node: (v, r.examples) for r in results if (v := r.value(name)) is not None}
+    parts = statistics_by_node(name, results)
+    if not parts:
+        return _figure(name, pairs) if pairs else None
+    if lacking := pairs.keys() - parts.keys():
+        return replace(_figure(name, pairs), unpooled=len(lacking))
+    examples = sum(result.examples for result in results if result.node in parts)
+    return _pooled(parts, {node: value for node, (value, _) in pairs.items()}, examples)
+
+
+def statistics_by_node(name: str, results: Iterable[Result]) -> dict[str, Statistic]:
+    """Return a metric's statistics of the usual form, by node."""
     parts: dict[str, Statistic] = {}
     for result in results:
         if content := result.statistic(name):
             with suppress(ValueError):  # Damaged on the disk.
                 parts[result.node] = Statistic.from_bytes(content)
-    if not parts:
-        return _figure(name, pairs) if pairs else None
-    form = median_low(each.form for each in parts.values())
-    parts = {node: each for node, each in parts.items() if each.form == form}
-    if lacking := pairs.keys() - parts.keys():
-        return replace(_figure(name, pairs), unpooled=len(lacking))
-    examples = sum(result.examples for result in results if result.node in parts)
-    return _pooled(parts, {node: value for node, (value, _) in pairs.items()}, examples)
+    form = median_low(each.form for each in parts.values()) if parts else None
+    return {node: each for node, each in parts.items() if each.form == form}
 
 
 def _pooled(
@@ -299,11 +303,14 @@ def _pooled(
     if len(nodes) < DOMINANCE_NODES_MIN:
         return figure
     for index in dict.fromkeys(together.suspects()):
-        others = [each for node, each in own.items() if node != nodes[index]] or [0.0]
-        if kind is Kind.R2:  # A node whose target hardly varies has any R² below zero.
-            others = [max(each, 0.0) for each in others]
+        # A node with few events has any score, so the range of the others' scores says nothing.
+        others = [] if kind in SCORES else [v for node, v in own.items() if node != nodes[index]]
         without = together.value(index)
-        if isfinite(without) and _dominates(value, without, together.origin(index), others):
+        if (
+            isfinite(without)
+            and _dominates(value, without, together.origin(index), others or [0.0])
+            and (kind not in SCORES or BoundedPool(list(parts.values())).stands_out(index))
+        ):
             return replace(figure, dominant=nodes[index], mean_without=without)
     return figure
 
@@ -347,23 +354,29 @@ def is_better(
     A value that only one of the two lacks on a node counts as the worst that either has anywhere,
     so a model never gains by failing on difficult data. A crash says nothing about the incumbent.
 
-    Where most nodes have statistics and no value of their own, as an AUC with one class on each,
-    the pooled figures decide, each without a node that dominates it.
+    A pooled F1, AUC or R² is compared by ``compare_pooled`` instead. Without events, as in a sample
+    that has no positives, a trained incumbent stays: a model that never alarms would look perfect.
 
     Args:
         headline: the metric to compare.
         challenger: the newer model's results.
         incumbent: those of the best model so far.
         is_untrained: the incumbent is the initial model. It also loses if the challenger is better
-            on half of the nodes, by however little.
+            on half of the nodes, by however little, or if there are no events.
     """
-    if pooled := pooled_scores(headline, challenger, incumbent):
-        return pooled[0] >= pooled[1]
+    if pooled := compare_pooled(headline, challenger, incumbent):
+        if isnan(pooled.gain):
+            # The incumbent may have failed on just the nodes that have the events.
+            found = pooled.repaired and summarise(challenger.values()).metrics.get(headline.name)
+            return (is_untrained or bool(found)) and not pooled.lost
+        return (pooled.gain, pooled.repaired) >= (0, pooled.lost)
     new, old = (scores_by_node(headline, results) for results in (challenger, incumbent))
     common = challenger.keys() & incumbent.keys() & (new.keys() | old.keys())
     common -= {node for node, result in incumbent.items() if result.failure}
     if not new or not old:
-        return bool(new)
+        # Nodes with one class each have no AUC of their own, but one together.
+        ours, theirs = (summarise(s.values(), headline.name) for s in (challenger, incumbent))
+        return bool(new) or headline.name in ours.figures.keys() - theirs.figures.keys()
     if not common:
         return median_low(new.values()) >= median_low(old.values())
     worst = min([*new.values(), *old.values()])
@@ -378,25 +391,66 @@ def is_better(
     return (balance, len(common & new.keys())) >= (0, len(common & old.keys()))
 
 
-def pooled_scores(
+@dataclass(frozen=True, slots=True)
+class PooledComparison:
+    """Two models' errors in a ``BoundedPool`` of their common nodes; NaN: it has no events."""
+
+    new_error: float
+    old_error: float
+    paired: int
+    lost: int
+    """Further nodes, on which only the newer model has failed."""
+    repaired: int
+    """Further nodes, on which only the older model's outputs are not finite."""
+
+    @property
+    def nodes(self) -> int:
+        """How many nodes count."""
+        return self.paired + self.lost + self.repaired
+
+    @property
+    def gain(self) -> float:
+        """The share by which the error is smaller, or NaN. Apart from exceptions, a lost node
+        counts as -1 and a repaired one as 1.
+        """
+        if isnan(change := self.old_error - self.new_error):
+            return nan
+        share = change / max(abs(self.old_error), abs(change)) if change else 0.0
+        gains = [-1.0] * self.lost + [share] * self.paired + [1.0] * self.repaired
+        trimmed = num_trimmed(self.nodes)
+        kept = gains[trimmed:-trimmed] or gains[:1]
+        return fsum(kept) / len(kept)
+
+
+def compare_pooled(
     headline: Headline, challenger: Mapping[str, Result], incumbent: Mapping[str, Result]
-) -> tuple[float, float] | None:
-    """Return both models' pooled scores on common nodes; None: the nodes' own values decide."""
+) -> PooledComparison | None:
+    """Compare two models by a pooled F1, AUC or R².
+
+    Returns:
+        None if the nodes' own values decide: the metric is another one, most nodes give plain
+        numbers, or there are only one or two nodes and each has events.
+    """
     name = headline.name
-    new = {each.node: each for each in _counted(challenger.values())}
-    old = [each for each in _counted(incumbent.values()) if each.node in challenger]
-    old = [each for each in old if each.statistic(name)]
-    ours = [new[each.node] for each in old if each.node in new and new[each.node].statistic(name)]
-    valued = min(sum(each.value(name) is not None for each in side) for side in (ours, old))
-    has_rival = any(r.statistic(name) or r.value(name) is not None for r in incumbent.values())
-    if not has_rival and all(each.value(name) is None for each in new.values()):
-        ours = list(new.values())
-    elif len(ours) < len(old) or 2 * valued >= len(old):
+    new, old = (
+        statistics_by_node(name, _counted(side.values())) for side in (challenger, incumbent)
+    )
+    paired = sorted(node for node in new.keys() & old.keys() if new[node].form == old[node].form)
+    if not paired or new[paired[0]].kind not in SCORES:
         return None
-    first, second = (summarise(side, name).undominated.get(name) for side in (ours, old))
-    if first is None:
+    ours, theirs = (scores_by_node(headline, side).keys() for side in (challenger, incumbent))
+    if len((ours & theirs).difference(paired)) >= len(paired):
         return None
-    return headline.score(first), headline.score(first if second is None else second)
+    lost = (old.keys() & challenger.keys()) - new.keys() - ours
+    repaired = [
+        n for n, r in incumbent.items() if n in new and n not in old and r.is_non_finite(name)
+    ]
+    together = BoundedPool([new[node] for node in paired], [old[node] for node in paired])
+    is_few = len(paired) + len(lost) + len(repaired) < DOMINANCE_NODES_MIN
+    if is_few and together.has_only_witnesses and (ours & theirs).issuperset(paired):
+        return None
+    errors = [1 - value if headline.direction == "max" else value for value in together.values()]
+    return PooledComparison(errors[0], errors[1], len(paired), len(lost), len(repaired))
 
 
 def _says(headline: Headline, scores: Mapping[str, tuple[float, float]]) -> dict[str, float]:

@@ -14,7 +14,8 @@ from dataclasses import dataclass, fields
 from math import inf, isfinite, sqrt
 from statistics import median_high, median_low
 
-from hetertrain.core.results.evaluation import Headline, Result
+from hetertrain.core.results.evaluation import Headline, Result, compare_pooled, statistics_by_node
+from hetertrain.core.results.pooling import Kind
 
 AGREEMENT = "~agreement"
 """The agreement travels under this name among a result's metrics, which gateways of earlier
@@ -104,6 +105,7 @@ def compare(
         The evidence by node. A node without a finite value has none, and nobody has any if the
         nodes are too few or the metric has no known best value.
     """
+    results = _with_own_score(headline, list(results))
     found = [(r, v) for r in results if (v := r.value(headline.name)) is not None]
     found.sort(key=lambda each: each[0].node in watched)
     count = sum(result.node not in watched for result, _ in found)
@@ -142,14 +144,34 @@ def compare(
     return evidence
 
 
+def _with_own_score(headline: Headline, results: list[Result]) -> list[Result]:
+    """Leave out the nodes whose F1 is 0 for an ordinary number of mistakes. One false alarm gives
+    that score to a sound node without positives, and an agreement of 0 too.
+    """
+    parts = statistics_by_node(headline.name, results)
+    parts = {node: each for node, each in parts.items() if each.kind is Kind.F1}
+    rates = [max(each.numbers[1], 1) / each.count for each in parts.values() if each.numbers[0]]
+    limit = WEAK_FACTOR * median_high(rates) if rates else inf
+    sound = {
+        n for n, p in parts.items() if not p.numbers[0] and p.numbers[1] <= limit * p.count + 1
+    }
+    return [result for result in results if result.node not in sound]
+
+
 def error_ratio(headline: Headline, new: Mapping[str, Result], old: Mapping[str, Result]) -> float:
     """Return a model's mean error as a multiple of an older one's, from their results by node. A
-    mean, because a faulty node may spoil the model for only the few of its kind.
+    mean, because a faulty node may spoil the model for only the few of its kind. A pooled F1, AUC
+    or R² has one error for all nodes.
 
     Returns:
         0 without evidence, as from fewer than two common nodes; infinity if the newer model has
         lost its finite value on half of them.
     """
+    answered = {node: each for node, each in new.items() if not each.failure}
+    pooled = compare_pooled(headline, answered, old)
+    if pooled is not None and pooled.paired > max(pooled.lost, 1):
+        ratio = pooled.new_error / max(pooled.old_error, SCORE_ERROR_MIN)
+        return ratio if isfinite(ratio) else 0.0
     pairs = [
         (new[node].value(headline.name), before)
         for node in sorted(new.keys() & old.keys())

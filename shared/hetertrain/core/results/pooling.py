@@ -148,7 +148,7 @@ class Statistic:
         """Tell whether the examples behind it may have this value of the metric."""
         if self.kind is Kind.QUANTILE:
             place = (self.count - 1) * self.argument
-            first, last = np.searchsorted(_sizes_of(self).cumsum(), [place, place + 1], "right")
+            first, last = np.searchsorted(sizes_of(self).cumsum(), [place, place + 1], "right")
             scores = [-inf, *self.numbers.tolist(), inf, inf]
             return bool(scores[first] <= value <= scores[last + 2])
         own = pool([self]).value()
@@ -286,7 +286,7 @@ class _Ranked:
 class _Quantile(Pool):
     def __init__(self, parts: Sequence[Statistic]) -> None:
         super().__init__(parts)
-        self._all = _Ranked([part.numbers for part in parts], list(map(_sizes_of, parts)))
+        self._all = _Ranked([part.numbers for part in parts], list(map(sizes_of, parts)))
 
     def value(self, without: int = _NOBODY) -> float:
         return self._at(self._argument, without)
@@ -322,9 +322,9 @@ class _Auc(Pool):
         super().__init__(parts)
         self._parts, self._positives = parts, np.array([part.argument for part in parts])
         self._negatives = self._counts - self._positives
-        cuts = [(p, int((_sizes_of(p).cumsum() <= p.count - p.argument).sum())) for p in parts]
-        low = _Ranked([p.numbers[:c] for p, c in cuts], [_sizes_of(p)[:c] for p, c in cuts])
-        high = _Ranked([p.numbers[c:] for p, c in cuts], [_sizes_of(p)[c:] for p, c in cuts])
+        cuts = [(p, int((sizes_of(p).cumsum() <= p.count - p.argument).sum())) for p in parts]
+        low = _Ranked([p.numbers[:c] for p, c in cuts], [sizes_of(p)[:c] for p, c in cuts])
+        high = _Ranked([p.numbers[c:] for p, c in cuts], [sizes_of(p)[c:] for p, c in cuts])
         self._wrong_positives, self._wrong_negatives = (
             np.bincount(
                 high.owners, high.sizes * (low.before[-1] - low.below(high.scores)), len(parts)
@@ -343,10 +343,13 @@ class _Auc(Pool):
         return float(np.clip(1 - wrong / pairs, 0, 1)) if pairs else nan
 
     def suspects(self) -> list[int]:
-        """Return the node that is part of most pairs in the wrong order."""
-        return [int((self._wrong_positives + self._wrong_negatives).argmax())]
+        """Return the nodes with most pairs in the wrong order, and with most of each class."""
+        wrong = (self._wrong_positives, self._wrong_negatives)
+        shares = (wrong[0] + wrong[1], *wrong, self._positives, self._negatives)
+        return [int(each.argmax()) for each in shares]
 
 
-def _sizes_of(part: Statistic) -> Floats:
+def sizes_of(part: Statistic) -> Floats:
+    """Return how many examples each score of an AUC or a quantile stands for."""
     assert part.sizes is not None, "it has scores"
     return part.sizes

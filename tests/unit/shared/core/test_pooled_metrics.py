@@ -258,7 +258,7 @@ def test_nodes_with_one_class_each_choose_the_best_version_by_their_pooled_auc()
         for scores in (
             [[1, 2], [3, 4], [1, 2]],
             [[1, 5], [3, 4], [1, 5]],
-            [[1, 2], [3, 4], [nan] * 2],
+            [[1, 2], [nan] * 2, [1, 2]],
         )
     )
     wins = partial(is_better, Headline("m", "max"))

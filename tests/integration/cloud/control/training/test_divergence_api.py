@@ -7,6 +7,7 @@ import math
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +21,7 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.core.results.evaluation import Headline, Result, summarise
 from hetertrain.core.results.metrics import check_metrics
+from hetertrain.core.results.sample import Sample
 from hetertrain.logging import silent_logger
 from hetertrain.storage.store import FILE
 from hetertrain.wire.server.downlink import Downlink
@@ -288,3 +290,17 @@ def test_one_node_that_ruins_a_pooled_r2_raises_no_divergence_but_all_do(bench: 
         values = (metrics.r2(targets + error, targets) for error in errors)
         note_pooled(directory, 10 * version, **dict(zip("abc", values, strict=True)))
     assert shown(bench)["value"] == pytest.approx(1 - 0.09 / targets.var())
+
+
+@pytest.mark.parametrize(("rival", "diverges"), [(None, False), (0.0, False), (0.9, True)])
+def test_samples_that_give_neither_model_a_score_are_no_divergence(
+    tmp_path: Path, rival: float | None, diverges: bool
+) -> None:
+    note_metrics(tmp_path, 6)
+    with closing(sqlite3.connect(tmp_path / FILE)) as database, database:
+        for version in range(1, 7):
+            result = Result(node="car", metrics={"f1": 0.9 if version == 1 else math.nan})
+            summary = replace(summarise([result]), sample=Sample(0, 1, 1, 3000))
+            record = Record(version=version, source="nodes", digest="", summary=summary)
+            add_evaluation(database, replace(record, rival=rival))
+    assert bool(judge(JobHistory(tmp_path), Headline("f1", "max"), 1)) == diverges
