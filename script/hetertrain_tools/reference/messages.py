@@ -23,7 +23,7 @@ from hetertrain.core.rules.recording import Status
 from hetertrain.ota import difference
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.release import Manifest
-from hetertrain.ota.shadow import Paired
+from hetertrain.ota.shadow import Paired, Reference
 from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain.wire.files import FileName
 from hetertrain.wire.node.received import Cause
@@ -123,7 +123,7 @@ UNSPOKEN = {
 }
 ENUMERATIONS: tuple[type[Enum], ...] = (
     *(messages.Mode, messages.Need, messages.Outcome, messages.Reason),
-    *(Code, Status, Cause, Kind, Standing, ReasonCode),
+    *(Code, Status, Cause, Kind, Standing, ReasonCode, Reference),
 )
 FORMATS = (ModelDescription, Statistic, Window, Paired)
 """Classes whose docstrings specify the bytes of a field or a file."""

@@ -104,9 +104,10 @@ class ReleaseState(Message):
     metrics: Metrics = field(default_factory=dict)
     """The means of those reports."""
     recent: Annotated[bytes, Field(max_length=64)] = field(default=b"", metadata=SPARSE)
-    """A ``Window``, from the release in use once it has passed. In the state ``shadow``, it is a
-    ``Paired``. The agent omits a window 35 seconds after it first sent it on a connection, and the
-    cloud keeps the last one."""
+    """A ``Window``, from the release in use once it has passed. A canary period's ``Paired``
+    follows it, or follows 14 bytes of 255 if there is no window. In the state ``shadow``, there is
+    only a ``Paired``. The agent omits these bytes 35 seconds after it first sent them on a
+    connection, and the cloud keeps the last ones."""
 
 
 class Need(StrEnum):

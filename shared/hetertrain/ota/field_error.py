@@ -44,12 +44,16 @@ OUTLIER_ERRORS, OUTLIER_SHARE, OUTLIER_FACTOR = 6.0, 0.5, 10.0
 OUTLIER_FACTOR_APART = 3.0
 UNDEFINED_SHARE_MAX = 0.1
 """Up to this share of reports may be NaN or infinite. They are counted, and left out of means."""
+VALUE_MAX = 1e100
+"""A larger value counts as infinite: sums of its square would overflow."""
 FRESH_SECONDS = 7 * 86_400.0
 """A window that has not moved for longer no longer counts."""
 _SIGMA_PER_STEP, _SIGMA_PER_DEVIATION = 0.886, 1.483
 """Ratios for normal noise: the standard deviation to the mean absolute difference of two values,
 and to the median absolute deviation."""
 _WIRE = struct.Struct("<H3f")
+NO_WINDOW = b"\xff" * _WIRE.size
+"""Stands in the place of a window where further bytes follow."""
 _FLOAT32_MAX = 3e38
 
 
@@ -120,11 +124,11 @@ class RecentError(BaseModel):
     """The mean absolute difference between the means of neighbouring blocks."""
     num_differences: int = 0
 
-    def add(self, value: float, *, is_finite: bool = True) -> None:
-        """Count a report."""
+    def add(self, value: float, *, is_finite: bool = True, weight: int = 1) -> None:
+        """Count a report ``weight`` times."""
         block = self.filling = self.filling or Block()
         if is_finite:
-            block.num, block.total = block.num + 1, block.total + value
+            block.num, block.total = block.num + weight, block.total + weight * value
         block.is_finite &= is_finite
         block.num_undefined += not is_finite
 

@@ -19,6 +19,7 @@ that was restored from a backup sends both.
 
 A *shadow* is installed like an offer, but behind a link of its own, which lasts as long as orders
 name it. It becomes the release in use only if an order offers it, and then needs no download.
+During a canary period with ``current``, that link leads to the previous release.
 A rollback goes only to a release that has been in use, and so was signed for use.
 
 Which releases are on the disk follows from verdicts, and so would the downloads. A vehicle that
@@ -186,7 +187,7 @@ class Installation:
     def judge(self) -> None:
         """Judge the release in use, once all reports so far are counted."""
         verdicts = self.progress.verdicts()
-        self._may_save |= self.progress.judge(self.disk)
+        self._may_save |= self.progress.judge(self.disk, is_alone=self._hides_verdicts)
         self._must_save |= self.progress.verdicts() != verdicts
 
     def next(self, refusal: str, has_file: Callable[[str], bool], now: float) -> Effect | None:
@@ -320,10 +321,16 @@ class Installation:
         return None if self.progress.is_barred(shadow.name) else shadow
 
     def _shadow_target(self) -> str:
-        """Return the release that should be the shadow; without an order, the last one stays."""
-        name = self.disk.shadow if self.order is None and self._allows_shadows else ""
+        """Return the release that should run beside the active one: a candidate, or else the
+        previous release during a canary period. Without an order, the last candidate stays.
+        """
+        if not self._allows_shadows:
+            return ""
+        stays = self.order is None and not self._hides_verdicts
+        name = self.progress.candidate(self.disk) if stays else ""
         name = shadow.name if (shadow := self._wanted_shadow()) else name
-        return name if self._is_usable(name) and name != self.disk.current else ""
+        is_ready = self._is_usable(name) and name != self.disk.current
+        return name if is_ready else self.progress.rival(self.disk)
 
     def _target(self) -> str:
         """Return the release that should be in use, of those that are here; empty: none."""

@@ -1,9 +1,12 @@
-"""Translates the sentences of agents up to 0.6.0, which send no reason codes.
+"""Translates the sentences of agents up to 0.6.0, which send neither reason codes nor comparisons.
 
 Newer agents still write the same phrases, because older gateways drop the codes.
 """
 
 from __future__ import annotations
+
+import re
+from math import isfinite, sqrt
 
 from hetertrain.ota.release import (
     CHECKED,
@@ -13,7 +16,9 @@ from hetertrain.ota.release import (
     RECALLED,
     SILENT,
     UNCHECKED,
+    WatchRule,
 )
+from hetertrain.ota.shadow import Paired, Reference
 from hetertrain.ota.standing import NO_CODE, ReasonCode
 
 _PHRASES = (
@@ -25,6 +30,12 @@ _PHRASES = (
     (ReasonCode.UNCHECKED, str.__contains__, UNCHECKED),
     (ReasonCode.CHECKED, str.__contains__, CHECKED),
 )
+DRIVE_NOISE = 0.1
+"""The assumed standard error between two drives of a rule's time, as a share of the error."""
+TIME_SHARE_MIN = 0.01
+_NUMBER = r"(-?\d+(?:\.\d+)?(?:e[-+]\d+)?)"
+_FIGURES = re.compile(rf" is {_NUMBER}, {CHECKED} [<>]=? {_NUMBER}")
+_ELAPSED = re.compile(r"; (\d{1,3}(?:\.\d+)?)% of the time")
 _KNOWN = int(~NO_CODE)
 
 
@@ -32,3 +43,23 @@ def codes_of(why: str, codes: int = 0) -> ReasonCode:
     """Return the known ones of a vehicle's ``codes``; without any, those that ``why`` implies."""
     codes = codes or sum(code for code, has, phrase in _PHRASES if has(why, phrase))
     return ReasonCode(codes & _KNOWN)
+
+
+def comparison_in(why: str, rule: WatchRule, *, has_verdict: bool) -> Paired | None:
+    """Read a sentence such as ``mae is 1.2, asked for is <= 1.1; 40.0% of the time``."""
+    if (figures := _FIGURES.search(why)) is None:
+        return None
+    elapsed = _ELAPSED.search(why)
+    share = float(elapsed[1]) / 100 if elapsed else float(has_verdict)
+    return comparison_with(float(figures[1]), float(figures[2]), rule, share)
+
+
+def comparison_with(value: float, limit: float, rule: WatchRule, share: float) -> Paired | None:
+    """Return the comparison behind an older agent's mean and limit, after this ``share`` of the
+    rule's time. A rule without ``current`` has none.
+    """
+    factor = rule.factor if limit >= 0 else 2 - rule.factor
+    if rule.limit is not None or not factor or not isfinite(current := limit / factor):
+        return None
+    noise = DRIVE_NOISE * rule.allowed_error(current) / sqrt(max(share, TIME_SHARE_MIN))
+    return Paired(value, current, noise, share * rule.seconds, 0, Reference.PHRASE)

@@ -1,7 +1,13 @@
 """A release's trial in one vehicle: the evidence, and the verdict that follows from it.
 
-All times are powered time: they stand still while the agent does not run. A verdict is final;
-after it, the vehicle only reports its recent error (``field_error``).
+A vehicle applies a fixed limit by itself. With ``current``, or with a detector's counts, one
+vehicle's evidence is too noisy for that. It then sends a comparison (``shadow.Paired``) from which
+the cloud decides (``canary``), and fails the release only for a gross miss. A vehicle that hides
+its results must decide alone.
+
+All times are powered time: they stand still while the agent does not run. A failure is final. After
+a pass, pairs are collected up to ``PATIENCE`` times the rule's time, and can still show a gross
+miss. From then on, the vehicle only reports its recent error (``field_error``).
 
 The errors of neighbouring seconds resemble each other, so a trial's own first reports say little
 about its noise. The margin of an early verdict therefore comes from the blocks of time that the
@@ -11,14 +17,17 @@ vehicle has measured under the previous release.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import inf
+from dataclasses import replace
+from math import hypot, inf, sqrt
 
 from pydantic import BaseModel, Field
 
 from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.rules.comparison import holds
-from hetertrain.ota.field_error import RecentError, Window, is_too_undefined
-from hetertrain.ota.release import SILENT, Judgement, Manifest, Mean, WatchRule
+from hetertrain.ota.detections import COUNTS, Detections
+from hetertrain.ota.field_error import VALUE_MAX, RecentError, Window, is_too_undefined
+from hetertrain.ota.release import CHECKED, SILENT, Judgement, Manifest, Mean, WatchRule
+from hetertrain.ota.shadow import NOISE_ERRORS, Paired, Pairs, Reference, renewed
 from hetertrain.ota.standing import ReasonCode
 
 BASELINE_ERRORS = 3.0
@@ -36,8 +45,11 @@ SPIKE_ERRORS = 1.5
 never end a trial."""
 UNDEFINED_MIN = 3
 """This many reports that are not finite end a trial at once, if they are the majority."""
-VALUE_MAX = 1e100
-"""A larger value counts as infinite: sums of its square would overflow."""
+GROSS_SHARE, GROSS_SECONDS = 0.25, 7200.0
+"""On the same inputs, a miss is gross if it exceeds its noise and this share of the error that the
+rule allows. The share is larger before this time, or before the rule's time if that is shorter."""
+PATIENCE = 3.0
+SAME_INPUTS = " on the same inputs"
 QUIET_SECONDS_MIN = 60.0
 """The vehicle's program may take this long to start."""
 RECENT_SHARE, RECENT_SECONDS_MIN = 0.1, 10.0
@@ -71,16 +83,47 @@ class Trial(BaseModel):
     """What ``current`` means after the pass, and over how many seconds that was measured."""
     num_undefined: int = 0
     """The reports of the watched metric that were not finite."""
+    counts: Detections | None = None
+    """The sums of the reports' counts, if the watched metric is a detector's score."""
+    pairs: Pairs | None = None
+    """This release's errors beside those of the previous one."""
+    measured_seconds: float = 0.0
+    """The time since the first report. True values can arrive days after the activation."""
+    paired_seconds: float = 0.0
+    """``measured_seconds`` at the last pair."""
+    shown: str = ""
+    """The comparison for the cloud, as a ``Paired`` in hexadecimal."""
+    is_open: bool = False
+    """Whether that comparison goes on after a pass."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether further evidence can change the verdict."""
+        return self.is_good is None or (self.is_good and self.is_open)
 
     def add(self, metrics: Mapping[str, float], watched: str) -> None:
         """Take a report. An open trial fails if the ``watched`` metric is mostly not finite."""
+        if (counts := Detections.of(watched, metrics)) is None:
+            self._add(metrics, watched, 1)
+            return
+        self._add({**metrics, watched: counts.score}, watched, round(2 * counts.size))
+        self.counts = counts.plus(self.counts or Detections())
+        self.means[watched].value = self.counts.score
+
+    def add_pair(self, metrics: Mapping[str, tuple[float, float]], watched: str) -> None:
+        """Take this release's values and the previous one's on the same inputs, in this order."""
+        self.pairs = self.pairs or Pairs(metric=watched)
+        if self.pairs.add(metrics):
+            self.paired_seconds = self.measured_seconds
+
+    def _add(self, metrics: Mapping[str, float], watched: str, weight: int) -> None:
         for name, value in metrics.items():
             if watched in ("", name):
                 self.gap_seconds_max = max(self.gap_seconds_max, self.quiet_seconds)
                 self.quiet_seconds = 0.0
             if name == (watched or next(iter(self.means), name)):
                 self.recent_metric = name
-                self.recent.add(value, is_finite=abs(value) <= VALUE_MAX)
+                self.recent.add(value, is_finite=abs(value) <= VALUE_MAX, weight=weight)
             if abs(value) <= VALUE_MAX:
                 # The watched metric has a place however many others there are.
                 room = METRICS_MAX - (watched not in ("", name, *self.means))
@@ -102,6 +145,10 @@ class Trial(BaseModel):
         self.quiet_seconds += seconds
         self.dead_seconds += seconds
         self.recent.pass_time(seconds, self.seconds)
+        if self.recent_metric:
+            self.measured_seconds += seconds
+        if self.pairs is not None:
+            self.pairs.pass_time(seconds)
 
     def usual(self, rule: WatchRule) -> tuple[Mean, float]:
         """Return what a successor's ``current`` means, and the seconds over which it was measured.
@@ -132,7 +179,7 @@ class Trial(BaseModel):
 
     def window(self, rule: WatchRule | None) -> Window | None:
         """Return the recent error, or None if the release has not passed or has too few reports."""
-        if not self.is_good:
+        if not self.is_good or (self.counts and not (self.counts.hits and self.recent.mean.num)):
             return None
         if rule is None:
             return self.recent.window(None)
@@ -144,35 +191,30 @@ class Trial(BaseModel):
         known = (each.recent for each in (before, self) if each.recent_metric == rule.metric)
         noises = (each.noise(EARLY_SECONDS) for each in known)
         noise = next((each for each in noises if each is not None), 0.0)
-        allowed = abs(limit := rule.limit_for(current))
-        if rule.worse < 0:  # The error of a score, such as accuracy, is its distance from 1.
-            allowed = min(allowed, abs(1 - limit))
+        allowed = rule.allowed_error(current)
         shortness = (EARLY_SECONDS / min(max(self.seconds, 1.0), EARLY_SECONDS)) ** EARLY_POWER
+        shortness = shortness if self.seconds < rule.seconds else 1.0
         margin = EARLY_ERRORS * max(noise, EARLY_NOISE_MIN * allowed) * shortness
         return max(float(margin), SPIKE_ERRORS * self.means.get(rule.metric, Mean()).error)
 
-    def judge(self, manifest: Manifest, before: Trial, *, is_proven: bool = False) -> Judgement:
-        """Return the verdict that the evidence allows now.
+    def judge(self, manifest: Manifest, before: Trial, *, is_alone: bool = False) -> Judgement:
+        """Renew the comparison, and return the verdict that the evidence allows now.
 
         Args:
             manifest: this release's.
             before: the trial of the release that a rollback would return to.
-            is_proven: as a shadow in this vehicle, the release has clearly met its rule. That is
-                better evidence than two different drives, so only a clear failure overrules it.
+            is_alone: the vehicle hides its results, so the cloud cannot decide for it.
         """
         if not manifest.watch:
             return Judgement(True, "")
         rule = WatchRule.parse(manifest.watch)
         here, usual = (each.means.get(rule.metric, Mean()) for each in (self, before))
-        current, is_over = before.usual(rule)[0], self.seconds >= rule.seconds
-        is_due = is_over and self.num_undefined + here.num >= manifest.reports
-        if is_due and is_too_undefined(self.num_undefined, here.num):
+        is_due = self.seconds >= rule.seconds and self.num_undefined + here.num >= manifest.reports
+        if is_due and not self.is_good and is_too_undefined(self.num_undefined, here.num):
             return Judgement(False, self._undefined_text(rule.metric))
-        margin = self._margin(rule, before, current.value)
-        found = rule.judge(here, current, self.seconds, manifest.reports, margin)
-        if is_proven and found.is_good is False:
-            is_clear = rule.judge(here, current, -inf, manifest.reports, margin).is_good is False
-            found = found if is_clear else Judgement(True, "it has met the rule as a shadow")
+        found = self._weigh(rule, before, manifest.reports, is_alone=is_alone)
+        if self.is_good and found.is_good is not False:
+            return replace(found, is_good=True)
         is_recent = self.quiet_seconds <= max(RECENT_SECONDS_MIN, RECENT_SHARE * rule.seconds)
         if found.is_good is False or (found.is_good and is_recent):
             return found
@@ -192,3 +234,90 @@ class Trial(BaseModel):
                 None, f"{found.why}; {self.seconds / rule.seconds:.1%} of the time", found.codes
             )
         return Judgement(None, found.why, found.codes)
+
+    def _weigh(
+        self, rule: WatchRule, before: Trial, reports_min: int, *, is_alone: bool
+    ) -> Judgement:
+        """Judge the reported values, by the best kind of evidence that there is."""
+        here, current = self.means.get(rule.metric, Mean()), before.usual(rule)[0]
+        is_open = not self.is_good or self.measured_seconds < PATIENCE * rule.seconds
+        if rule.limit is None and self.pairs and self._has_pairs(rule, reports_min):
+            if (num := self.pairs.num) < reports_min:
+                return Judgement(None, f"{num} of {reports_min} pairs of {rule.metric}")
+            own = replace(self.pairs.measure(rule.seconds), is_open=is_open)
+            return self._by_comparison(rule, own, self._gross_margin(rule, own), is_alone=is_alone)
+        margin = self._margin(rule, before, current.value)
+        plain = rule.judge(here, current, self.seconds, reports_min, margin)
+        if ReasonCode.CHECKED not in plain.codes or not (rule.limit is None or self.counts):
+            return plain
+        if rule.limit is None and self.seconds < rule.seconds and self._awaits_pairs(rule):
+            return Judgement(None, f"no pair of {rule.metric} yet")
+        own = self._unpaired(rule, before)
+        if own.counts:
+            own = replace(own, is_open=is_open and not own.is_unpaired)
+            margin = max(margin, NOISE_ERRORS * own.noise)
+        elif is_alone:
+            return plain
+        elif not current.value:
+            margin = max(margin, NOISE_ERRORS * here.error)
+        return self._by_comparison(rule, own, margin, is_alone=is_alone)
+
+    def _awaits_pairs(self, rule: WatchRule) -> bool:
+        """Tell whether the application may still be loading the previous model."""
+        return self.measured_seconds < min(QUIET_SECONDS_MIN, rule.seconds)
+
+    def _has_pairs(self, rule: WatchRule, reports_min: int) -> bool:
+        """Tell whether the pairs stand for the trial. They do not if the application has reported
+        without them for longer than with them, or if too few have arrived in the end.
+        """
+        if self.pairs is None or not self.pairs.num:
+            return False
+        lag_seconds = self.measured_seconds - self.quiet_seconds - self.paired_seconds
+        is_stale = lag_seconds > max(self.paired_seconds, min(QUIET_SECONDS_MIN, rule.seconds))
+        is_rare = self.means.get(rule.metric, Mean()).num > PATIENCE * reports_min
+        is_rare &= self.pairs.num < reports_min and self.measured_seconds > PATIENCE * rule.seconds
+        return bool(self.is_good) or not (is_stale or is_rare)
+
+    def _unpaired(self, rule: WatchRule, before: Trial) -> Paired:
+        """Compare the reports with the previous release's, or counts with a fixed limit."""
+        here, (current, seconds) = self.means[rule.metric], before.usual(rule)
+        own = Paired(here.value, rule.limit_for(0), 0.0, self.seconds, here.num, Reference.LIMIT)
+        if self.counts and rule.limit is not None:
+            return own.counted(self.counts, Detections())
+        spans = (self, self.seconds), (before, seconds)
+        noise = hypot(*(each.recent.noise(max(time, 1.0)) or 0.0 for each, time in spans))
+        noise = max(noise, sqrt(here.squares) / here.num)
+        own = replace(own, active=current.value, noise=noise, reference=Reference.EARLIER_DRIVES)
+        usual = Detections.of(rule.metric, {n: each.value for n, each in before.means.items()})
+        if self.counts and usual:
+            return own.counted(self.counts, Detections().plus(usual, here.num))
+        return own
+
+    @staticmethod
+    def _gross_margin(rule: WatchRule, own: Paired) -> float:
+        shortness = sqrt(max(1.0, min(rule.seconds, GROSS_SECONDS) / max(own.seconds, 1.0)))
+        least = GROSS_SHARE * shortness * rule.allowed_error(own.active)
+        return max(least, NOISE_ERRORS * own.noise)
+
+    def _by_comparison(
+        self, rule: WatchRule, own: Paired, margin: float, *, is_alone: bool
+    ) -> Judgement:
+        """Keep a comparison for the cloud, and fail if it misses the limit by over ``margin``."""
+        is_over = self.seconds >= rule.seconds
+        if is_alone and not self.is_good:
+            if self.measured_seconds >= PATIENCE * rule.seconds:
+                margin = own.noise
+            else:
+                is_over &= rule.allows(own.value + rule.worse * own.noise, own.active)
+        has_missed = rule.worse * (own.value - rule.limit_for(own.active)) > margin
+        if own.counts and own.reference is not Reference.SAME_INPUTS:
+            # Without an event, a vehicle's score is 0 however good the detector is.
+            has_missed &= any(self.means.get(name, Mean()).value for name in COUNTS[::2])
+        is_news = has_missed or (not own.is_open if self.is_good else is_over)
+        self.shown, self.is_open = renewed("" if is_news else self.shown, own), own.is_open
+        if own.has_failed:
+            return Judgement(False if is_over else None, self._undefined_text(rule.metric))
+        text = f"{rule.metric} is {own.value:.4g}, {CHECKED} {rule.sign} "
+        text += f"{rule.limit_for(own.active):.4g}"
+        text += SAME_INPUTS * (own.reference is Reference.SAME_INPUTS)
+        return Judgement(False if has_missed else is_over or None, text, ReasonCode.CHECKED)

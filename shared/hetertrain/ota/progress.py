@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from pydantic import BaseModel
 
+from hetertrain.ota.detections import Detections
 from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import Manifest, WatchRule
 from hetertrain.ota.shadow import PairReport, Pairs
@@ -94,8 +95,10 @@ class Progress(BaseModel):
         if isinstance(report, PairReport):
             return self._add_pair(report, disk)
         (name, metrics), trial = report, self._running(disk)
-        if trial is not None and (not metrics or disk.watched(disk.current) in metrics):
-            trial.dead_seconds = 0.0
+        if trial is not None:
+            watched = disk.watched(disk.current)
+            if not metrics or watched in metrics or Detections.of(watched, metrics):
+                trial.dead_seconds = 0.0
         # What damaged files answer says nothing about their release.
         if not metrics or name not in disk.whole:
             return False
@@ -105,28 +108,44 @@ class Progress(BaseModel):
         return True
 
     def _add_pair(self, report: PairReport, disk: Inventory) -> bool:
-        shadow, current = names = disk.shadow, disk.current
-        if report[:2] != names or not all(name in disk.whole for name in names):
+        shadow, active = report[:2]
+        if active != disk.current or active not in disk.whole or shadow not in disk.whole:
             return False
-        new = Pairs(shadow=shadow, active=current, metric=disk.watched(shadow))
-        self.pairs = self.pairs_of(*names) or new
-        self.pairs.add(report.metrics)
+        if shadow == self.rival(disk):
+            swapped = {name: pair[::-1] for name, pair in report.metrics.items()}
+            self.trials[active].add_pair(swapped, disk.watched(active))
+        elif shadow == self.candidate(disk):
+            new = Pairs(shadow=shadow, active=active, metric=disk.watched(shadow))
+            self.pairs = self.pairs_of(shadow, active) or new
+            self.pairs.add(report.metrics)
+        else:
+            return False
         return True
 
-    def judge(self, disk: Inventory) -> bool:
-        """Judge the release in use; return whether its trial was still open."""
+    def candidate(self, disk: Inventory) -> str:
+        """Return the release that runs as the shadow, unless it has been in use before."""
+        return "" if disk.shadow in self.used else disk.shadow
+
+    def rival(self, disk: Inventory) -> str:
+        """Return the previous release while a canary period compares with it; else empty."""
+        trial = self._running(disk)
+        rule = disk.rule(disk.current) if trial is not None and trial.is_running else None
+        if rule is None or rule.limit is not None:
+            return ""
+        name = next((name for name in self.earlier(disk) if name in disk.whole), "")
+        return name if name and disk.whole[name].input == disk.whole[disk.current].input else ""
+
+    def judge(self, disk: Inventory, *, is_alone: bool = False) -> bool:
+        """Judge the release in use as ``Trial.judge`` does; return whether that was necessary."""
         if (trial := self._running(disk)) is None:
             return False
-        manifest, rule = disk.whole[disk.current], disk.rule(disk.current)
-        if is_open := trial.is_good is None:
-            pairs = self.pairs_of(disk.current, "".join(self.earlier(disk)[:1]))
-            paired = pairs.paired(manifest.reports) if pairs else None
-            is_proven = bool(paired and rule and paired.meets(rule))
-            found = trial.judge(manifest, self._trial_before(disk), is_proven=is_proven)
+        before = self._trial_before(disk)
+        if is_running := trial.is_running:
+            found = trial.judge(disk.whole[disk.current], before, is_alone=is_alone)
             trial.is_good, trial.why, trial.codes = found.is_good, found.why, int(found.codes)
-        if trial.is_good and rule:
-            trial.fix_baseline(rule, self._trial_before(disk))
-        return is_open
+        if trial.is_good and (rule := disk.rule(disk.current)):
+            trial.fix_baseline(rule, before)
+        return is_running
 
     def _running(self, disk: Inventory) -> Trial | None:
         return self.trials[disk.current] if disk.current in disk.whole else None

@@ -2,7 +2,7 @@
 
 A rule is ``METRIC SIGN LIMIT for TIME``, as ``error <= 1.05 * current for 2h``: over the first two
 hours with the release, the mean of what the vehicle's own program reports is at most 1.05 times the
-mean under the release before. ``error <= 0.2 for 1d`` compares with a number.
+mean of the release before. ``error <= 0.2 for 1d`` compares with a number.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from math import inf, sqrt
 from typing import Annotated
 
@@ -96,6 +96,7 @@ class WatchRule:
     seconds: float
 
     @classmethod
+    @lru_cache(maxsize=64)
     def parse(cls, text: str) -> WatchRule:
         """Read a rule.
 
@@ -129,6 +130,15 @@ class WatchRule:
         if self.limit is not None:
             return self.factor * self.limit
         return current * (self.factor if current >= 0 else 2 - self.factor)
+
+    def allows(self, value: float, current: float) -> bool:
+        """Tell whether a value meets the rule, given the value of ``current``."""
+        return holds(value, self.sign, (self.limit_for(current),))
+
+    def allowed_error(self, current: float) -> float:
+        """Return the size of the error at the limit. That of a score is its distance from 1."""
+        limit = self.limit_for(current)
+        return abs(limit) if self.worse > 0 else min(abs(limit), abs(1 - limit))
 
     def judge(
         self,

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 from hetertrain.core.messages import ReleaseState
+from hetertrain.ota.field_error import NO_WINDOW
 from hetertrain.ota.installation import Installation
 from hetertrain.ota.phrases import codes_of
 from hetertrain.ota.probation import Trial
@@ -56,12 +58,13 @@ def _trial_state(machine: Installation, name: str, download: Why) -> ReleaseStat
             why = note.then(Why(why.text, why.codes & ~ReasonCode.SILENT))
         else:
             why = why.then(Why(note.text)) if why else note
+    paired = b"" if state == Standing.REPLACED else bytes.fromhex(trial.shown)
     return replace(
         plain_state(name, state, why),
         is_good=trial.is_good,
         reports=max((mean.num for mean in trial.means.values()), default=0),
         metrics={metric: mean.value for metric, mean in trial.means.items()},
-        recent=b"" if window is None else window.to_bytes(),
+        recent=(window.to_bytes() if window else paired and NO_WINDOW) + paired,
     )
 
 
@@ -94,7 +97,7 @@ def _standing(
 
 def _shadow_state(machine: Installation, download: Why) -> ReleaseState | None:
     offer, disk = machine.order.shadow if machine.order else None, machine.disk
-    name = offer.name if offer else disk.shadow
+    name = offer.name if offer else machine.progress.candidate(disk)
     if not name or machine.progress.is_barred(name):
         return None
     if offer is not None and offer.refusal:
@@ -102,14 +105,15 @@ def _shadow_state(machine: Installation, download: Why) -> ReleaseState | None:
     if name != disk.shadow or name not in disk.whole:
         return plain_state(name, Standing.DOWNLOADING, failed(machine.failure) or download)
     pairs = machine.progress.pairs_of(name, disk.current)
-    paired = pairs.paired(disk.whole[name].reports) if pairs else None
+    seconds = rule.seconds if (rule := disk.rule(name)) else inf
+    paired = pairs.paired(disk.whole[name].reports, seconds) if pairs else None
     active, why = disk.whole.get(disk.current), ""
     if active is None:
         why = "no release is active beside it"
     elif active.input != disk.whole[name].input and pairs is None:
         why = "the active release declares another input"
     elif paired is None:
-        num = pairs.differences.num + pairs.num_failed if pairs else 0
+        num = pairs.num if pairs else 0
         why = f"too few pairs of {disk.watched(name) or 'a metric'}: {num}"
     return replace(
         plain_state(name, Standing.SHADOW, Why(why)),

@@ -9,7 +9,8 @@ Its state is a ``Rollout`` for each release and a ``Record`` for each release an
 driver stores what ``hear`` and ``step`` return before it sends the orders (``release_order``).
 
 A stage is a share of the vehicles, always the same ones of a release and more with each stage. It
-ends when enough of them have found the release good. When too many have not, the release goes back
+ends when enough of them have passed the release, and their comparison meets the rule. If too many
+fail it (``stage_tally``), or the comparison breaks the rule (``canary``), the release goes back
 everywhere, unless ``why_keep`` has a reason against that. Vehicles that disclose no verdict are not
 waited for, and never count as good. One whose owner declines the release leaves its place in a
 stage to another. An *unchecked* vehicle, which has nothing to compare the release with, counts only
@@ -30,23 +31,16 @@ from hetertrain.core.messages import ReleaseState
 from hetertrain.moved import forward_names
 from hetertrain.ota.field_error import FRESH_SECONDS, Window
 from hetertrain.ota.lifecycle import OFFERED, Phase
-from hetertrain.ota.phrases import codes_of
+from hetertrain.ota.record import Record, after_heartbeat
 from hetertrain.ota.release import WatchRule
-from hetertrain.ota.standing import GONE, NO_CODE, PRESENT, ReasonCode, Standing
+from hetertrain.ota.stage_tally import Stage
+from hetertrain.ota.standing import GONE, PRESENT, Standing
 
-WORSE_SHARE_MAX = 0.2
-"""Of the vehicles that have judged a release; with more, it goes back everywhere."""
-OUTVOTING_VEHICLES = 3
-"""Where this many vehicles can judge a release, one alone cannot take it back: it may be faulty."""
-GOOD_SHARE = 0.5
-"""Of a stage's vehicles: when so many have found a release good, the next stage begins."""
 LAST_PLACE = 1 << 56
 STALL_SECONDS = 86_400.0
-REFRESH_SECONDS = 30.0
-"""A record in which only figures change is rewritten this often at most."""
 KEPT = 5
-"""A job's complete releases for each set of labels, and its releases that were taken back."""
-FAULTS = ReasonCode.SILENT | ReasonCode.FAILED
+"""How many of a job's releases are kept of each kind: complete ones for each set of labels, those
+that were taken back, and discarded shadows."""
 UNSTAGE = "undisclosed vehicles give no verdict: take it back, and release without --share"
 Labels = Mapping[str, str]
 Fleet = Mapping[str, Labels]
@@ -79,6 +73,16 @@ class Rollout:
     shadow_frame: bytes = b""
     """Its signed message as a shadow; empty if it has never been one."""
 
+    @property
+    def rule(self) -> WatchRule | None:
+        """The parsed ``watch``, if there is one."""
+        return WatchRule.parse(self.watch) if self.watch else None
+
+    @property
+    def is_last_stage(self) -> bool:
+        """Whether no further stage follows."""
+        return self.stage + 1 == len(self.shares)
+
     def fits(self, labels: Labels) -> bool:
         """Tell whether a vehicle has the labels that the release asks for."""
         return self.labels.items() <= labels.items()
@@ -86,58 +90,6 @@ class Rollout:
     def reaches(self, node: str) -> bool:
         """Tell whether a vehicle is in the stages so far, whatever its labels."""
         return self.place_max == LAST_PLACE or place_of(self.name, node) <= self.place_max
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Record:
-    """What one vehicle has said of one release."""
-
-    state: str
-    """A ``Standing``, or a state that only a newer agent knows."""
-    why: str
-    codes: ReasonCode = NO_CODE
-    is_good: bool | None
-    reports: int
-    metrics: Mapping[str, float]
-    heard_at: float
-    progress_at: float
-    """When it last came closer to a verdict."""
-    recent: bytes | None = None
-    """Its last ``field_error.Window``."""
-    recent_at: float | None = None
-    """When that window was new."""
-    is_unchecked: bool = False
-    """The release has no rule, or the rule's ``current`` has no value in this vehicle."""
-    paired: bytes | None = None
-    """Its last ``shadow.Paired``."""
-
-    @property
-    def is_recalled(self) -> bool:
-        """Whether the vehicle remembers an order that took the release back."""
-        return ReasonCode.RECALLED in self.codes
-
-    @property
-    def is_against(self) -> bool:
-        """Whether the vehicle will not use the release again."""
-        return self.is_good is False or self.is_recalled
-
-    @property
-    def lacks_signal(self) -> bool:
-        """Whether the vehicle has found that it cannot feed the release."""
-        return ReasonCode.LACKS_SIGNAL in self.codes
-
-    @property
-    def is_declined(self) -> bool:
-        """Whether it will give no verdict, since its owner refuses or it lacks a signal."""
-        is_unwanted = self.state == Standing.REFUSED and ReasonCode.DECLINED in self.codes
-        is_unable = self.state == Standing.WAITING and self.lacks_signal
-        return (is_unwanted or is_unable) and self.is_good is None
-
-    @property
-    def is_failing(self) -> bool:
-        """Whether something in the vehicle needs repair."""
-        is_faulty = self.state == Standing.DAMAGED or bool(self.codes & FAULTS)
-        return is_faulty and self.state not in GONE
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +128,7 @@ def hear(
         old = records.get(digest)
         job = rollouts[digest].job
         is_first = not any(rollouts[d].job == job for d in {*records, *named} - {digest})
-        new = _merged(old, said, now, _is_unchecked(rollouts[digest], old, said, is_first=is_first))
+        new = after_heartbeat(old, said, rollouts[digest].rule, now, is_first=is_first)
         if is_online or new.is_good != (old.is_good if old else None):
             after[digest] = new
     settled = {
@@ -191,69 +143,6 @@ def hear(
                 old, state=Standing.TAKEN_BACK if is_back else Standing.REPLACED
             )
     return {d: r for d, r in after.items() if r.state in PRESENT or not rollouts[d].is_retired}
-
-
-def _is_unchecked(
-    rollout: Rollout, old: Record | None, said: ReleaseState, *, is_first: bool
-) -> bool:
-    """Tell whether a vehicle has nothing to compare a release with.
-
-    Older agents stop saying so when they pass it, and the cloud may have missed the trial. It then
-    goes by whether the release ``is_first`` under its name in this vehicle.
-    """
-    codes = codes_of(said.why, said.codes)
-    if not rollout.watch or ReasonCode.UNCHECKED in codes:
-        return True
-    if ReasonCode.CHECKED in codes or WatchRule.parse(rollout.watch).limit is not None:
-        return False
-    if old is None:
-        return is_first
-    return old.is_unchecked or (is_first and old.is_good is None)
-
-
-def _merged(old: Record | None, said: ReleaseState, now: float, is_unchecked: bool) -> Record:
-    paired, recent = (said.recent, b"") if said.state == Standing.SHADOW else (b"", said.recent)
-    new = Record(
-        state=said.state,
-        why=said.why,
-        codes=codes_of(said.why, said.codes),
-        is_good=said.is_good,
-        reports=said.reports,
-        metrics=said.metrics,
-        heard_at=now,
-        progress_at=now,
-        recent=recent or None,
-        recent_at=now if recent else None,
-        is_unchecked=is_unchecked,
-        paired=paired or (old.paired if old else None),
-    )
-    if old is None:
-        return new
-    if new.recent in (None, old.recent):
-        new = replace(new, recent=old.recent, recent_at=old.recent_at)
-    if not said.metrics:
-        new = replace(new, metrics=old.metrics, reports=max(old.reports, new.reports))
-    if old.is_against and not new.is_against:
-        new = replace(new, is_good=old.is_good, why=old.why, codes=old.codes)
-    elif said.is_good is None or old.is_good is False:
-        new = replace(new, is_good=old.is_good)
-    is_on_trial = new.state == Standing.IN_USE and new.is_good is None and not new.is_failing
-    is_on_trial = is_on_trial and not new.lacks_signal
-    if new.is_good == old.is_good and not (is_on_trial and new.why != old.why):
-        new = replace(new, progress_at=old.progress_at)
-    # A vehicle repeats a window only briefly, so newer figures of another kind must not delay it.
-    written_at = old.heard_at if new.recent == old.recent else old.recent_at or -math.inf
-    is_early = 0 <= now - written_at < REFRESH_SECONDS and gist(new) == gist(old)
-    is_early = is_early and new.paired == old.paired
-    return old if is_early or replace(new, heard_at=old.heard_at) == old else new
-
-
-def gist(record: Record) -> tuple[object, ...]:
-    """Return all of a record that decisions depend on."""
-    window = Window.from_bytes(record.recent)
-    side = window and (window.breaks("<="), window.breaks(">="))
-    flags = record.is_recalled, record.is_failing, record.lacks_signal, record.is_unchecked
-    return record.state, record.is_good, *flags, side
 
 
 def fresh_windows(
@@ -340,7 +229,6 @@ def _step_offered(
     why_keep: Callable[[], str],
 ) -> Step:
     is_open = rollout.state == Phase.ROLLING_OUT
-    declining = {node for node, record in records.items() if record.is_declined}
     if is_open:
         rollout = fill_stage(rollout, fleet, _replaced(rollout, fleet, records))
         # A vehicle that has left ends no stage. What it found against the release stays true.
@@ -349,33 +237,35 @@ def _step_offered(
             for node, record in records.items()
             if record.is_against or (node in fleet and rollout.fits(fleet[node]))
         }
-    unchecked = unchecked & records.keys()
-    records = {node: record for node, record in records.items() if node not in unchecked}
-    against = sorted(node for node, record in records.items() if record.is_against)
-    num_good = sum(bool(each.is_good) and not each.is_against for each in records.values())
-    num_judged = max(num_good + len(against), rollout.num_judged)
-    absent = (declining & records.keys()) | unchecked
-    num_willing = rollout.num_vehicles - sum(map(rollout.reaches, absent))
-    quorum = max(1, min(rollout.vehicles_min, num_willing))
-    if len(against) > WORSE_SHARE_MAX * max(num_judged, quorum):
-        num_able = num_willing - sum(map(_cannot_judge, records.values()))
-        failed = {node: records[node] for node in against}
-        if decided := _on_failures(rollout, failed, num_judged, num_able, why_keep, now):
-            return decided
+    stage = Stage(rollout, records, unchecked)
+    if failed := stage.failure():
+        if stage.recalling:  # Somebody has taken it back already, and only the database forgot.
+            return Step(replace(rollout, state=Phase.TAKEN_BACK, since=now), True, failed)
+        return _on_failure(stage, failed, why_keep, now)
     if not is_open:
         return Step(rollout)
     if not rollout.num_vehicles:
         return Step(rollout, reason="no active vehicle has its labels", is_stalled=True)
-    if not num_willing:
+    if not stage.num_willing:
         return Step(rollout, reason=_why_none_takes_part(records), is_stalled=True)
-    willing = replace(rollout, num_vehicles=num_willing)
-    needed = _good_needed(willing, records, quorum, len(against)) - num_good
+    return _step_stage(stage, fleet, why_keep, now)
+
+
+def _step_stage(stage: Stage, fleet: Fleet, why_keep: Callable[[], str], now: float) -> Step:
+    """Step a stage in which not too many vehicles have failed."""
+    rollout, records, needed = stage.rollout, stage.records, stage.verdicts_needed()
+    found = stage.compare(sum(map(rollout.fits, fleet.values())), is_due=needed <= 0)
+    if found.is_good is False:
+        return _on_failure(stage, found.why, why_keep, now)
     if needed > 0:
-        able = {node: labels for node, labels in fleet.items() if node not in unchecked}
+        able = {node: labels for node, labels in fleet.items() if node not in stage.unchecked}
         return _wait(rollout, able, records, needed, now)
-    rollout = replace(rollout, since=now, num_judged=num_judged)
-    if rollout.stage + 1 == len(rollout.shares):
+    if found.is_good is None:
+        return Step(rollout, reason=found.why, is_stalled=_is_idle(rollout, records, now))
+    rollout = replace(rollout, since=now, num_judged=stage.num_judged)
+    if rollout.is_last_stage:
         return Step(replace(rollout, state=Phase.COMPLETE), True)
+    declining = {node for node, record in records.items() if record.is_declined}
     return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet, declining), True)
 
 
@@ -396,7 +286,7 @@ def _outranked(records: Mapping[str, Record], expected: Iterable[str]) -> set[st
     """
     will_check = any(
         (own := records.get(node)) is None
-        or not (own.is_unchecked or own.is_declined or own.is_failing or _cannot_judge(own))
+        or not (own.is_unchecked or own.is_declined or own.is_failing or own.cannot_judge)
         for node in expected
     )
     if not will_check and not any(
@@ -409,41 +299,17 @@ def _outranked(records: Mapping[str, Record], expected: Iterable[str]) -> set[st
     return {node for node in kept if records[node].is_unchecked}
 
 
-def _cannot_judge(record: Record) -> bool:
-    return record.state in (Standing.UNDISCLOSED, Standing.REFUSED) and not record.is_declined
-
-
-def _on_failures(
-    rollout: Rollout,
-    failed: Mapping[str, Record],
-    num_judged: int,
-    num_able: int,
-    why_keep: Callable[[], str],
-    now: float,
-) -> Step | None:
-    """Decide on a release that too many vehicles have failed; None if it is only one of several."""
-    recalling = [node for node, record in failed.items() if record.is_recalled]
-    node = min(recalling or failed)
-    found = "refused it after a restore" if recalling else "failed its rule"
-    share = f"{len(failed)} of {num_judged} vehicle{'s' * (num_judged != 1)}"
-    if not recalling:  # Else somebody has taken it back already, and only the database forgot.
-        is_complete = rollout.state == Phase.COMPLETE
-        if len(failed) == 1 and (is_complete or num_able >= OUTVOTING_VEHICLES):
-            return None
-        if (is_complete or rollout.stage + 1 == len(rollout.shares)) and (why_kept := why_keep()):
-            if is_complete:
-                return Step(rollout, reason=f"{share} {found}", why_kept=why_kept)
-            # All vehicles have the offer, and an open rollout would block the job's next release.
-            return Step(
-                replace(rollout, state=Phase.COMPLETE, since=now, num_judged=num_judged), True
-            )
-    why = failed[node].why
-    if (
-        failed[node].state == Standing.WAITING
-    ):  # What delays its rollback will pass, but the reason stays.
-        why = why.rpartition("; ")[2]
-    reason = f"{share} {found}; {node}: {why}"
-    return Step(replace(rollout, state=Phase.TAKEN_BACK, since=now), True, reason)
+def _on_failure(stage: Stage, reason: str, why_keep: Callable[[], str], now: float) -> Step:
+    """Take a failed release back, unless all vehicles have it and there is a reason to keep it."""
+    rollout = stage.rollout
+    is_complete = rollout.state == Phase.COMPLETE
+    if not ((is_complete or rollout.is_last_stage) and (why_kept := why_keep())):
+        return Step(replace(rollout, state=Phase.TAKEN_BACK, since=now), True, reason)
+    if is_complete:
+        return Step(rollout, reason=reason.partition("; ")[0], why_kept=why_kept)
+    # All vehicles have the offer, and an open rollout would block the job's next release.
+    ended = replace(rollout, state=Phase.COMPLETE, since=now, num_judged=stage.num_judged)
+    return Step(ended, True)
 
 
 def why_keep(
@@ -491,27 +357,6 @@ def _why_none_takes_part(records: Mapping[str, Record]) -> str:
     return "the owners of all its vehicles decline it"
 
 
-def _good_needed(rollout: Rollout, records: Mapping[str, Record], quorum: int, against: int) -> int:
-    """Return how many good verdicts end a stage: a share of its vehicles that disclose theirs.
-    Those not heard yet are taken to disclose as often as the others.
-    """
-    states = [
-        record.state
-        for record in records.values()
-        if record.state != Standing.REFUSED and not record.is_declined
-    ]
-    num_open, needed = (
-        len(states) - states.count(Standing.UNDISCLOSED),
-        GOOD_SHARE * rollout.num_vehicles,
-    )
-    if num_open < len(states):
-        # The last stage guards no further vehicles, and would only block the job's next release.
-        if rollout.stage + 1 == len(rollout.shares) and len(states) >= needed:
-            quorum = min(quorum, num_open)
-        needed = needed * num_open / len(states)
-    return max(math.ceil(needed), quorum - against)
-
-
 def _wait(
     rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], needed: int, now: float
 ) -> Step:
@@ -530,18 +375,18 @@ def _wait(
                 and not record.is_declined
             )
     others = ", ".join(f"{n} {kind}{examples.get(kind, '')}" for kind, n in counts.most_common())
-    if (
-        Standing.UNDISCLOSED in counts
-        and num_able < needed
-        and rollout.stage + 1 < len(rollout.shares)
-    ):
+    if Standing.UNDISCLOSED in counts and num_able < needed and not rollout.is_last_stage:
         others += f"; {UNSTAGE}"
-    moved_at = max([rollout.since, *(record.progress_at for record in records.values())])
     return Step(
         rollout,
         reason=f"{needed} more good verdict{'s' * (needed != 1)} needed; {others}",
-        is_stalled=num_able < needed or now - moved_at > STALL_SECONDS,
+        is_stalled=num_able < needed or _is_idle(rollout, records, now),
     )
+
+
+def _is_idle(rollout: Rollout, records: Mapping[str, Record], now: float) -> bool:
+    moved_at = max([rollout.since, *(record.progress_at for record in records.values())])
+    return now - moved_at > STALL_SECONDS
 
 
 def to_retire(rollouts: Sequence[Rollout]) -> Iterator[Rollout]:
@@ -549,7 +394,9 @@ def to_retire(rollouts: Sequence[Rollout]) -> Iterator[Rollout]:
     counts = Counter[object]()
     for each in rollouts:
         if each.state not in (Phase.ROLLING_OUT, Phase.SHADOW) and not each.is_retired:
-            group = each.job, each.state == Phase.COMPLETE and frozenset(each.labels.items())
+            labels = each.state == Phase.COMPLETE and frozenset(each.labels.items())
+            # Discarded shadows must not end the recall of a release that vehicles have used.
+            group = each.job, labels, bool(each.shadow_frame) and not each.frame
             counts[group] += 1
             if counts[group] > KEPT:
                 yield each

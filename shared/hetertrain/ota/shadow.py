@@ -1,38 +1,35 @@
-"""A shadow's error beside that of the active release: in one vehicle, and in the fleet. Pure.
+"""A new model's error beside that of the model which it replaces, in one vehicle. Pure.
 
-Both models see the same windows, so a vehicle averages the *difference* of their errors, pair by
-pair. That cancels most of what makes one drive unlike another. The noise of the mean comes from
-blocks of time, as in ``field_error``. The fleet's figure is a trimmed mean of the vehicles'
-relative differences, with a t interval from their winsorised variance.
+One of the two is active, and the other runs as its shadow: a candidate before its promotion, and
+the previous release during a canary period. Both see the same inputs, so weather and route cancel
+out. Neighbouring errors are correlated, so the noise comes from batch means (Schmeiser 1982).
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Mapping
-from dataclasses import astuple, dataclass
-from math import fsum, hypot, inf, isfinite, nan, sqrt
-from statistics import fmean, median, stdev
-from typing import NamedTuple
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from math import copysign, fsum, hypot, inf, isfinite, nan, sqrt
+from typing import Any, NamedTuple
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, model_validator
 
-from hetertrain.core.rules.comparison import holds
-from hetertrain.ota.field_error import RecentError, is_too_undefined, to_float32
-from hetertrain.ota.probation import VALUE_MAX
-from hetertrain.ota.release import Mean, WatchRule
+from hetertrain.moved import forward_names
+from hetertrain.ota.detections import COUNT_MAX, Detections
+from hetertrain.ota.field_error import VALUE_MAX, is_too_undefined, to_float32
+from hetertrain.ota.release import Mean
 
 MEMORY_SECONDS = 60.0
-"""While a shadow's blocks are shorter than this, the pairs within this time count as one."""
-MANOEUVRE_SECONDS = 30.0
-"""A difference over this time can come from one manoeuvre, however steady it looks."""
-SCATTER_BLOCKS = 11
+"""While batches are shorter than this, the pairs within this time count as one. A difference over
+half of it can come from one manoeuvre, however steady it looks."""
+BATCHES = 6
+"""There are between this many batches and twice as many."""
 NOISE_ERRORS = 3.0
-"""A vehicle's own interval has this many standard errors, which are estimated from few blocks."""
-TRIMMED_VEHICLES_MIN, VEHICLES_PER_TRIMMED = 5, 10
-"""From five vehicles on, a tenth of them, and at least one, is left out at each end."""
-CHANGE_MAX = 100.0
-_WIRE = struct.Struct("<4fI")
+"""A vehicle's own interval has this many standard errors, which are estimated from few batches."""
+_WIRE, _COUNTS = struct.Struct("<4fI"), struct.Struct("<4f")
+_IS_OPEN = 128
 
 
 class PairReport(NamedTuple):
@@ -45,29 +42,51 @@ class PairReport(NamedTuple):
     """By name, the shadow's value and the active release's."""
 
 
+class Reference(IntEnum):
+    """What a new model is compared with."""
+
+    SAME_INPUTS = 0
+    """The old model's error on the same inputs."""
+    EARLIER_DRIVES = 1
+    """The old model's error before the release. A change of weather misleads this comparison."""
+    LIMIT = 2
+    """The fixed limit of a rule that is judged from a detector's counts."""
+    PHRASE = 3
+    """Earlier drives, as the cloud has read them from an older agent's ``why``."""
+
+
 @dataclass(frozen=True, slots=True)
 class Paired:
-    """One vehicle's comparison of a shadow with the active release.
+    """One vehicle's comparison of a new model with the one that it replaces.
 
-    Its bytes are four float32 and a uint32, little-endian. They are the shadow's mean (NaN if it
-    has failed), the active release's mean, the standard error of their difference, the seconds that
-    the pairs cover, and the number of pairs.
+    Its bytes are little-endian, and begin with four float32 and a uint32: the new model's mean (NaN
+    if it has failed), the old model's mean, the standard error of their difference, the seconds
+    covered, and the number of pairs. An optional byte has the ``Reference``, plus 128 while the
+    canary period collects further pairs. For F1, precision and recall, four float32 follow: the new
+    model's hits and mistakes, and the old model's, where score = hits / (hits + mistakes / 2).
     """
 
     value: float
-    """The shadow's mean; NaN if it has failed on too many pairs."""
+    """The new model's mean; NaN if it has failed on too many pairs."""
     active: float
-    """The active release's mean on the same pairs."""
+    """The old model's mean."""
     noise: float
     """The standard error of their difference."""
     seconds: float
     """The powered time that the pairs cover."""
     pairs: int
+    reference: Reference = Reference.SAME_INPUTS
+    is_open: bool = False
+    """Whether a canary period still collects evidence."""
+    counts: tuple[Detections, Detections] | None = None
+    """The new model's and the old model's."""
 
     def to_bytes(self) -> bytes:
-        """Return the 20 bytes of ``ReleaseState.recent``."""
-        *floats, pairs = astuple(self)
-        return _WIRE.pack(*map(to_float32, floats), pairs % (1 << 32))
+        """Return the 21 or 37 bytes for ``ReleaseState.recent``."""
+        floats = map(to_float32, (self.value, self.active, self.noise, self.seconds))
+        flags = bytes([self.reference + _IS_OPEN * self.is_open])
+        counts = _COUNTS.pack(*self.counts[0], *self.counts[1]) if self.counts else b""
+        return _WIRE.pack(*floats, self.pairs % (1 << 32)) + flags + counts
 
     @classmethod
     def from_bytes(cls, packed: bytes | None) -> Paired | None:
@@ -76,136 +95,182 @@ class Paired:
             return None
         *floats, pairs = _WIRE.unpack_from(packed)
         value, active, noise, seconds = (float(f"{each:.7g}") for each in floats)
-        if not isfinite(active) or not 0 <= seconds < inf:
+        rest = packed[_WIRE.size :] or b"\0"
+        is_open, reference = divmod(rest[0], _IS_OPEN)
+        if not isfinite(active) or not 0 <= seconds < inf or reference >= len(Reference):
             return None
-        return cls(value, active, noise, seconds, pairs)
+        found = cls(value, active, abs(noise), seconds, pairs, Reference(reference), bool(is_open))
+        if len(rest) <= _COUNTS.size:
+            return found
+        counts = _COUNTS.unpack_from(rest, 1)
+        if not all(0 <= each <= COUNT_MAX for each in counts):
+            return None
+        return replace(found, counts=(Detections(*counts[:2]), Detections(*counts[2:])))
+
+    def counted(self, new: Detections, old: Detections) -> Paired:
+        """Return this comparison with the scores and the noise of two detectors' counts."""
+        if self.reference is Reference.LIMIT:
+            return replace(self, value=new.score, noise=new.noise, counts=(new, old))
+        noise = hypot(new.noise, old.noise)
+        return replace(self, value=new.score, active=old.score, noise=noise, counts=(new, old))
 
     @property
     def has_failed(self) -> bool:
-        """Whether the shadow has given too few finite results to be compared."""
+        """Whether the new model has given too few finite results to be compared."""
         return not (isfinite(self.value) and isfinite(self.noise))
 
-    def share(self, amount: float) -> float:
-        """Return an amount as a share of the active release's mean, or of the shadow's if that is
-        zero.
-        """
-        size = abs(self.active) or abs(self.value) or 1.0
-        return min(max(amount / size, -CHANGE_MAX), CHANGE_MAX)
+    @property
+    def is_unpaired(self) -> bool:
+        """Whether it compares different drives."""
+        return self.reference in (Reference.EARLIER_DRIVES, Reference.PHRASE)
 
-    def meets(self, rule: WatchRule) -> bool:
-        """Tell whether the shadow meets a rule with ``current`` by more than its noise."""
-        if rule.limit is not None or self.has_failed:
-            return False
-        value = self.value + rule.worse * NOISE_ERRORS * self.noise
-        return holds(value, rule.sign, (rule.limit_for(self.active),))
+    @property
+    def contrast(self) -> float:
+        """The symmetric difference of the two means; see ``contrast_of``."""
+        return contrast_of(self.value, self.active)
+
+    @property
+    def side(self) -> int:
+        """1 if the new model's value is clearly higher, -1 if it is clearly lower, and else 0."""
+        difference, noise = self.value - self.active, self.noise
+        if self.counts and not (self.value or self.active):  # Only false alarms tell them apart.
+            new, old = (each.mistakes for each in self.counts)
+            difference, noise = old - new, sqrt(2 * (old + new))
+        return int(copysign(1, difference)) if abs(difference) > NOISE_ERRORS * noise else 0
+
+
+def contrast_of(new: float, old: float) -> float:
+    """Return the difference of two values over the mean of their sizes, from -2 to 2.
+
+    It is close to the logarithm of their ratio, but is bounded, and is defined for zero and
+    negative values. Swapping the values changes only its sign, so its mean favours neither model.
+    """
+    return 2 * (new - old) / (abs(new) + abs(old)) if new != old else 0.0
+
+
+def student(freedom: int) -> float:
+    """Return the 97.5 % quantile of Student's t to within 2 %, by a series in 1 / ``freedom``."""
+    return fsum(term / freedom**power for power, term in enumerate((1.96, 2.37, 2.82, 2.56, 3.0)))
+
+
+@dataclass(slots=True)
+class Batch:
+    """The sums of both models' values over consecutive pairs."""
+
+    num: int = 0
+    new: float = 0.0
+    old: float = 0.0
 
 
 class Pairs(BaseModel):
-    """What a vehicle has collected of one shadow beside one release; it survives restarts."""
+    """The pairs that a vehicle has collected of two models; it survives restarts."""
 
     shadow: str = ""
     active: str = ""
+    """The digests of a candidate and of the release beside it; empty in a canary period."""
     metric: str = ""
     """The watched one; without a rule, the first that was reported."""
     seconds: float = 0.0
+    """The powered time since the first pair."""
     actives: Mean = Field(default_factory=Mean)
     differences: Mean = Field(default_factory=Mean)
-    recent: RecentError = Field(default_factory=RecentError)
-    """Blocks of the differences."""
+    batches: list[Batch] = []
+    """All but the last one have the same size."""
+    counts: tuple[Detections, Detections] | None = None
     num_failed: int = 0
-    """The pairs in which only the shadow's value was not finite."""
-    result: tuple[float | None, float, float, float, int] | None = None
-    """``paired`` as of the last whole block, so that heartbeats seldom have to carry a new one."""
+    """The pairs in which only the new model's value was not finite."""
+    shown: str = ""
+    """The last result of ``paired``, in hexadecimal."""
 
-    def add(self, metrics: Mapping[str, tuple[float, float]]) -> None:
-        """Count a pair. One in which the active release has no finite value says nothing."""
+    @model_validator(mode="before")
+    @classmethod
+    def _keep_result(cls, stored: dict[str, Any]) -> dict[str, Any]:
+        """Take over the ``result`` of 0.6.0. It stays until there are enough batches."""
+        if not (result := isinstance(stored, dict) and stored.get("result")):
+            return stored
+        last = Paired(nan if result[0] is None else result[0], *result[1:])
+        return stored | {"shown": last.to_bytes().hex()}
+
+    @property
+    def num(self) -> int:
+        """How many pairs have counted."""
+        return self.differences.num + self.num_failed
+
+    def add(self, metrics: Mapping[str, tuple[float, float]]) -> bool:
+        """Count a pair, which has the new model's value first. Return whether it has counted: one
+        in which the old model has no finite value says nothing.
+        """
         self.metric = self.metric or next(iter(metrics), "")
-        value, active = metrics.get(self.metric, (nan, nan))
-        if not abs(active) <= VALUE_MAX:
-            return
-        if is_finite := abs(value) <= VALUE_MAX:
-            self.actives.add(active)
-            self.differences.add(value - active)
-        self.num_failed += not is_finite
-        self.recent.add(value - active, is_finite=is_finite)
+        new, old = metrics.get(self.metric, (nan, nan))
+        if theirs := Detections.of(self.metric, {n: pair[1] for n, pair in metrics.items()}):
+            new, old = nan, theirs.score
+            if ours := Detections.of(self.metric, {n: pair[0] for n, pair in metrics.items()}):
+                sums = self.counts or (Detections(), Detections())
+                new, self.counts = ours.score, (sums[0].plus(ours), sums[1].plus(theirs))
+        if not abs(old) <= VALUE_MAX:
+            return False
+        if abs(new) <= VALUE_MAX:
+            self.actives.add(old)
+            self.differences.add(new - old)
+            last = self._open_batch()
+            last.num, last.new, last.old = last.num + 1, last.new + new, last.old + old
+        else:
+            self.num_failed += 1
+        return True
+
+    def _open_batch(self) -> Batch:
+        batches = self.batches
+        if not batches or batches[-1].num == batches[0].num:
+            if len(batches) == 2 * BATCHES:
+                halves = zip(batches[::2], batches[1::2], strict=True)
+                batches[:] = [Batch(a.num + b.num, a.new + b.new, a.old + b.old) for a, b in halves]
+            batches.append(Batch())
+        return batches[-1]
 
     def pass_time(self, seconds: float) -> None:
-        """Count powered time, from the first pair of each block on."""
-        if self.recent.filling is None:
-            return
-        self.seconds, number = self.seconds + seconds, self.recent.number
-        self.recent.pass_time(seconds, self.seconds)
-        if self.recent.number == number or (noise := self.recent.noise(self.seconds)) is None:
-            return
-        # Blocks grow with age. The scatter of shorter ones must be scaled, and soon forgotten.
-        recent = self.recent
-        recent.scatter *= sqrt(recent.blocks[-2].seconds / recent.blocks[-1].seconds)
-        recent.num_differences = min(recent.num_differences, SCATTER_BLOCKS)
-        own, active, value = self.differences, self.actives.value, None
-        if own.num > 1 and not is_too_undefined(self.num_failed, own.num):
-            value, noise = active + own.value, max(noise, self._least_noise())
-        self.result = value, active, noise, self.seconds, own.num + self.num_failed
+        """Count powered time."""
+        if self.num:
+            self.seconds += seconds
 
-    def _least_noise(self) -> float:
-        """Return a lower bound of the noise, which matters while blocks are short."""
-        own, independent = self.differences, float(self.differences.num)
-        if self.recent.blocks[0].seconds < MEMORY_SECONDS:
-            independent = min(independent, max(1.0, self.seconds / MEMORY_SECONDS))
-        of_one_manoeuvre = abs(own.value) * min(1.0, MANOEUVRE_SECONDS / self.seconds)
-        return max(own.error * sqrt(own.num / independent), of_one_manoeuvre)
+    def measure(self, rule_seconds: float = inf) -> Paired:
+        """Return the present comparison. A rule's time counts as typical driving, however short."""
+        own, old = self.differences, self.actives.value
+        if not own.num or is_too_undefined(self.num_failed, own.num):
+            return Paired(nan, old, 0.0, self.seconds, self.num)
+        noise = self._noise(min(MEMORY_SECONDS, rule_seconds / BATCHES))
+        found = Paired(old + own.value, old, noise, self.seconds, self.num)
+        return found.counted(*self.counts) if self.counts else found
 
-    def paired(self, reports_min: int) -> Paired | None:
-        """Return the comparison, or None until it has six blocks and ``reports_min`` pairs."""
-        if self.result is None or self.result[-1] < reports_min:
-            return None
-        value = self.result[0]
-        return Paired(nan if value is None else value, *self.result[1:])
+    def _noise(self, memory_seconds: float) -> float:
+        own, old, freedom = self.differences, self.actives.value, len(self.batches) - 1
+        if freedom < 1 or 2 * self.seconds < memory_seconds:
+            return max(abs(own.value), sqrt(own.squares / own.num))
+        # A hard drive raises both errors, and with them their difference, but not their ratio.
+        slope = min(max(contrast_of(old + own.value, old), -1), 1) / 2
+        residuals = [b.new - b.old - slope * (abs(b.new) + abs(b.old)) for b in self.batches]
+        mean = fsum(residuals) / (num := sum(each.num for each in self.batches))
+        centred = (r - mean * b.num for r, b in zip(residuals, self.batches, strict=True))
+        noise = hypot(*centred) * sqrt((freedom + 1) / freedom / num / own.num)
+        noise *= max(1.0, student(freedom) / NOISE_ERRORS)
+        share = memory_seconds / self.seconds if memory_seconds else 0.0
+        repeats = max(1.0, own.num * min(share, 1.0)) if share * BATCHES > 1 else 1.0
+        return max(noise, own.error * sqrt(repeats), abs(own.value) * share / 2)
 
-
-@dataclass(frozen=True, slots=True)
-class Difference:
-    """How a shadow compares with the active release in some vehicles."""
-
-    vehicles: int = 0
-    """How many have a comparison."""
-    failing: int = 0
-    """In how many more the shadow has failed."""
-    seconds: float = 0.0
-    """The time that all their pairs cover."""
-    value: float | None = None
-    active: float | None = None
-    """The medians of the two models' means."""
-    change: float | None = None
-    """The shadow's mean less the active release's, as a share of the latter."""
-    margin: float | None = None
-    """Half the width of the change's 95 % confidence interval."""
+    def paired(self, reports_min: int, rule_seconds: float = inf) -> Paired | None:
+        """Return the comparison for heartbeats, or None until it has ``reports_min`` pairs."""
+        if self.num >= reports_min:
+            self.shown = renewed(self.shown, self.measure(rule_seconds))
+        return Paired.from_bytes(bytes.fromhex(self.shown))
 
 
-def difference_of(results: Collection[Paired]) -> Difference:
-    """Combine vehicles' comparisons. Each counts equally, whatever the size of its errors."""
-    sound = [each for each in results if not each.has_failed]
-    num, failing = len(sound), len(results) - len(sound)
-    if not sound:
-        return Difference(failing=failing)
-    rows = sorted((each.share(each.value - each.active), each.share(each.noise)) for each in sound)
-    cut = max(1, num // VEHICLES_PER_TRIMMED) if num >= TRIMMED_VEHICLES_MIN else 0
-    changes, noises = zip(*rows[cut : num - cut], strict=True)
-    margin = NOISE_ERRORS * hypot(*noises) / len(noises)
-    if num > 1:
-        winsorised = [*changes[:1] * cut, *changes, *changes[-1:] * cut]
-        error = stdev(winsorised) * sqrt(num) / len(changes)
-        margin = max(margin, _student(len(changes) - 1) * error)
-    return Difference(
-        num,
-        failing,
-        sum(each.seconds for each in sound),
-        median(each.value for each in sound),
-        median(each.active for each in sound),
-        fmean(changes),
-        margin,
-    )
+def renewed(shown: str, present: Paired) -> str:
+    """Return the comparison to send, in hexadecimal. The one that was ``shown`` last stays until
+    there are an eighth more pairs, because heartbeats carry only new ones.
+    """
+    last = Paired.from_bytes(bytes.fromhex(shown))
+    if last and last.reference == present.reference and 8 * present.pairs < 9 * last.pairs:
+        return shown
+    return present.to_bytes().hex()
 
 
-def _student(freedom: int) -> float:
-    """Return the 97.5 % quantile of Student's t to within 2 %, by a series in 1 / ``freedom``."""
-    return fsum(term / freedom**power for power, term in enumerate((1.96, 2.37, 2.82, 2.56, 3.0)))
+__getattr__ = forward_names(__name__, fleet_comparison="Difference difference_of")

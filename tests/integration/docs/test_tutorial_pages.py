@@ -8,7 +8,8 @@ from contextlib import ExitStack
 import pytest
 
 from hetertrain import cli
-from hetertrain.ota.rollout import Record, Rollout, fill_stage, step
+from hetertrain.ota.record import Record
+from hetertrain.ota.rollout import Rollout, fill_stage, step
 from hetertrain_cloud.control.ota.releases import LATER_SHARES
 from hetertrain_cloud.operator.new_task import TEMPLATE
 from tests.support.paths import ROOT

@@ -185,7 +185,7 @@ class Releases:
             self._log.error("release_state_refused", job=job, error=str(error))
             return
         hides = not self._settings.shares_verdicts
-        allows = not self._why_no_shadows()
+        allows = self._settings.accept_shadows
         machine = Installation(
             progress, is_saved=is_saved, hides_verdicts=hides, allows_shadows=allows
         )
@@ -276,7 +276,7 @@ class Releases:
 
     def _measure(self, model: JobModel, seconds: float) -> None:
         machine = model.machine
-        undecided = {n: t for n, t in machine.progress.trials.items() if t.is_good is None}
+        verdicts = machine.progress.verdicts()
 
         def take(reports: list[Report | PairReport]) -> bool:
             machine.report(reports)
@@ -286,8 +286,8 @@ class Releases:
         model.reports.drain(take)
         machine.progress.reports_read = model.reports.read
         machine.judge()
-        for name, trial in undecided.items():
-            if trial.is_good is not None:
+        for name, trial in machine.progress.trials.items():
+            if trial.is_good != verdicts.get(name):
                 self._log.info("release_judged", release=name, is_good=trial.is_good, why=trial.why)
 
     def _go_on(self, model: JobModel, now: float) -> None:

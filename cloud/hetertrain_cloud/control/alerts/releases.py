@@ -13,7 +13,7 @@ from sqlalchemy.orm import load_only
 
 from hetertrain.core.messages import NodeState
 from hetertrain.ota.lifecycle import OFFERED, Phase
-from hetertrain.ota.rollout import FAULTS
+from hetertrain.ota.record import FAULTS
 from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain_cloud.control.alerts.catalogue import Alert, first_sentence, raised
 from hetertrain_cloud.control.db.problems import many

@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.frames import unpack_as
 from hetertrain.errors import HetertrainError
 from hetertrain.ota.field_error import Window
+from hetertrain.ota.fleet_comparison import ratio_of
 from hetertrain.ota.lifecycle import OFFERED, UNDER_WAY, Phase
 from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
@@ -408,7 +409,7 @@ def list_vehicles(
 def _as_shadow(row: ReleaseVerdict) -> dict[str, Any]:
     if (paired := Paired.from_bytes(row.paired)) is None:
         return {"change": None}
-    change = None if paired.has_failed else paired.share(paired.value - paired.active)
+    change = None if paired.has_failed else ratio_of(paired.contrast) - 1
     return {
         "change": change,
         "reports": paired.pairs if row.state == Standing.SHADOW else row.reports,

@@ -21,8 +21,9 @@ from hetertrain.core.frames import pack
 from hetertrain.moved import forward_names
 from hetertrain.ota.lifecycle import ENDED, UNDER_WAY, Cause, Phase, after
 from hetertrain.ota.messages import Release as SignedRelease
+from hetertrain.ota.record import Record
 from hetertrain.ota.release import WATCH_CHARACTERS_MAX, Manifest, portable_watch
-from hetertrain.ota.rollout import Fleet, Record, Rollout, Step, fill_stage, measured_vehicles, step
+from hetertrain.ota.rollout import Fleet, Rollout, Step, fill_stage, measured_vehicles, step
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body, Labels, Name

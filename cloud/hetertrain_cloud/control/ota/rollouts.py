@@ -14,8 +14,9 @@ from sqlalchemy import delete, select
 
 from hetertrain.ota import rollout as machine
 from hetertrain.ota.lifecycle import OFFERED, Phase
+from hetertrain.ota.record import Record
 from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
-from hetertrain.ota.rollout import Labels, Record, Rollout
+from hetertrain.ota.rollout import Labels, Rollout
 from hetertrain.ota.standing import PRESENT
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import asdict
 from typing import Literal
 
 from pydantic import Field
@@ -11,9 +10,10 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.results.evaluation import denotes_error
+from hetertrain.ota.fleet_comparison import difference_of
 from hetertrain.ota.release import WatchRule
-from hetertrain.ota.rollout import WORSE_SHARE_MAX
-from hetertrain.ota.shadow import Paired, difference_of
+from hetertrain.ota.shadow import Paired
+from hetertrain.ota.stage_tally import WORSE_SHARE_MAX
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.tables import Release, ReleaseVerdict
 from hetertrain_cloud.control.ota.field import by_label
@@ -87,4 +87,7 @@ def _shown(results: Collection[Paired], worse: int) -> DifferenceShown:
         verdict = "worse" if worse * found.change > 0 else "better"
     else:
         verdict = "higher" if found.change > 0 else "lower"
-    return DifferenceShown(**asdict(found), verdict=verdict)
+    return DifferenceShown(
+        **{n: getattr(found, n) for n in DifferenceShown.model_fields if n != "verdict"},
+        verdict=verdict,
+    )

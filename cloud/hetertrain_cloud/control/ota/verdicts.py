@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.ota.rollout import Record
+from hetertrain.ota.record import Record
 from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.rollout import Step
+from hetertrain.ota.standing import Standing
 from hetertrain_lab.sim.releases.car import Car
 from hetertrain_lab.sim.releases.cloud import Cloud
 
@@ -44,7 +46,7 @@ class CarWatch:
                 require(is_right, "only good models pass, and they do", f"{car.name}, {kind}")
             if said.is_good and said.release == current:
                 self._working = current
-            if said.state == "taken_back" and not car.jobs and not car.disk.was_full:
+            if said.state == Standing.TAKEN_BACK and not car.jobs and not car.disk.was_full:
                 self._barred.add(said.release)
 
     def _check_switch(self, old: str, new: str) -> None:
@@ -74,20 +76,20 @@ class CarWatch:
         due = [
             each.digest
             for each in cloud.offered()
-            if each.state == "complete" and each.fits(cloud.fleet[car.name])
+            if each.state == Phase.COMPLETE and each.fits(cloud.fleet[car.name])
             if not car.is_bad(each.digest) and each.digest not in cloud.withdrawn
         ]
         require(current or not due, "a car gets the newest model that works in it", car.name)
-        is_open = any(each.state != "complete" for each in cloud.offered())
+        is_open = any(each.state != Phase.COMPLETE for each in cloud.offered())
         require(is_open or not car.shadow, "a shadow ends with its rollout", car.name)
         if not current:
             return
         model, rollout = cloud.models[current], cloud.stored.rollouts.get(current)
-        is_back = rollout is not None and rollout.state == "taken_back"
+        is_back = rollout is not None and rollout.state == Phase.TAKEN_BACK
         require(not is_back, "a take-back reaches every car", car.name)
         said = next(each for each in car.states if each.release == current)
         if not car.is_whole(current):
-            require(not due and said.state == "damaged", "damage is repaired", car.name)
+            require(not due and said.state == Standing.DAMAGED, "damage is repaired", car.name)
         elif car.is_bad(current):
             is_flagged = model.kind in ("silent", "dying") and "no reports" in said.why
             require(is_flagged, "no car stays on a bad model unnoticed", car.name)
@@ -104,11 +106,13 @@ def check_cloud(cloud: Cloud, steps: Sequence[Step]) -> None:
         kept = {node: each.is_good for node, each in records.items() if each.is_good is not None}
         require(kept == told, "verdicts are durable", rollout.name)
         good = sum(told.values())
-        if rollout.state == "complete":
+        if rollout.state == Phase.COMPLETE:
             require(2 * good >= rollout.num_vehicles, "silence completes nothing", rollout.name)
-        is_back = rollout.state == "taken_back" or rollout.digest in cloud.withdrawn
-        failures, quorum = len(told) - good, min(rollout.vehicles_min, len(cloud.fleet))
-        if failures > 1 and 5 * failures > max(len(told), quorum):
+        is_back = rollout.state == Phase.TAKEN_BACK or rollout.digest in cloud.withdrawn
+        failures = len(told) - good
+        if failures > 1 and 5 * failures > max(len(records), rollout.num_vehicles):
             require(is_back or step.why_kept, "verdicts count, after completion too", rollout.name)
         if step.why_kept:
-            require(rollout.state == "complete", "only a complete release is kept", rollout.name)
+            require(
+                rollout.state == Phase.COMPLETE, "only a complete release is kept", rollout.name
+            )

@@ -15,9 +15,11 @@ from hetertrain.core.messages import Assignment, ReleaseState
 from hetertrain.ota import release_order
 from hetertrain.ota import rollout as machine
 from hetertrain.ota.difference import pack_file
+from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.packages import digest_of, name_publishers, public_bytes, sign_release
-from hetertrain.ota.release import SHADOW, Manifest, ReleaseFile
-from hetertrain.ota.rollout import Labels, Record, Rollout, Step
+from hetertrain.ota.record import Record
+from hetertrain.ota.release import Manifest, ReleaseFile
+from hetertrain.ota.rollout import Labels, Rollout, Step
 
 JOB = "driving"
 WATCH, REPORTS = "error <= 0.2 for 100s", 2
@@ -109,7 +111,7 @@ class Cloud:
         )
         if is_shadow:
             frame = pack(replace(sign(is_shadow=True), packed=tuple(packed)))
-            rollout = replace(rollout, state=SHADOW, frame=b"", shadow_frame=frame)
+            rollout = replace(rollout, state=Phase.SHADOW, frame=b"", shadow_frame=frame)
             self.unpromoted.add(digest)
         self.models[digest] = Model(kind, serial, labels, files | {"manifest.json": text})
         stored = self.stored
@@ -120,7 +122,7 @@ class Cloud:
     def promote(self, shadow: Rollout, now: float) -> None:
         """Begin a shadow's rollout."""
         frame = self._frames[shadow.digest]
-        begun = replace(shadow, state="rolling_out", frame=frame, place_max=-1, since=now)
+        begun = replace(shadow, state=Phase.ROLLING_OUT, frame=frame, place_max=-1, since=now)
         self.stored.rollouts[shadow.digest] = machine.fill_stage(begun, self.fleet)
         self.unpromoted.discard(shadow.digest)
 
@@ -134,7 +136,7 @@ class Cloud:
     def offered(self) -> list[Rollout]:
         """Return the releases on offer and the shadows, the newest first."""
         kept = (each for each in self.stored.rollouts.values() if not each.is_retired)
-        return [each for each in kept if each.state in (SHADOW, *machine.OFFERED)]
+        return [each for each in kept if each.state in (Phase.SHADOW, *OFFERED)]
 
     def serves(self, file: str) -> bool:
         """Tell whether a file can be fetched."""
@@ -142,7 +144,7 @@ class Cloud:
 
     def take_back(self, rollout: Rollout) -> None:
         """Take a release back by hand."""
-        self.stored.rollouts[rollout.digest] = replace(rollout, state="taken_back")
+        self.stored.rollouts[rollout.digest] = replace(rollout, state=Phase.TAKEN_BACK)
         self.withdrawn.add(rollout.digest)
 
     def hear(
@@ -170,7 +172,9 @@ class Cloud:
             for r in self.offered()
         ]
         rollouts.update((step.rollout.digest, step.rollout) for step in steps)
-        self.withdrawn |= {name for name, each in rollouts.items() if each.state == "taken_back"}
+        self.withdrawn |= {
+            name for name, each in rollouts.items() if each.state == Phase.TAKEN_BACK
+        }
         for each in machine.to_retire(list(rollouts.values())):
             rollouts[each.digest] = replace(each, is_retired=True)
         return steps

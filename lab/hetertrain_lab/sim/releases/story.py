@@ -7,7 +7,8 @@ from copy import deepcopy
 from pathlib import Path
 from random import Random
 
-from hetertrain.ota.release import SHADOW
+from hetertrain.ota.lifecycle import Phase
+from hetertrain.ota.standing import Standing
 from hetertrain_lab.sim.releases.car import KINDS, Car
 from hetertrain_lab.sim.releases.checks import CarWatch, check_cloud, require
 from hetertrain_lab.sim.releases.cloud import Cloud
@@ -59,7 +60,7 @@ class Story:
     def calm(self) -> None:
         """End all faults, and insist on progress."""
         cloud = self._cloud
-        for shadow in (each for each in cloud.offered() if each.state == SHADOW):
+        for shadow in (each for each in cloud.offered() if each.state == Phase.SHADOW):
             cloud.take_back(shadow)
         for car in (watch.car for watch in self._watches):
             if car.flipped:  # Files are verified at the next start.
@@ -70,7 +71,7 @@ class Story:
         for watch in self._watches:
             watch.check_settled()
         for step in cloud.advance(self._now + 2 * DAY_SECONDS):
-            if step.rollout.state == "rolling_out":
+            if step.rollout.state == Phase.ROLLING_OUT:
                 require(
                     step.is_stalled and step.reason, "a stall raises an alert", step.rollout.name
                 )
@@ -82,7 +83,9 @@ class Story:
         self._settle()
         for car in (watch.car for watch in self._watches):
             require(car.current == last, "the next release reaches every car", car.name)
-        require(cloud.stored.rollouts[last].state == "complete", "a good release completes", "last")
+        require(
+            cloud.stored.rollouts[last].state == Phase.COMPLETE, "a good release completes", "last"
+        )
 
     def _settle(self) -> None:
         """Run until no vehicle has had news for longer than any retry takes."""
@@ -93,7 +96,9 @@ class Story:
             self._tick(CALM_TICK_SECONDS)
             said = [(s.release, s.state, s.is_good) for w in self._watches for s in w.car.states]
             before, quiet = said, quiet + 1 if said == before else 0
-            is_done = all(s == "taken_back" or (s == "in_use" and good) for _, s, good in said)
+            is_done = all(
+                s == Standing.TAKEN_BACK or (s == Standing.IN_USE and good) for _, s, good in said
+            )
             if quiet >= (5 if is_done else CALM_TICKS):
                 return
         require(False, "the fleet comes to rest", "all")
@@ -109,7 +114,9 @@ class Story:
             watch.check()
         steps = self._cloud.advance(self._now)
         check_cloud(self._cloud, steps)
-        self.counts["automatic take-backs"] += sum(s.rollout.state == "taken_back" for s in steps)
+        self.counts["automatic take-backs"] += sum(
+            s.rollout.state == Phase.TAKEN_BACK for s in steps
+        )
 
     def _happens(self, what: str, rate: float) -> bool:
         """Each story leaves some faults out and has more of others, so that none hides the rest."""
@@ -124,7 +131,7 @@ class Story:
 
     def _operate(self) -> None:
         cloud, chance, offered = self._cloud, self._chance, self._cloud.offered()
-        is_free = all(each.state == "complete" for each in offered)
+        is_free = all(each.state == Phase.COMPLETE for each in offered)
         if is_free and len(cloud.models) < RELEASES_MAX and chance.random() < 0.3:
             labels, share = chance.choice(({}, {}, {}, {}, *REGIONS)), chance.choice((0.3, 1, 1))
             kind, vehicles = chance.choice(KINDS), chance.choice((1, 1, 20))
@@ -132,11 +139,11 @@ class Story:
             cloud.release(kind, labels, share, vehicles, self._now, is_shadow=is_shadow)
             self.counts["releases"] += 1
             self.counts["releases during a trial"] += any(
-                s.state == "in_use" and s.is_good is None
+                s.state == Standing.IN_USE and s.is_good is None
                 for w in self._watches
                 for s in w.car.states
             )
-        if offered and offered[0].state == SHADOW and chance.random() < 0.15:
+        if offered and offered[0].state == Phase.SHADOW and chance.random() < 0.15:
             self.counts["shadows in cars"] += any(watch.car.shadow for watch in self._watches)
             cloud.promote(offered[0], self._now)
         elif offered and self._happens("take-back", 0.02):
