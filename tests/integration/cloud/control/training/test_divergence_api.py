@@ -297,10 +297,11 @@ def test_samples_that_give_neither_model_a_score_are_no_divergence(
     tmp_path: Path, rival: float | None, diverges: bool
 ) -> None:
     note_metrics(tmp_path, 6)
+    sample = Sample(start=0, width=1, counted_width=1, fleet=3000)
     with closing(sqlite3.connect(tmp_path / FILE)) as database, database:
         for version in range(1, 7):
             result = Result(node="car", metrics={"f1": 0.9 if version == 1 else math.nan})
-            summary = replace(summarise([result]), sample=Sample(0, 1, 1, 3000))
+            summary = replace(summarise([result]), sample=sample)
             record = Record(version=version, source="nodes", digest="", summary=summary)
             add_evaluation(database, replace(record, rival=rival))
     assert bool(judge(JobHistory(tmp_path), Headline("f1", "max"), 1)) == diverges
