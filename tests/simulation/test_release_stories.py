@@ -13,6 +13,7 @@ from hetertrain.ota import release_order, rollout
 from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.installation import Installation
 from hetertrain.ota.probation import Trial
+from hetertrain.ota.stage_tally import Stage
 from hetertrain_lab.sim.releases.story import simulate_releases
 from hetertrain_vehicle.ota.model_slot import ModelSlot
 from hetertrain_vehicle.ota.releases import Releases
@@ -42,7 +43,7 @@ BUGS = [
     (Installation, "_due", "yield Delete(needless)", "pass", "bounded room", 0),
     (Installation, "to_install", "in self.disk.whole", "in self.disk.folders", "is repaired", 9),
     (Installation, "_due", "yield SwitchShadow", "yield Switch", "never activated", 7),
-    (Trial, "add", "elif name == watched", "elif False", "only good models", 0),
+    (Trial, "_add", "elif name == watched", "elif False", "only good models", 0),
     (Trial, "judge", " and is_recent", "", "only good models", 3),
     (Trial, "judge", "OVERDUE_FACTOR", "1e9", "unnoticed", 4),
     (Releases, "_measure", "return machine.is_saved", "return True", "only good models", 162),
@@ -59,8 +60,15 @@ BUGS = [
     (Downloads, "_resume", "st_size - 1", "st_size", "next release reaches", 31),
     (rollout, "hear", "dict(records)", "dict(records) if is_online else {}", "durable", 0),
     (rollout, "step", "not in OFFERED", "!= Phase.ROLLING_OUT", "after completion", 14),
-    (rollout, "_step_offered", "bool(each.is_good)", "True", "silence completes", 0),
-    (rollout, "_good_needed", "quorum - against", "rollout.vehicles_min", "release completes", 0),
+    (Stage, "__init__", "bool(each.is_good)", "True", "silence completes", 0),
+    (
+        Stage,
+        "verdicts_needed",
+        "quorum - num_failed",
+        "self.rollout.vehicles_min",
+        "release completes",
+        0,
+    ),
     (rollout, "_wait", "is_stalled=", "is_stalled=False if True else ", "raises an alert", 4),
     (
         release_order,

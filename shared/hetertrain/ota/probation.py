@@ -313,11 +313,13 @@ class Trial(BaseModel):
         if own.counts and own.reference is not Reference.SAME_INPUTS:
             # Without an event, a vehicle's score is 0 however good the detector is.
             has_missed &= any(self.means.get(name, Mean()).value for name in COUNTS[::2])
-        is_news = has_missed or (not own.is_open if self.is_good else is_over)
+        is_news = has_missed or (self.is_open and not own.is_open)
         self.shown, self.is_open = renewed("" if is_news else self.shown, own), own.is_open
         if own.has_failed:
             return Judgement(False if is_over else None, self._undefined_text(rule.metric))
         text = f"{rule.metric} is {own.value:.4g}, {CHECKED} {rule.sign} "
         text += f"{rule.limit_for(own.active):.4g}"
         text += SAME_INPUTS * (own.reference is Reference.SAME_INPUTS)
+        if is_over and not (has_missed or is_alone or rule.allows(own.value, own.active)):
+            text += "; that is no gross miss, so the fleet decides"
         return Judgement(False if has_missed else is_over or None, text, ReasonCode.CHECKED)

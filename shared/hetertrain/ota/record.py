@@ -145,7 +145,7 @@ def _is_unchecked(
         return False
     if old is None:
         return is_first
-    return old.is_unchecked or (is_first and old.is_good is None)
+    return old.is_unchecked or (is_first and old.is_good is None and not old.paired)
 
 
 def _merged(old: Record, new: Record) -> Record:

@@ -106,7 +106,7 @@ def roll_out(verdicts):
 
 @pytest.mark.parametrize(
     ("stage", "reached", "before", "passes", "failures"),
-    [("5 %", 5, 0, 3, 2), ("25 %", 25, 3, 13, 2), ("100 %", 100, 13, 50, 4)],
+    [("5 %", 5, 0, 3, 2), ("25 %", 25, 3, 13, 6), ("100 %", 100, 13, 50, 15)],
 )
 def test_the_guide_says_what_happens_to_100_vehicles(stage, reached, before, passes, failures):
     assert f"| {stage} | {reached} | {passes} | {failures} |" in Page("how-to/rollout.md").text

@@ -20,15 +20,15 @@ def lived(values):
     return trial
 
 
-def verdict(rule, before, values, **options):
-    """Return the first verdict, or else the last judgement, and the seconds until then."""
+def verdict(rule, before, values):
+    """Return a lone vehicle's first verdict, or else its last judgement, and the time."""
     trial, manifest = Trial(), SimpleNamespace(watch=rule, reports=20)
     for value in values:
         trial.add({"m": float(value)}, "m")
         trial.pass_time(1.0)
         if trial.is_good is False:
             return trial, trial.seconds
-        if (found := trial.judge(manifest, before, **options)).is_good is not None:
+        if (found := trial.judge(manifest, before, is_alone=True)).is_good is not None:
             break
     return found, trial.seconds
 
@@ -101,10 +101,3 @@ def test_undefined_reports_are_left_out_up_to_a_tenth(period, is_good, seconds):
 
 def test_a_trial_without_a_baseline_says_so_from_its_first_report():
     assert UNCHECKED in verdict(RECOMMENDED, Trial(), [1.0])[0].why
-
-
-def test_a_shadows_proof_outweighs_an_unlucky_drive_but_no_clear_failure():
-    rule, before = "m <= 1.05 * current for 600s", lived([1.0] * 100)
-    assert verdict(rule, before, [1.2] * 600)[0].is_good is False
-    assert verdict(rule, before, [1.2] * 600, is_proven=True)[0].is_good is True
-    assert verdict(rule, before, [3.0] * 600, is_proven=True)[0].is_good is False

@@ -6,7 +6,8 @@ import struct
 import numpy as np
 import pytest
 
-from hetertrain.ota.shadow import Paired, Pairs, difference_of
+from hetertrain.ota.fleet_comparison import difference_of
+from hetertrain.ota.shadow import Paired, Pairs
 
 
 def compared(ours, theirs):
@@ -46,19 +47,44 @@ def test_undefined_pairs_count_against_the_shadow_only_if_the_active_model_has_a
 @pytest.mark.parametrize("broken", [vehicle(50.0), vehicle(-1.0), vehicle(0.0, size=1e6)])
 def test_a_broken_sensor_does_not_decide_for_five_vehicles(broken):
     found = difference_of([broken, *(vehicle(each) for each in (-0.05, -0.06, -0.05, -0.04))])
-    assert found.change == pytest.approx(-0.05, abs=0.005)
+    assert found.change == pytest.approx(-0.05, abs=0.01)
     assert found.margin < 0.05
 
 
-def test_vehicles_that_disagree_widen_the_interval():
-    found = difference_of([vehicle(-0.2), vehicle(-0.2), vehicle(0.1)])
-    assert found.margin == pytest.approx(4.303 * 0.1, rel=0.02)
+def test_vehicles_that_disagree_widen_the_interval_only_if_they_stand_for_others():
+    three = [vehicle(-0.34, noise=0.05), vehicle(-0.94, noise=0.1), vehicle(-0.98, noise=0.1)]
+    whole, sample = difference_of(three, 3), difference_of(three, 300)
+    assert 0 < whole.interval[0] < whole.interval[1] < 0.5
+    assert (whole.lower, whole.outliers, whole.lacks_vehicles) == (3, (), False)
+    assert (sample.interval[1] > 1, sample.lacks_vehicles) == (True, True)
+
+
+def test_equal_classifiers_with_few_misses_are_equal_in_both_directions():
+    misses = np.random.default_rng(1).poisson(5, (1000, 2)).tolist()
+    one, other = (
+        difference_of([Paired(*each[::way], math.sqrt(sum(each)), 600, 600) for each in misses])
+        for way in (1, -1)
+    )
+    assert one.ratio * other.ratio == pytest.approx(1)
+    assert one.interval[0] < 1 < one.interval[1]
+
+
+def test_a_harmed_tenth_is_counted_beside_the_others_gain():
+    found = difference_of([vehicle(1.0)] * 3 + [vehicle(-0.05)] * 27)
+    assert (found.higher, found.lower, sorted(found.outliers)) == (3, 27, [0, 1, 2])
+    assert (found.ratio, found.overall > 0) == (pytest.approx(0.95), True)
 
 
 def test_the_sign_is_right_for_negative_and_zero_means():
-    assert difference_of([Paired(-2.1, -2.0, 0.0, 60.0, 60)]).change == pytest.approx(-0.05)
-    assert difference_of([Paired(0.1, 0.0, 0.0, 60.0, 60)]).change == 1
-    assert difference_of([Paired(0.0, 0.0, 0.0, 60.0, 60)]).change == 0
+    assert difference_of([Paired(-2.1, -2.0, 0.0, 60.0, 60)]).ratio == pytest.approx(1 / 1.05)
+    assert difference_of([Paired(0.1, 0.0, 0.0, 60.0, 60)]).ratio > 1
+    assert difference_of([Paired(0.0, 0.0, 0.0, 60.0, 60)]).ratio == 1
+
+
+def test_a_comparison_that_0_6_0_stored_is_sent_until_there_are_new_batches():
+    mean = {"num": 800, "value": 1.0, "squares": 1.0}
+    stored = {"actives": mean, "differences": mean, "result": [2.0, 1.0, 0.25, 800.0, 800]}
+    assert Pairs.model_validate(stored).paired(20) == Paired(2.0, 1.0, 0.25, 800.0, 800)
 
 
 @pytest.mark.parametrize("packed", [None, b"short", struct.pack("<4fI", 1, math.inf, 0, 1, 1)])

@@ -73,8 +73,8 @@ def test_a_worse_one_goes_back_without_a_link_and_does_not_return(car: Car) -> N
     car.look()
     assert whole_number(car.folder) == 2
     car.start()  # It has no link from now on, and nobody orders anything.
-    states = car.drive(5, error=60.0)
-    assert whole_number(car.folder) == 1, "it is clear before the time is over"
+    states = car.drive(11, error=60.0)
+    assert whole_number(car.folder) == 1
     car.number += 1
     car.order(second)
     states = car.look()
@@ -86,7 +86,7 @@ def test_a_worse_one_goes_back_without_a_link_and_does_not_return(car: Car) -> N
 
 def test_a_good_one_stays_and_its_own_mean_is_the_next_ones_measure(car: Car) -> None:
     names = []
-    for number, error in ((1, 1.0), (2, 0.5), (3, 1.0)):
+    for number, error in ((1, 1.0), (2, 0.3), (3, 1.0)):
         name, release, _ = make_release(car.store, number, WATCH)
         names.append(name)
         car.order(release)

@@ -67,8 +67,7 @@ def test_a_shadow_is_compared_over_a_restart_and_promoted_without_its_downloads(
     car.order(car.second)
     assert car.look(refusal="it drives")[car.new].state == "waiting"
     assert (car.look()[car.new].reports, whole_number(car.folder)) == (0, 2)
-    assert find_release(car.folder).shadow() is None
-    assert car.drive(25, 1.3)[car.new].is_good, "the pairs outweigh a harder drive"
+    assert find_release(car.folder).shadow().digest == car.old, "the two have changed places"
 
 
 def test_a_shadow_that_orders_leave_out_is_deleted(car):

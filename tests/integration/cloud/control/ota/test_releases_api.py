@@ -104,10 +104,10 @@ def test_too_many_vehicles_that_find_it_worse_take_it_back_everywhere(
     made = create(client)
     export_next(bench.plane)
     sign(client, "fleet-1")
-    assert judge(bench, made, good=4, worse=1)["state"] == "rolling_out"
-    shown = judge(bench, made, good=4, worse=2)
+    assert judge(bench, made, good=4, worse=2)["state"] == "rolling_out"
+    shown = judge(bench, made, good=4, worse=3)
     assert shown["state"] == "taken_back"
-    assert "2 of 6 vehicles failed its rule" in shown["reason"]
+    assert "3 of 7 vehicles failed its rule" in shown["reason"]
     found = client.get("/api/v1/alerts").json()["items"]
     assert ("release_taken_back", "fleet-1") in {(each["code"], each["name"]) for each in found}
 

@@ -1,0 +1,155 @@
+"""How the cloud decides on a release from its vehicles' heartbeats."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from hetertrain.core.messages import ReleaseState
+from hetertrain.ota.detections import COUNTS
+from hetertrain.ota.field_error import NO_WINDOW, Window
+from hetertrain.ota.phrases import codes_of
+from hetertrain.ota.probation import Trial
+from hetertrain.ota.release import RECALLED, UNCHECKED
+from hetertrain.ota.rollout import KEPT, Rollout, fill_stage, hear, step, to_retire
+from hetertrain.ota.shadow import Paired
+from hetertrain.ota.stage_tally import are_too_many
+from hetertrain.ota.standing import ReasonCode
+
+DIGEST = "1" * 64
+NAN = {"state": "taken_back", "is_good": False, "why": "mae was NaN or infinite in 3 of 3 reports"}
+
+
+class Fleet:
+    def __init__(self, size, watch="mae <= 1.05 * current for 2h", shares=(1.0,)):
+        self.labels, self.records = {f"car-{index}": {} for index in range(size)}, {}
+        names = {"name": "m-2", "job": "m", "digest": DIGEST, "frame": b"m", "labels": {}}
+        rollout = Rollout(**names, shares=shares, vehicles_min=1, watch=watch)
+        self.rollout = fill_stage(rollout, self.labels)
+
+    def add(self, num, *heartbeats):
+        """Let ``num`` further vehicles of the stage send these heartbeats."""
+        own = {}
+        for now, each in enumerate(heartbeats):
+            said = ReleaseState(release=DIGEST, **{"state": "in_use"} | each)
+            own = hear(own, [said], {DIGEST: self.rollout}, 60.0 * now, is_online=True)
+        new = [n for n in self.labels if n not in self.records and self.rollout.reaches(n)]
+        self.records |= dict.fromkeys(new[:num], own[DIGEST])
+        return self
+
+    def step(self):
+        found = step(self.rollout, self.labels, self.records, 0.0)
+        self.rollout, self.reason = found.rollout, found.reason
+        return self.rollout.state
+
+
+def paired(ratio, hours=2.0, noise=0.02):
+    own = Paired(ratio, 1.0, noise, 3600 * hours, 100, is_open=hours < 6)
+    return {"is_good": hours >= 2 or None, "recent": NO_WINDOW + own.to_bytes()}
+
+
+def older(ratio):
+    """Return an older agent's heartbeats. After a pass, its window replaces its sentence."""
+    why = f"mae is {ratio}, asked for is <= 1.05"
+    last = {"is_good": True, "recent": Window(6, ratio, 0.1, 1.05).to_bytes()}
+    return {"why": f"{why}; 50.0% of the time"}, last if ratio <= 1.05 else NAN | {"why": why}
+
+
+@pytest.mark.parametrize("size", [11, 300, 3000])
+def test_two_broken_sensors_that_report_first_decide_nothing(size):
+    fleet = Fleet(size).add(2, NAN)
+    assert fleet.step() == "rolling_out"
+    assert fleet.add(size, paired(0.8)).step() == "complete"
+
+
+@pytest.mark.parametrize("heartbeats", [(NAN,), older(9.0)])
+def test_a_model_that_is_broken_everywhere_stops_after_five_of_3000(heartbeats):
+    assert Fleet(3000).add(5, *heartbeats).step() == "taken_back"
+
+
+@given(*[st.integers(0, 60)] * 4)
+def test_further_healthy_vehicles_never_make_failures_too_many(failed, healthy, unheard, more):
+    tried = failed + healthy
+    is_too_many = are_too_many(failed, tried, tried + unheard)
+    assert are_too_many(failed, tried + more, tried + max(unheard, more)) <= is_too_many
+
+
+def test_nan_counts_against_unchecked_vehicles_too():
+    fleet = Fleet(1005).add(5, paired(0.8)).add(998, {"is_good": True, "why": UNCHECKED})
+    assert fleet.step() == fleet.add(2, NAN).step() == "complete"
+
+
+def test_a_stage_does_not_end_before_its_failures_are_known_to_be_few():
+    fleet = Fleet(100, "mae <= 1 for 2h", (0.2, 1.0)).add(4, NAN).add(10, {"is_good": True})
+    assert (fleet.step(), fleet.rollout.stage) == ("rolling_out", 0)
+    assert fleet.add(1, NAN).step() == "taken_back"
+
+
+@pytest.mark.parametrize(("hours", "state"), [(0.02, "rolling_out"), (0.5, "taken_back")])
+def test_a_worse_model_is_rolled_back_early_but_not_for_the_first_minute(hours, state):
+    assert Fleet(300).add(30, paired(1.15, hours)).step() == state
+
+
+@pytest.mark.parametrize(
+    ("ratio", "hours", "state"),
+    [(1.1, 2, "rolling_out"), (1.0, 2, "rolling_out"), (1.1, 6, "taken_back"), (1, 6, "complete")],
+)
+def test_an_unclear_comparison_waits_for_three_times_the_rules_time(ratio, hours, state):
+    assert Fleet(5).add(5, paired(ratio, hours, noise=0.06)).step() == state
+
+
+@pytest.mark.parametrize("size", [3, 5, 30])
+def test_one_vehicle_neither_rejects_a_good_model_nor_saves_a_bad_one(size):
+    assert Fleet(size).add(1, paired(50, 6)).add(size, paired(1, 6)).step() == "complete"
+    assert Fleet(size).add(1, paired(0, 6)).add(size, paired(1.15, 6)).step() == "taken_back"
+
+
+def test_older_agents_figures_are_pooled_instead_of_their_verdicts():
+    assert Fleet(30).add(10, *older(1.15)).add(20, *older(0.92)).step() == "complete"
+    fleet = Fleet(30).add(20, *older(1.25)).add(10, *older(1.0))
+    assert fleet.step() == "taken_back"
+    assert "weather" in fleet.reason
+
+
+def test_pairs_outweigh_older_agents_in_the_cold():
+    assert Fleet(30).add(24, *older(1.2)).add(6, paired(0.9)).step() == "complete"
+
+
+@pytest.mark.parametrize(("seconds", "state"), [(30, "taken_back"), (7200, "complete")])
+def test_an_older_agents_shadow_counts_only_if_it_lasted_the_rules_time(seconds, state):
+    shadow = {"state": "shadow", "recent": Paired(1, 1, 0, seconds, 30).to_bytes()[:20]}
+    passed = {"is_good": True, "why": "it has met the rule as a shadow"}
+    assert Fleet(5).add(5, shadow, older(1.9)[0], passed).step() == state
+
+
+def detector(watch, new, old):
+    """Return the heartbeat after seven hours with these true positives, alarms and misses each."""
+    trial, manifest = Trial(), SimpleNamespace(watch=watch, reports=3)
+    for _ in range(7):
+        trial.pass_time(3600)
+        trial.add(dict(zip(COUNTS, new, strict=True)) | {"f1": float("nan")}, "f1")
+        trial.add_pair(dict(zip(COUNTS, zip(new, old, strict=True), strict=True)), "f1")
+        trial.is_good = trial.judge(manifest, Trial()).is_good
+    return {"is_good": trial.is_good, "recent": NO_WINDOW + bytes.fromhex(trial.shown)}
+
+
+@pytest.mark.parametrize("watch", ["f1 >= 0.95 * current for 2h", "f1 >= 0.7 for 2h"])
+@pytest.mark.parametrize(("num_alarming", "state"), [(1, "complete"), (7, "taken_back")])
+def test_false_alarms_without_events_count_unless_one_vehicle_has_all(watch, num_alarming, state):
+    fleet = Fleet(10, watch).add(3, detector(watch, (10, 0, 0), (9, 0, 1)))
+    fleet.add(num_alarming, detector(watch, (0, 200, 0), (0, 0, 0)))
+    assert fleet.add(7, detector(watch, (0, 0, 0), (0, 1, 0))).step() == state
+
+
+def test_discarded_shadows_do_not_retire_a_recall():
+    recalled = replace(Fleet(1).rollout, state="taken_back")
+    shadow = replace(recalled, frame=b"", shadow_frame=b"m")
+    assert list(to_retire([*[shadow] * (KEPT + 1), recalled])) == [shadow]
+
+
+def test_codes_outrank_phrases_and_unknown_ones_are_ignored():
+    why = f"failed: no space; {RECALLED}"
+    assert codes_of(why) == ReasonCode.FAILED | ReasonCode.RECALLED
+    assert codes_of(why, int(ReasonCode.SILENT) + (1 << 40)) == ReasonCode.SILENT
