@@ -385,6 +385,12 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         help="month: logs of speed and motion, with their DBC file",
     )
     parser.add_argument(
+        "--trips",
+        type=Path,
+        metavar="FILE",
+        help="month: real trips for the releases, with the columns vehicle, start_s and seconds",
+    )
+    parser.add_argument(
         "--seeds", type=_seeds, metavar="K,L,M", help="run these seeds instead of the benchmark's"
     )
     parser.add_argument(
@@ -392,6 +398,11 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--race", action="store_true", help="month: run only the race of 30 to 3,000 cars"
+    )
+    parser.add_argument(
+        "--releases",
+        action="store_true",
+        help="month: run only whole releases; --table and --logs then replace the generated errors",
     )
     parser.add_argument(
         "--output", type=Path, metavar="DIR", help="output directory for plots (runs/bench/NAME)"
@@ -406,15 +417,7 @@ def run_bench(arguments: argparse.Namespace) -> int:
     from hetertrain_lab.page import terminal_table
 
     name, directory = arguments.name, arguments.output or Path("runs/bench") / arguments.name
-    table_file = getattr(arguments, "table", None)
-    if table_file is not None and name not in ("month", "site"):
-        raise SettingsError("only 'bench month' and 'bench site' take --table")
-    if (logs := getattr(arguments, "logs", None)) is not None and name != "month":
-        raise SettingsError("only 'bench month' takes --logs")
-    if (is_race := getattr(arguments, "race", False)) and (name != "month" or table_file or logs):
-        raise SettingsError("only 'bench month' takes --race, and then neither --table nor --logs")
-    if (is_tuning := getattr(arguments, "tune", False)) and name != "rivals" and not is_race:
-        raise SettingsError("only 'bench rivals' and 'bench month --race' take --tune")
+    options = _bench_options(arguments)
     try:
         module = importlib.import_module(f"hetertrain_lab.bench.{BENCHES[name]}")
     except ModuleNotFoundError as error:
@@ -422,19 +425,32 @@ def run_bench(arguments: argparse.Namespace) -> int:
     seeds = getattr(arguments, "seeds", None) or ()
     if seeds and not hasattr(module, "SEEDS"):
         raise SettingsError(f"'bench {name}' has no seeds to choose: leave out --seeds")
-    bench = Bench(directory=directory, is_quick=arguments.quick, table=table_file, seeds=seeds)
+    bench = Bench(directory=directory, is_quick=arguments.quick, seeds=seeds, **options)
     with track(name, 1.0) as on_progress:
-        results = module.run(
-            replace(
-                bench, logs=logs, is_tuning=is_tuning, is_race_only=is_race, on_progress=on_progress
-            )
-        )
+        results = module.run(replace(bench, on_progress=on_progress))
     if arguments.json:
         _print_json(name, {"quick": arguments.quick} | ({"seeds": seeds} if seeds else {}), results)
         return 0
     for table in tables(name, results):
         stdout_console(PIPED_COLUMNS).print(terminal_table(table))
     return 0
+
+
+def _bench_options(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Return the fields of ``Bench`` that only some benchmarks take, and refuse them for others."""
+    name, given = arguments.name, vars(arguments).get
+    if given("table") and name not in ("month", "site"):
+        raise SettingsError("only 'bench month' and 'bench site' take --table")
+    for flag in ("logs", "trips", "releases", "race"):
+        if given(flag) and name != "month":
+            raise SettingsError(f"only 'bench month' takes --{flag}")
+    if given("race") and any(map(given, ("table", "logs", "trips", "releases"))):
+        raise SettingsError("--race takes none of --table, --logs, --trips and --releases")
+    if given("tune") and name != "rivals" and not given("race"):
+        raise SettingsError("only 'bench rivals' and 'bench month --race' take --tune")
+    switches = {"is_tuning": "tune", "is_race_only": "race", "is_releases_only": "releases"}
+    paths = {flag: given(flag) for flag in ("table", "logs", "trips")}
+    return paths | {field: bool(given(flag)) for field, flag in switches.items()}
 
 
 def _add_json(parser: argparse.ArgumentParser) -> None:

@@ -11,7 +11,7 @@ import torch
 from hetertrain.errors import SettingsError, TableError
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_lab.bench.harness import Bench
-from hetertrain_lab.bench.learning import decay, month, month_run, verdicts, year
+from hetertrain_lab.bench.learning import decay, month, month_run, year
 from hetertrain_lab.bench.learning.month_tasks import INPUTS, CityDrivingTask, WideDrivingTask
 from hetertrain_lab.driving import DrivingTask
 from hetertrain_lab.reports.simulation_report import result_rows
@@ -171,7 +171,6 @@ def test_the_benchmark_reports_its_figures_and_keeps_each_run(tmp_path, monkeypa
     monkeypatch.setattr(year, "QUICK", {"cars": 4, "year_days": 6, "days": 6})
     monkeypatch.setattr(month.race, "DEBIAN_DIRECTORY", tmp_path)
     monkeypatch.setattr(decay, "QUICK_FLEETS", 1)
-    monkeypatch.setattr(verdicts, "QUICK_SIZE", (1, 1))
     monkeypatch.setattr(Bench, "run_all", lambda _, do, jobs: (do(*job) for job in jobs))
     found = month.run(Bench(directory=tmp_path, is_quick=True, table=table))
     for row in (found["pilot"], found["city"], *found["other_tasks"]):
@@ -183,7 +182,7 @@ def test_the_benchmark_reports_its_figures_and_keeps_each_run(tmp_path, monkeypa
     assert [row["data"] for row in found["year"]] == ["generated", "table"]
     assert all(row["releases"] and math.isfinite(row["summer"]) for row in found["year"])
     assert "traffic" in {each["target"] for each in found["failures"]}, "six days show nothing"
-    assert [row["data"] for row in found["verdicts"]] == ["generated", "generated trips"]
+    assert [row["data"] for row in found["releases"]] == ["generated", "generated trips", "table"]
     assert "dataset-fashion-mnist" in found["race_left_out"]
     assert found["shadow_cost"][0]["added_megabytes"] > 0
     assert Path(found["report"]).with_name("year_table_season.png").exists()

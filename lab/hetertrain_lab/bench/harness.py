@@ -45,6 +45,8 @@ class Bench:
     """Real data, for a benchmark that takes some."""
     logs: Path | None = None
     """A folder of real signal logs, for a benchmark that takes some."""
+    trips: Path | None = None
+    """A table of real trips' times, for a benchmark that takes one."""
     on_progress: Callable[[float], None] = lambda _share: None
     """Hears which share is done."""
     seeds: tuple[int, ...] = ()
@@ -55,6 +57,8 @@ class Bench:
     """Whether a benchmark that stores the settings of its baselines searches for them again."""
     is_race_only: bool = False
     """Whether ``month`` runs nothing but its race."""
+    is_releases_only: bool = False
+    """Whether ``month`` runs nothing but its whole releases."""
 
     def choose(self, whole: T, quick: T) -> T:
         """Return how much of something is measured."""

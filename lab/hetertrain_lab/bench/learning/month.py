@@ -19,11 +19,13 @@ import numpy as np
 from hetertrain.errors import TableError, TaskError
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_lab.bench.harness import Bench, Results, medians, tables
-from hetertrain_lab.bench.learning import calibration, decay, shadow_cost, verdicts, year
+from hetertrain_lab.bench.learning import calibration, decay, shadow_cost, year
 from hetertrain_lab.bench.learning.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
 from hetertrain_lab.bench.learning.month_tasks import read_minutes
 from hetertrain_lab.bench.learning.race import runs as race
 from hetertrain_lab.bench.learning.race import standings
+from hetertrain_lab.bench.learning.verdicts import runs as verdicts
+from hetertrain_lab.bench.learning.verdicts import summary
 from hetertrain_lab.page import BLUE, ORANGE, draw, image, section, write_page
 
 SEEDS = (1, 2, 3, 4, 5)
@@ -39,14 +41,21 @@ def run(bench: Bench) -> Results:
     """Run every fleet, task and seed; then run the years and the race.
 
     Raises:
-        LogError, TableError: the logs or the table cannot be used.
+        LogError, TableError: the logs, the table or the trips cannot be used.
         TaskError: only the race is asked for, and Fashion-MNIST is not there.
     """
     if bench.is_race_only:
         jobs, directory = race.plan(bench.part(0, 0)), bench.new_directory()
         races = _run_and_keep(bench, race.measure, jobs, directory / "race.jsonl")
         return report_race(directory, races)
+    if bench.is_releases_only:
+        return _judge_releases(bench, verdicts.plan(bench), bench.new_directory())
     return _run_all(bench.part(0, 0.7), bench.part(0.7, 1))
+
+
+def _judge_releases(bench: Bench, jobs: Sequence[verdicts.Job], directory: Path) -> Results:
+    runs = _run_and_keep(bench, verdicts.measure, jobs, directory / "releases.jsonl")
+    return summary.summarise(runs, is_quick=bench.is_quick)
 
 
 def report_race(directory: Path, races: list[Results]) -> Results:
@@ -56,7 +65,7 @@ def report_race(directory: Path, races: list[Results]) -> Results:
 
 
 def _run_all(bench: Bench, racing: Bench) -> Results:
-    tasks, trial_jobs = ["driving", "digits"], verdicts.plan(bench)
+    tasks, release_jobs = ["driving", "digits"], verdicts.plan(bench)
     if bench.table is not None:
         (_, targets), _ = read_minutes(str(bench.table))
         if len(targets) < FLEETS["city"]:
@@ -77,7 +86,6 @@ def _run_all(bench: Bench, racing: Bench) -> Results:
     middle = bench.part(1 / 3, 2 / 3)
     year_runs = _run_and_keep(middle, year.measure, years, directory / "years.jsonl")
     decays = list(bench.part(2 / 3, 0.9).run_all(decay.measure, decay.plan(bench)))
-    trials = list(bench.part(0.9, 1).run_all(verdicts.measure, trial_jobs))
     results = {
         "seeds": len(seeds),
         "digits_model": "SmallDigitsTask, 13,258 weights",
@@ -89,7 +97,7 @@ def _run_all(bench: Bench, racing: Bench) -> Results:
     seasons = year.summarise(year_runs, is_quick=bench.is_quick)
     parts = [seasons, decay.summarise(decays), calibration.measure(bench)]
     parts += [
-        verdicts.summarise(trials, is_quick=bench.is_quick),
+        _judge_releases(bench.part(0.9, 1), release_jobs, directory),
         shadow_cost.run(bench.part(1, 1)),
     ]
     try:

@@ -1,0 +1,1 @@
+"""Does a whole release get the right verdict? A part of ``bench month``; start with ``runs``."""

@@ -1,0 +1,99 @@
+"""Takes a release through a fleet, with the cloud's ``step``.
+
+A fleet draws its cars from a pool, with replacement, and gives each a schedule of its own. The
+pool's sampling error is thus a bias that no number of cars averages out, and that the cloud does
+not know. Intervals cover less often for it; ``intervals`` also checks them without a pool.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import fmean
+from typing import NamedTuple
+
+import numpy as np
+
+from hetertrain.ota.canary import comparisons
+from hetertrain.ota.fleet_comparison import best_evidence
+from hetertrain.ota.lifecycle import Phase
+from hetertrain.ota.record import Record
+from hetertrain.ota.rollout import Fleet, Rollout, fill_stage, step
+from hetertrain_lab.bench.harness import Results
+from hetertrain_lab.bench.learning.verdicts.car import Course, draw_course, rollout_of
+from hetertrain_lab.bench.learning.verdicts.cases import Case
+from hetertrain_lab.bench.learning.verdicts.intervals import covers
+from hetertrain_lab.bench.learning.verdicts.schedules import DAY, Schedules, draw_schedules
+from hetertrain_lab.bench.learning.verdicts.sources import Values
+
+DAYS_MAX = 365
+LARGE_FLEET = 100
+
+
+class Pool(NamedTuple):
+    """The courses that the fleets of a case draw from."""
+
+    by_agent: list[list[Course]]
+    harmed: list[Course]
+
+
+def draw_pool(rng: np.random.Generator, routes: Values, case: Case, size: int) -> Pool:
+    """Run ``size`` cars, and half as many harmed ones if the case has any."""
+    num, agents, harmed = size // len(case.agents), case.agents, []
+    if case.harm:
+        worse = replace(case, factor=case.harm[1])
+        harmed = [draw_course(rng, routes, worse, agents[0]) for _ in range(size // 2)]
+    return Pool([[draw_course(rng, routes, case, a) for _ in range(num)] for a in agents], harmed)
+
+
+def release(rng: np.random.Generator, pool: Pool, case: Case, size: int) -> Results:
+    """Release a model to a new fleet, and return what becomes of it."""
+    num_harmed = max(1, round(case.harm[0] * size)) if case.harm else 0
+    kinds = ([pool.harmed] * num_harmed + pool.by_agent * size)[:size]
+    cars = [kind[int(luck * len(kind))] for kind, luck in zip(kinds, rng.random(size), strict=True)]
+    fleet: Fleet = {str(index): {} for index in range(size)}
+    rollout = fill_stage(replace(rollout_of(case), name=rng.bytes(4).hex()), fleet)
+    schedules = draw_schedules(rng, size, case.trips)
+    rollout, records, minutes = _roll_out(rollout, fleet, cars, schedules)
+    used = best_evidence(comparisons(case.metric.rule, records))
+    final = {node: cars[int(node)].records[-1] for node in fleet}
+    if rollout.state == Phase.COMPLETE:  # Late failures still count.
+        rollout = step(rollout, fleet, final, 60 * minutes).rollout
+    is_back = rollout.state == Phase.TAKEN_BACK
+    lacks = [is_back or final[node].is_against or not rollout.reaches(node) for node in fleet]
+    return {
+        "cars": size,
+        "rolled_back": is_back,
+        "undecided": rollout.state == Phase.ROLLING_OUT,
+        "cars_without": fmean(lacks[num_harmed:]),
+        "harmed_without": fmean(lacks[:num_harmed]) if num_harmed else None,
+        "cars_exposed": len(records),
+        "days": minutes / DAY,
+        "interval_covers": covers({int(n): r for n, r in used.items()}, [c.contrast for c in cars]),
+    }
+
+
+def _roll_out(
+    rollout: Rollout, fleet: Fleet, cars: Sequence[Course], schedules: Schedules
+) -> tuple[Rollout, dict[str, Record], float]:
+    """Return the rollout at its decision, the records then, and the minutes until then."""
+    now, stage, records = 0.0, -1, dict[str, Record]()
+    driven_before, ends = np.full(len(cars), np.inf), [len(car.records) for car in cars]
+    heard = np.zeros(len(cars), int)
+    while rollout.state == Phase.ROLLING_OUT and now < DAYS_MAX * DAY:
+        if is_new_stage := stage != rollout.stage:
+            offered = np.where(list(map(rollout.reaches, fleet)), schedules.driven(now), np.inf)
+            stage, driven_before = rollout.stage, np.minimum(driven_before, offered)
+        now += _minutes_to_next_look(now - rollout.since / 60, len(cars))
+        begun = np.ceil(schedules.driven(now) - driven_before).clip(0, ends).astype(int)
+        news, heard = np.flatnonzero(begun != heard).tolist(), begun
+        records |= {str(car): cars[car].records[begun[car] - 1] for car in news}
+        if news or is_new_stage:
+            rollout = step(rollout, fleet, records, 60 * now, measured=fleet).rollout
+    return rollout, records, now
+
+
+def _minutes_to_next_look(stage_minutes: float, num_cars: int) -> float:
+    """Failures arrive first, so the cloud looks most often when a stage is young."""
+    usual = DAY / (2 if num_cars > LARGE_FLEET else 6)
+    return max(2.0, min(0.4 * stage_minutes, usual), 0.03 * stage_minutes)
