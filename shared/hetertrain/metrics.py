@@ -73,6 +73,11 @@ class Metric(Poolable):
         """The number of examples that the metric was computed on."""
         return sum(map(len, self._batches))
 
+    @property
+    def binary_classes(self) -> Floats | None:
+        """The predicted and the true classes of a binary F1, in two rows; otherwise None."""
+        return np.concatenate(self._batches).T if self._kind is Kind.F1 else None
+
     def reading(self) -> float:
         """Return the metric's value with its statistics, or NaN without usable examples."""
         rows = np.concatenate(self._batches)

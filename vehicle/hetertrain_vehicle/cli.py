@@ -443,7 +443,7 @@ COMMANDS = (
     PREDICT,
     Command(
         name="vehicle erase",
-        help="delete all of this vehicle's recordings and calibrations",
+        help="delete all of this vehicle's recordings, calibrations and pending predictions",
         run=_run_erase,
         add_arguments=_add_erase_arguments,
         settings=_settings,

@@ -65,7 +65,9 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         ("*",), description="names of the released models to accept, as patterns with * and ?"
     )
     accept_shadows: bool = Field(
-        True, description="download candidate models, which then run beside the active ones"
+        True,
+        description="run a second model beside the active one: a candidate, which is downloaded, "
+        "or the previous release during a canary period",
     )
     model_formats: tuple[Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")], ...] = Field(
         (),

@@ -12,9 +12,10 @@ from typing import NamedTuple
 from hetertrain.errors import TrainError
 from hetertrain.inference.background import Warnings
 from hetertrain.inference.scoring import FROM_COUNTS, Score, combined
+from hetertrain.ota.detections import COUNTS
 from hetertrain.ota.probation import QUIET_SECONDS_MIN
 from hetertrain.ota.release import WatchRule
-from hetertrain.ota.released import COUNTS, Released, Shadow, write_pair, write_report
+from hetertrain.ota.released import Released, Shadow, write_pair, write_report
 
 REPORT_SECONDS = 1.0
 """In the long run, one report covers this time, which spares the flash a line for each score."""

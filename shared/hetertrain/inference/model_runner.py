@@ -31,8 +31,9 @@ from hetertrain.inference.scoring import ADVICE, FROM_COUNTS, Score, default_sco
 from hetertrain.inference.shadow_run import Answer, ShadowRun
 from hetertrain.logging import configure_once
 from hetertrain.metrics import Metric
+from hetertrain.ota.detections import COUNTS
 from hetertrain.ota.release import SHADOW
-from hetertrain.ota.released import COUNTS, find_release, releases_folder, with_counts
+from hetertrain.ota.released import find_release, releases_folder, with_counts
 from hetertrain.systems import MACOS, require_linux
 from hetertrain.wire.topics import check_name
 

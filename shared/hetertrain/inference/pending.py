@@ -13,14 +13,12 @@ from collections import OrderedDict
 from collections.abc import Collection
 from dataclasses import dataclass
 
-import msgpack
-import numpy as np
-
 from hetertrain.errors import StoreError
 from hetertrain.inference.background import Warnings
 from hetertrain.inference.error_reports import Subject
 from hetertrain.inference.interface import Arrays
 from hetertrain.inference.pending_file import PendingFile
+from hetertrain.inference.shadow_process import decode, encode
 from hetertrain.inference.shadow_run import Answer
 
 SAVE_SECONDS = 3.0
@@ -53,23 +51,17 @@ class Entry:
     def to_bytes(self) -> bytes:
         """Encode the entry. zlib adds the checksum that SQLite lacks."""
         other = self.answer.result() if self.answer and self.answer.done() else None
-        sides = [
-            side and {name: (a.dtype.str, a.shape, a.tobytes()) for name, a in side.items()}
-            for side in (self.outputs, other)
-        ]
-        return zlib.compress(msgpack.packb((self.subject, self.is_reported, sides)), 1)
+        return zlib.compress(encode((self.subject, self.is_reported, self.outputs, other)), 1)
 
     @classmethod
     def from_bytes(cls, content: bytes) -> Entry:
         """Undo ``to_bytes``; raises ``StoreError`` if they are damaged."""
         try:
-            subject, is_reported, sides = msgpack.unpackb(zlib.decompress(content), use_list=False)
-            outputs, other = (
-                side and {n: np.frombuffer(b, t).reshape(s).copy() for n, (t, s, b) in side.items()}
-                for side in sides
-            )
+            names, is_reported, outputs, other = decode(zlib.decompress(content))
+            active, shadow, watched, burst = names
+            subject = Subject(active, shadow, tuple(watched), burst)
             (answer := Answer()).set_result(other)
-            return cls(Subject(*subject), outputs, answer, is_reported, is_saved=True)
+            return cls(subject, outputs, answer, is_reported, is_saved=True)
         except (zlib.error, TypeError, ValueError) as error:
             raise StoreError(f"a stored prediction is damaged: {error}") from error
 

@@ -12,11 +12,11 @@ from hetertrain.errors import SettingsError
 from hetertrain.inference.background import Warnings
 from hetertrain.inference.interface import Arrays
 from hetertrain.metrics import Metric, rmse
-from hetertrain.ota.released import COUNTS, detection_counts
+from hetertrain.ota.detections import COSTS, COUNTS, Detections, counts_of
 
 Score = Mapping[str, Any]
 """Numbers or ``Metric`` objects by name."""
-FROM_COUNTS = frozenset({"f1", "precision", "recall"})
+FROM_COUNTS = frozenset(COSTS)
 ADVICE = "give hetertrain.runner a function as metrics"
 
 
@@ -62,7 +62,7 @@ def _score(output: Any, truth: Any, watched: Collection[str], warn: Warnings) ->
 
 
 def _classified(predicted: Any, truth: Any, *, is_binary: bool) -> Score:
-    counts = detection_counts(predicted, truth) if is_binary else {}
+    counts = counts_of(predicted, truth) if is_binary else {}
     return {"accuracy": float(np.mean(predicted == truth)), **counts}
 
 
@@ -79,8 +79,7 @@ def combined(scores: Sequence[Score]) -> dict[str, float]:
             report[name] = sum(map(float, values)) / (1 if name in COUNTS else len(values))
         elif not math.isnan(value := float(sum(values))):
             report[name] = value
-    if report.keys() >= set(COUNTS):
-        hits, false_alarms, misses = (report[name] for name in COUNTS)
-        wrong = {"f1": (false_alarms + misses) / 2, "precision": false_alarms, "recall": misses}
-        report |= {name: hits / (hits + each) for name, each in wrong.items() if hits + each}
+    for name in COSTS:
+        if (counts := Detections.of(name, report)) and counts.size:
+            report[name] = counts.score
     return report

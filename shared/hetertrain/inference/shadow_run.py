@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import os
-import pickle
 import signal
 import socket
 import subprocess
@@ -28,6 +27,7 @@ from hetertrain.export import GRAPH
 from hetertrain.inference.background import Warnings, start_thread
 from hetertrain.inference.interface import Arrays, Interface, checked_outputs, copied
 from hetertrain.inference.model import target_of
+from hetertrain.inference.shadow_process import framed, receive
 from hetertrain.ota.release import SHADOW
 from hetertrain.ota.released import Shadow
 
@@ -88,7 +88,7 @@ class ShadowRun:
                 self._has_libraries = False
                 with self._started() as link, link.makefile("rb") as answers:
                     self._converse(link, answers)
-            except (OSError, pickle.PickleError) as error:
+            except OSError as error:
                 num_failures += 1
                 self._rest(error, retry_seconds(num_failures, RESTART_SECONDS, RESTART_SECONDS_MAX))
         while self._queue:
@@ -147,7 +147,7 @@ class ShadowRun:
             except (TypeError, ValueError) as error:
                 self._warn("shadow_not_run", error, self.shadow.digest)
                 return None
-            link.sendall(pickle.dumps(feed), getattr(socket, "MSG_NOSIGNAL", 0))
+            link.sendall(framed(feed), getattr(socket, "MSG_NOSIGNAL", 0))
             try:
                 found = checked_outputs(interface.outputs, _receive(answers), is_single=is_single)
             except ValueError:
@@ -172,8 +172,8 @@ class ShadowRun:
 
 def _receive(answers: BinaryIO) -> Any:
     try:
-        message = pickle.load(answers)  # noqa: S301  # from our own script
-    except EOFError:
+        message = receive(answers)
+    except ValueError:
         message = "its process ended"
     if isinstance(message, str):
         raise ChildProcessError(message)

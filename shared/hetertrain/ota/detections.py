@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import nan, sqrt
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import numpy as np
 
 COUNTS = ("true_positives", "false_positives", "false_negatives")
 """The metrics that a report needs for this."""
@@ -52,3 +54,12 @@ class Detections(NamedTuple):
         """The score's standard error for independent events, with Laplace's smoothing."""
         score = (self.hits + 1) / (self.size + 2)
         return sqrt(score * (1 - score) / (self.size + 2))
+
+
+def counts_of(predicted: Any, truth: Any) -> dict[str, float]:
+    """Return the ``COUNTS`` of two arrays of classes, in which 1 is positive; NaN if a class is."""
+    if np.isnan(predicted).any() or np.isnan(truth).any():
+        return dict.fromkeys(COUNTS, nan)
+    alarms, events = predicted == 1, truth == 1
+    cases = alarms & events, alarms & ~events, ~alarms & events
+    return {name: float(each.sum()) for name, each in zip(COUNTS, cases, strict=True)}

@@ -32,8 +32,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, SupportsFloat
 from pydantic import Field
 
 from hetertrain.config import DEFAULT_FILE, Settings, given, load
-from hetertrain.core.results.metrics import METRICS_MAX, Poolable, check_metrics
+from hetertrain.core.results.metrics import METRICS_MAX, check_metrics
 from hetertrain.errors import SettingsError, StoreError, TrainError
+from hetertrain.ota.detections import COUNTS, counts_of
 from hetertrain.ota.release import SHADOW, files_of
 from hetertrain.systems import MACOS, require_linux
 
@@ -42,8 +43,6 @@ if TYPE_CHECKING:
 
 CURRENT, MANIFEST, REPORTS, CALIBRATION = "current", "manifest.json", "reports", "calibration"
 PENDING, PENDING_JOURNAL = "pending", "pending-journal"
-COUNTS = ("true_positives", "false_positives", "false_negatives")
-"""The metrics from which a rule on a detector's F1, precision or recall is judged."""
 FOLDER = "releases"
 """In a node's folder."""
 REPORTS_BYTES_MAX = 1 << 20
@@ -245,24 +244,10 @@ def write_pair(
 def with_counts(metrics: Mapping[str, SupportsFloat]) -> dict[str, float]:
     """Return metrics as numbers, with the counts behind the one named ``f1`` if it has any."""
     found = check_metrics(metrics)
-    if isinstance(metric := metrics.get("f1"), Poolable) and len({*found, *COUNTS}) <= METRICS_MAX:
-        import numpy as np  # The metric has imported these already.
-
-        from hetertrain.core.results.pooling import Kind
-        from hetertrain.metrics import Metric
-
-        if isinstance(metric, Metric) and metric._kind is Kind.F1:
-            rows = np.concatenate(metric._batches)
-            for name, count in detection_counts(*rows.T).items():
-                found.setdefault(name, math.nan if np.isnan(rows).any() else count)
+    classes = getattr(metrics.get("f1"), "binary_classes", None)
+    if classes is not None and len({*found, *COUNTS}) <= METRICS_MAX:
+        found |= {n: count for n, count in counts_of(*classes).items() if n not in found}
     return found
-
-
-def detection_counts(predicted: Any, truth: Any) -> dict[str, float]:
-    """Return the ``COUNTS`` of two arrays of classes, in which 1 is positive."""
-    alarms, events = predicted == 1, truth == 1
-    cases = alarms & events, alarms & ~events, ~alarms & events
-    return {name: float(each.sum()) for name, each in zip(COUNTS, cases, strict=True)}
 
 
 def _append(folder: Path, report: Mapping[str, object]) -> None:

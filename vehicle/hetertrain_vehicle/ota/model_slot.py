@@ -1,7 +1,7 @@
 """One job's models on a vehicle's disk::
 
     current -> DIGEST    what the vehicle's program reads; replaced by a rename
-    shadow -> DIGEST     a candidate that the program may run beside it
+    shadow -> DIGEST     a candidate or the previous release, which the program may run beside it
     DIGEST/              a release: its manifest and files; the one before stays beside it
     DIGEST/.activated    it has been ``current``, which a mere shadow never has
     DIGEST.tmp/          one that is being put together
