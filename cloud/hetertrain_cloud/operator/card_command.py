@@ -70,7 +70,7 @@ def card_of(release: Row, proof: Row, fleet_key: str = "") -> dict[str, Any]:
             "num_erased": num_erased,
         },
         "records": {key: release[key] for key in RECORDS}
-        | {"promotion": json_of(origin_of(release).promotion)},
+        | {"canary": release.get("canary"), "promotion": json_of(origin_of(release).promotion)},
         "proof": proof,
     }
 

@@ -82,7 +82,7 @@ def vehicle_row(vehicle: Row) -> Row:
     return node_row(vehicle) | {
         "recent": recent and field_text.value_text(recent["value"]),
         "verdict": release_text.verdict(vehicle) or None,
-        "as_shadow": release_text.signed_percent(vehicle.get("change")) or None,
+        "ratio": release_text.vehicle_ratio(vehicle) or None,
     }
 
 

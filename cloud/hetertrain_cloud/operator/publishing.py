@@ -29,7 +29,7 @@ from hetertrain_cloud.operator.publishers import Keys as Keys
 from hetertrain_cloud.operator.publishers import Signer
 from hetertrain_cloud.operator.release_terms import Terms, read_manifest
 from hetertrain_cloud.operator.summaries import latest_figures
-from hetertrain_cloud.text.release_text import comparison
+from hetertrain_cloud.text.release_text import comparison, is_convincing
 
 POLL_SECONDS = 1.0
 EXPORT_SECONDS_MAX = 1800.0
@@ -189,11 +189,7 @@ def promote_release(client: Any, a: argparse.Namespace) -> Any:
         state = release["state"].replace("_", " ")
         raise ControlError("release_not_shadow", f"{a.name} is {state}, and no shadow")
     _warn_of(release)
-    shadow = release["shadow"]
-    for label, found in {"": shadow, **shadow["groups"]}.items():
-        if found["verdict"] in ("worse", "failing") or (not label and found["verdict"] != "better"):
-            where = f"where {label}, " * bool(label)
-            sys.stderr.write(f"warning: {printable(where + comparison(shadow, found))}\n")
+    _warn_of_comparison(release["shadow"])
     keys = Keys.here()
     signer, proven = keys.signer(a.publisher), proofs.fetch(client, a.name, keys.fleet_key)
     if not proven.is_shadow or proven.text != release["manifest"].encode():
@@ -208,6 +204,15 @@ def promote_release(client: Any, a: argparse.Namespace) -> Any:
         )
     body = _signature(proven.text, signer, Terms.of(proven.manifest, shadow=False))
     return client.post(url_path("releases", a.name, "promote"), body | {"share": a.share})
+
+
+def _warn_of_comparison(shadow: Any) -> None:
+    """Print a shadow's comparison unless it is convincing, and the groups in which it is worse."""
+    warnings = [] if is_convincing(shadow) else ["; ".join(comparison(shadow))]
+    for label, group in shadow["groups"].items():
+        if group["verdict"] in ("worse", "failing"):
+            warnings.append(f"where {label}, {'; '.join(comparison(shadow, group))}")
+    sys.stderr.writelines(f"warning: {printable(each)}\n" for each in warnings)
 
 
 def _warn_of(release: Any, said: Collection[str] = ()) -> list[str]:

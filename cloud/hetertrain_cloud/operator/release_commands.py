@@ -168,7 +168,7 @@ RELEASE_COMMANDS = (
             "--watch",
             default="",
             metavar="RULE",
-            help="each vehicle rolls it back unless this rule holds, such as 'error <= 1.05 * "
+            help="it is rolled back unless this rule holds, such as 'error <= 1.05 * "
             "current for 2h'; without one, nothing rolls it back",
         ),
         argument(
@@ -215,7 +215,7 @@ RELEASE_COMMANDS = (
         "release vehicles",
         "show a release's state on each vehicle",
         "/releases/{name}/vehicles",
-        "name state verdict as_shadow? recent? reports metrics.* why",
+        "name state verdict ratio? recent? reports metrics.* why",
         NAME,
         readable=vehicle_row,
     ),

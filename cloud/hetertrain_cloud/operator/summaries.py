@@ -217,7 +217,7 @@ def show_release(a: argparse.Namespace, release: Row) -> None:
     }
     if state == Phase.UNSIGNED:
         steps[state] = Terms.shown(release).command
-    if state == Phase.SHADOW and release["shadow"]["verdict"] == "better":
+    if state == Phase.SHADOW and release_text.is_convincing(release["shadow"]):
         steps[state] = f"release promote {name}"
     title = f"Release {name}: {state.replace('_', ' ')}"
     if release.get("unchecked") and not release_text.num_passed(release):
@@ -237,7 +237,10 @@ def _release_lines(release: Row) -> Iterator[Line]:
             yield "In the field", field_text.summary(field)
         yield "Outliers", field_text.outliers(field)
         yield "Kept", field["kept"]
-    yield from _shadow_lines(release)
+    yield from _comparison_lines(release, "shadow")
+    if promotion := origin.promotion:
+        yield "Promoted", f"{promotion.at} by {promotion.by}"
+    yield from _comparison_lines(release, "canary")
     yield "Stalled" if release.get("is_stalled") else "Waiting", release.get("waiting_for", "")
     for warning in release.get("warnings", ()):
         yield "Warning", warning
@@ -257,10 +260,7 @@ def _release_lines(release: Row) -> Iterator[Line]:
     for download in origin.downloads:
         yield "Download", figure_text.download(download)
     yield "For", _pairs(release["labels"]) or "all vehicles"
-    if release["watch"]:
-        vehicles = f"half of a stage, at least {release['vehicles_min']}"
-        least = f"reports: {release['reports_min']}; vehicles: {vehicles}"
-        yield "Rule", f"{release['watch']} (minimum {least})"
+    yield "Rule", release_text.rule(release)
     if (fallback := release.get("fallback", "")) not in release.get("warnings", ()):
         yield "Fallback", fallback
     yield "Stage", release_text.stage(release)
@@ -274,13 +274,13 @@ def _release_lines(release: Row) -> Iterator[Line]:
     yield "Approved by", release["approved_by"] or ""
 
 
-def _shadow_lines(release: Row) -> Iterator[Line]:
-    if shadow := release.get("shadow"):
-        yield "As a shadow", release_text.comparison(shadow)
-        for label, group in shadow["groups"].items():
-            yield "", f"{label}: {release_text.comparison(shadow, group)}"
-    if promotion := origin_of(release).promotion:
-        yield "Promoted", f"{promotion.at} by {promotion.by}"
+def _comparison_lines(release: Row, period: str) -> Iterator[Line]:
+    if status := release.get(period):
+        first, *rest = release_text.comparison(status)
+        yield release_text.PERIODS[period], first
+        yield from (("", line) for line in rest)
+        for label, group in status["groups"].items():
+            yield "", f"{label}: {'; '.join(release_text.comparison(status, group))}"
 
 
 def _counts(by_state: Row) -> str:

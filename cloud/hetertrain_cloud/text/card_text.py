@@ -111,18 +111,24 @@ def _records(records: Row) -> Iterator[tuple[str, object]]:
     yield "For", _pairs(records["labels"]) or "all vehicles"
     promotion = records["promotion"] or {}
     yield "Shadow approved by", promotion.get("shadow_approved_by")
-    if shadow := records["shadow"]:
-        yield "As a shadow", release_text.comparison(shadow)
-        for label, group in shadow["groups"].items():
-            yield f"As a shadow, where {label}", release_text.comparison(shadow, group)
+    yield from _comparison(records, "shadow")
     yield "Promoted", promotion and f"{_time(promotion['at'])} by {promotion['by']}"
     yield "Approved by", records["approved_by"] or "no second user"
+    yield from _comparison(records, "canary")
     for stage in records["stages"]:
         ended = f"{_time(stage['ended_at'])}: {release_text.verdicts(stage)}"
         yield f"Stage of {100 * stage['share']:g}% ended", ended
     state = f"{records['state'].replace('_', ' ')} since {_time(records['state_at'])}"
     yield "State", ": ".join(filter(None, (state, records["reason"])))
     yield "Verdicts", release_text.verdicts(records)
+
+
+def _comparison(records: Row, period: str) -> Iterator[tuple[str, str]]:
+    if status := records.get(period):
+        title = release_text.PERIODS[period]
+        yield title, "; ".join(release_text.comparison(status))
+        for label, group in status["groups"].items():
+            yield f"{title}, where {label}", "; ".join(release_text.comparison(status, group))
 
 
 def _time(text: str) -> str:

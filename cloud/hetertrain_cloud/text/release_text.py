@@ -1,22 +1,27 @@
-"""A release's verdicts and its shadow's comparison in words, for commands and the console."""
+"""A release's verdicts and its comparisons in words, for commands and the console."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
+from hetertrain.ota.canary import WEATHER
 from hetertrain.text import many
 from hetertrain_cloud.text.figure_text import number
 
 Row = Mapping[str, Any]
 NO_PAIRS = (
     "no vehicle has compared it yet: each needs an agent of 0.6 or later, an active release, and "
-    "an application that runs the shadow and reports the rule's metric"
+    "an application that runs the shadow and reports the rule's metric, as hetertrain.runner does"
 )
-_MEANINGS = {
-    "better": "it is better",
-    "worse": "it is worse",
-    "undecided": "no difference is certain yet",
+HARMED_SHARE = 0.05
+"""A release that is clearly worse on this share of the vehicles needs a look. Chance alone puts a
+few vehicles of a large fleet there, and only a part of a harmed tenth has a clear result."""
+PERIODS = {"shadow": "As a shadow", "canary": "As a canary"}
+_SIDES = {
+    "min": {"better": "num_lower", "worse": "num_higher"},
+    "max": {"better": "num_higher", "worse": "num_lower"},
+    None: {"lower": "num_lower", "higher": "num_higher"},
 }
 
 
@@ -44,16 +49,39 @@ def verdict(vehicle: Row) -> str:
     return {True: "passed", False: "failed"}.get(vehicle["is_good"], "")
 
 
-def signed_percent(share: float | None) -> str:
-    """Write a relative change, such as ``-4.2%``; empty for None."""
-    return "" if share is None else f"{100 * share:+.1f}%"
-
-
-def change(difference: Row) -> str:
-    """Write a shadow's change and its 95 % interval, as ``-4.2% ± 1.1%``; empty if unknown."""
-    if difference["change"] is None:
+def rule(release: Row) -> str:
+    """Write a release's rule, and what a stage needs to end; empty if it has no rule."""
+    if not release["watch"]:
         return ""
-    return f"{signed_percent(difference['change'])} ± {100 * difference['margin']:.1f}%"
+    least = f"reports: {release['reports_min']}; vehicles: half of a stage, at least "
+    text = f"{release['watch']} (minimum {least}{release['vehicles_min']})"
+    if release.get("canary"):
+        text += "; the fleet's comparison decides, so a vehicle can pass despite a small miss"
+    return text
+
+
+def vehicle_ratio(vehicle: Row) -> str:
+    """Write one vehicle's comparison, as ``0.900, better``; empty if it has none."""
+    if not (own := vehicle.get("comparison")):  # A cloud of 0.6.0 has only the change.
+        return "" if vehicle.get("change") is None else f"{1 + vehicle['change']:.3f}"
+    parts = (
+        own["ratio"] is not None and f"{own['ratio']:.3f}",
+        own["verdict"] != "undecided" and own["verdict"],
+        own["is_unpaired"] and "different drives",
+    )
+    return ", ".join(filter(None, parts))
+
+
+def interval(found: Row) -> str:
+    """Write the confidence interval of a ratio."""
+    return "95 % interval {:.3f} to {:.3f}".format(*found["interval"])
+
+
+def change(found: Row) -> str:
+    """Write a ratio with its interval, or 0.6.0's ``-4.2% ± 1.1%``; empty if it is unknown."""
+    if found.get("ratio") is not None:
+        return f"{found['ratio']:.3f} ({interval(found)})"
+    return "" if found["change"] is None else f"{found['change']:+.1%} ± {found['margin']:.1%}"
 
 
 def duration(seconds: float) -> str:
@@ -63,22 +91,103 @@ def duration(seconds: float) -> str:
     return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:,.0f} h"
 
 
-def comparison(shadow: Row, difference: Row | None = None) -> str:
-    """Say how a shadow compares with the active release, in the fleet or in one group of it."""
-    found = difference or shadow
+def comparison(status: Row, group: Row | None = None) -> list[str]:
+    """Describe a shadow's or a canary's comparison, in the fleet or in one group, as lines."""
+    found, metric = group or status, status["metric"] or "error"
     if found["change"] is None:
-        return meaning(found) or NO_PAIRS
-    basis = f"{many(found['vehicles'], 'vehicle')}, {duration(found['seconds'])} in all"
-    values = f"{number(found['value'])} against {number(found['active'])}"
-    text = f"{shadow['metric'] or 'error'} {change(found)} ({values}; {basis})"
-    return ": ".join(filter(None, (text, meaning(found))))
+        return [meaning(status, found) or NO_PAIRS]
+    if found.get("is_pooled"):
+        other = "the limit " * found["has_limit"] + number(found["active"])
+        metric = f"pooled {metric} {number(found['value'])} against {other},"
+    figure = f"{metric}{' ratio' * (found.get('ratio') is not None)} {change(found)}"
+    basis = sides(status, found) or many(found["vehicles"], "vehicle")
+    return [
+        f"{figure}: {meaning(status, found)}",
+        f"{basis}, {duration(found['seconds'])} in all",
+        *(_ratio_notes(group) if group else notes(status)),
+    ]
 
 
-def meaning(difference: Row) -> str:
-    """Say what a shadow's comparison shows; empty if the change speaks for itself."""
-    num = difference["failing"]
+def side_counts(status: Row, found: Row) -> dict[str, int]:
+    """Count the vehicles on which a release is clearly better and worse (or lower and higher).
+
+    It is empty unless vehicles have compared two models on the same inputs.
+    """
+    if (
+        found.get("ratio") is None
+        or found["has_limit"]
+        or found["num_unpaired"] == found["vehicles"]
+    ):
+        return {}
+    return {word: found[key] for word, key in _SIDES[status["direction"]].items()}
+
+
+def sides(status: Row, found: Row) -> str:
+    """Write ``side_counts``, as ``clearly better on 3 of 3 vehicles and worse on 0``."""
+    if not (counts := side_counts(status, found)):
+        return ""
+    first, second = (f"{word} on {num:,}" for word, num in counts.items())
+    return f"clearly {first} of {many(found['vehicles'], 'vehicle')} and {second}"
+
+
+def harms_many(status: Row, found: Row) -> bool:
+    """Tell whether a release fails or is clearly worse on at least ``HARMED_SHARE``."""
+    num = side_counts(status, found).get("worse", 0) + found["failing"]
+    return bool(num and num >= HARMED_SHARE * (found["vehicles"] + found["failing"]))
+
+
+def is_convincing(status: Row) -> bool:
+    """Tell whether a comparison speaks for a release without reservation."""
+    return status["verdict"] == "better" and not harms_many(status, status)
+
+
+def meaning(status: Row, found: Row) -> str:
+    """Say what a comparison shows; empty if no vehicle has compared."""
+    word, text = found["verdict"], ""
+    if word == "undecided":
+        text = _why_undecided(found.get("lacks"), is_open=status.get("is_open", False))
+    elif word == "better" and (harmed := side_counts(status, found).get("worse")):
+        text = f"it is better overall, but worse on {many(harmed, 'vehicle')}"
+    elif word not in ("waiting", "failing"):
+        verb = "seems" if found.get("num_unpaired") else "is"
+        text = f"it {verb} {word}" + " than the limit" * found.get("has_limit", False)
+    num = found["failing"]
     failing = num and f"it crashes or gives no finite result in {many(num, 'vehicle')}"
-    return "; ".join(filter(None, (_MEANINGS.get(difference["verdict"]), failing)))
+    return "; ".join(filter(None, (text, failing)))
+
+
+def _why_undecided(lacks: str | None, *, is_open: bool) -> str:
+    text = "no difference is certain"
+    if lacks == "vehicles":
+        return f"{text}; a narrower interval needs more vehicles, not more driving"
+    if lacks == "time" and is_open:
+        return f"{text} yet; more driving narrows the interval"
+    return text + " from this much driving" * (lacks == "time")
+
+
+def notes(status: Row) -> Iterator[str]:
+    """Yield what the fleet's ratio does not show, beginning with the harmed vehicles."""
+    if harmed := status.get("harmed"):
+        ratios = ("false alarms" if e["ratio"] is None else f"{e['ratio']:.3f}" for e in harmed)
+        named = ", ".join(f"{e['name']} ({r})" for e, r in zip(harmed, ratios, strict=True))
+        more = side_counts(status, status).get("worse", 0) - len(harmed)
+        yield f"worse on {named}" + f" and {more:,} more" * (more > 0)
+    yield from _ratio_notes(status)
+    if num := status.get("num_unpaired"):
+        yield f"on {many(num, 'vehicle')}, {WEATHER}; hetertrain.runner compares the same inputs"
+    if num := status.get("num_excused"):
+        yield (
+            f"{many(num, 'older agent')} rolled it back for a miss that different drives can "
+            "explain, which does not count as a failure of the stage"
+        )
+
+
+def _ratio_notes(found: Row) -> Iterator[str]:
+    if num := found.get("num_outliers"):
+        overall = found["ratio_with_outliers"]
+        yield f"the ratio leaves out {many(num, 'outlier')}, and is {overall:.3f} with all vehicles"
+    if found.get("is_pooled") and not (found["value"] or found["active"]):
+        yield "neither model has a hit, so this is the ratio of the old model's mistakes to its own"
 
 
 def deletion_warning(job: Row) -> str:

@@ -50,7 +50,7 @@ class Cloud:
     def promote(self, number) -> None:
         with self.bench.plane.change("test") as change:
             row = change.find(Release, f"slope-{number}")
-            status = shadows.status_of(change.transaction, row).model_dump()
+            status = shadows.status_of(change.transaction, row).to_store()
             releases.promote(change, row, self._signed, status, share=None, needs_approval=False)
 
     def say(self, number, *cars, state="in_use", is_online=True, **said) -> None:

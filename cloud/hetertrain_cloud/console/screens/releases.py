@@ -33,7 +33,7 @@ from hetertrain_cloud.console.group_table import show_groups
 from hetertrain_cloud.console.list_screen import Action, Column, List, Table, buttons
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.versions import privacy_facts
-from hetertrain_cloud.console.shadow_card import show_shadow
+from hetertrain_cloud.console.shadow_card import show_comparisons
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence
 from hetertrain_cloud.control.db.origin import Origin, json_of, origin_of
@@ -102,11 +102,9 @@ def stage_text(release: Release) -> str:
 
 
 def verdict_cell(vehicle: Mapping[str, Any]) -> dict[str, str] | None:
-    """Return a vehicle's verdict, or else its shadow's change of the error."""
-    if text := release_text.verdict(vehicle):
-        return {"text": text, "tone": VERDICT_TONES[text]}
-    change = release_text.signed_percent(vehicle["change"])
-    return {"text": f"{change} as a shadow", "tone": "quiet"} if change else None
+    """Return a vehicle's verdict, if it has one."""
+    text = release_text.verdict(vehicle)
+    return {"text": text, "tone": VERDICT_TONES[text]} if text else None
 
 
 VERDICT_TONES = {"passed": "good", "unchecked": "warning", "failed": "bad"}
@@ -137,6 +135,7 @@ VEHICLES = (
         "pill",
     ),
     Column("Verdict", verdict_cell, "pill"),
+    Column("Ratio", release_text.vehicle_ratio),
     Column("Reason", "why"),
     Column("Reports", "reports", "number"),
     Column("Means of all reports", lambda each: figure_text.listed(each["metrics"])),
@@ -274,7 +273,7 @@ def show_news(view: View, release: Release) -> None:
     if state in ENDED:
         now = release["aftermath"] and words.sentence(f"now {release['aftermath']}")
         callout(words.sentence(f"{words.plain(state)}: {reason}"), now, "bad")
-        if state == Phase.TAKEN_BACK and release["worse"]:
+        if state == Phase.TAKEN_BACK and (release["worse"] or release.get("is_compared")):
             tag("p", CATALOGUE["release_taken_back"].advice, "note")
     elif state == Phase.UNSIGNED:
         advice = f"Run `hetertrain release sign {release['name']}` where the publisher's key is."
@@ -297,7 +296,7 @@ def show_news(view: View, release: Release) -> None:
         tag("p", words.sentence(release["waiting_for"]), "note")
     if (num := release.get("unchecked")) and release["watch"] and release.get("is_used"):
         who = words.many(num, "vehicle keeps", "vehicles keep")
-        text = "The rule compares with current, but no earlier release was measured there."
+        text = "The rule needs current, but they measured no earlier release, before or beside it."
         callout(f"{who} it unchecked.", text, "warning")
     show_field_news(view, release)
 
@@ -399,8 +398,11 @@ async def build_one(view: View) -> None:
         promotion = origin_of(now).promotion
         promoted_by = promotion.by if promotion else None
         more = {"promoted_by": promoted_by, "is_used": Standing.IN_USE in now["vehicles"]}
+        more["is_compared"] = bool(now["canary"] and now["stages"])
         news.show({key: now[key] for key in NEWS} | more)
-        shadow.show({"shadow": now["shadow"], "is_promoted": bool(promoted_by)})
+        compared.show(
+            {key: now[key] for key in release_text.PERIODS} | {"is_promoted": bool(promoted_by)}
+        )
         standing.show({"vehicles": now["vehicles"]})
         warnings.show(now["warnings"])
         stages.show(stage_rows(now["stages"]))
@@ -418,10 +420,10 @@ async def build_one(view: View) -> None:
     with view.head(name):
         head = Region(show_head, "row")
     news = Region(partial(show_news, view), "stack")
-    if origin.promotion:  # What is live comes first.
-        field, shadow = FieldCard(view, path), Region(show_shadow, "stack")
+    if release["state"] == Phase.COMPLETE:  # What is live comes first.
+        field, compared = FieldCard(view, path), Region(show_comparisons, "stack")
     else:
-        shadow, field = Region(show_shadow, "stack"), FieldCard(view, path)
+        compared, field = Region(show_comparisons, "stack"), FieldCard(view, path)
     warnings = Region(show_warnings, "stack")
     with card("Vehicles"):
         standing = Region(show_vehicles)

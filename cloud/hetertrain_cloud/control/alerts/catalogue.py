@@ -206,17 +206,17 @@ CATALOGUE = {
     "release_kept": Entry(
         "release",
         "warning",
-        "Over a fifth of the verdicts on a complete release are failures, but the release has "
-        "decayed or there is none to fall back to. Or a vehicle has failed a release that stays, "
-        "and has no model.",
+        "Over a fifth of a complete release's vehicles have rolled it back, but it has decayed or "
+        "there is none to fall back to. Or a vehicle has failed a release that stays, and has no "
+        "model.",
         "The vehicles that passed it keep it. Those that failed it run an earlier release, or have "
         "no model. See `hetertrain release vehicles NAME`, and release a better version.",
     ),
     "release_stalled": Entry(
         "release",
         "warning",
-        "A stage cannot get enough good verdicts, or no vehicle has made progress towards one for "
-        "24 hours.",
+        "A stage cannot get enough passes, or for 24 hours no vehicle has come closer to a verdict "
+        "or added to the fleet's comparison.",
         "See `hetertrain release vehicles NAME`. Remove the cause, or take the release back.",
     ),
     "release_failing": Entry(

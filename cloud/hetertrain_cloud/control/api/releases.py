@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from datetime import datetime
+from datetime import UTC, datetime
 from math import isnan
 from typing import Annotated, Any
 
@@ -15,11 +15,11 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.frames import unpack_as
 from hetertrain.errors import HetertrainError
 from hetertrain.ota.field_error import Window
-from hetertrain.ota.fleet_comparison import ratio_of
 from hetertrain.ota.lifecycle import OFFERED, UNDER_WAY, Phase
 from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
+from hetertrain.ota.record import Record
 from hetertrain.ota.shadow import Paired
 from hetertrain.ota.standing import Standing
 from hetertrain.signals.declaration import SignalInput
@@ -121,7 +121,8 @@ class Origin(Body):
     current: Current | None = Field(None, description="null: it replaces no release")
     is_shadow: bool = Field(False, description="it was created to run as a shadow first")
     promotion: Promotion | None = None
-    shadow: dict[str, Any] | None = Field(None, exclude=True)  # The story has it.
+    shadow: dict[str, Any] | None = Field(None, exclude=True)  # The story has these two.
+    canary: dict[str, Any] | None = Field(None, exclude=True)
     other_interface: bool = Field(False, description="whoever created it has allowed one")
     parameters: dict[str, bool | int | float | str]
     metrics: dict[str, float]
@@ -174,7 +175,7 @@ class ReleaseShown(Body):
     unchecked: int = Field(
         0, description="those of them with nothing to compare it with, or with no rule to check"
     )
-    worse: int = Field(description="vehicles on which it failed its rule")
+    worse: int = Field(description="vehicles that have rolled it back by themselves")
     watch: str
     reports_min: int
     vehicles_min: int
@@ -201,6 +202,9 @@ class ReleaseStory(ReleaseShown):
     fallback: str = Field("", description="what a take-back would leave its vehicles with")
     aftermath: str = Field("", description="once it is taken back: what its vehicles run now")
     shadow: shadows.ShadowStatus | None = Field(None, description="null: it has been no shadow")
+    canary: shadows.ShadowStatus | None = Field(
+        None, description="the comparison that decides its stages; null: no vehicle has sent one"
+    )
     worse_groups: list[str] = Field(
         [], description="the labels whose headline metric is worse than in `origin.current`"
     )
@@ -252,6 +256,9 @@ class VehicleShown(Body):
     )
     change: float | None = Field(
         None, description="of the error under the shadow, as a share of the active release's"
+    )
+    comparison: shadows.VehicleComparison | None = Field(
+        None, description="in its canary period, or else as a shadow"
     )
     reports: int
     metrics: dict[str, float] = Field(description="the means of all reports with this release")
@@ -395,32 +402,35 @@ def list_vehicles(
 ) -> Page[VehicleShown]:
     """List the vehicles that have said how a release is getting on in them."""
     with plane.database.read() as transaction:
-        find(transaction, Release, name)
-        node = ReleaseVerdict.node
-        query = select(ReleaseVerdict).where(ReleaseVerdict.release == name, node > (cursor or ""))
-        rows = transaction.scalars(query.order_by(node).limit(limit + 1)).all()
-    page, next_cursor = page_of(rows, limit, lambda row: row.node)
-    items = [
-        VehicleShown.of(row, name=row.node, recent=_recent(row), **_as_shadow(row)) for row in page
-    ]
+        release = find(transaction, Release, name)
+        node, table = ReleaseVerdict.node, ReleaseVerdict.__table__
+        query = select(table).where(ReleaseVerdict.release == name, node > (cursor or ""))
+        rows = transaction.execute(query.order_by(node).limit(limit + 1)).mappings().all()
+    page, next_cursor = page_of(rows, limit, lambda row: row["node"])
+    items = [_vehicle(release, *verdicts.parse(row)[1:]) for row in page]
     return Page(items=items, next_cursor=next_cursor)
 
 
-def _as_shadow(row: ReleaseVerdict) -> dict[str, Any]:
-    if (paired := Paired.from_bytes(row.paired)) is None:
-        return {"change": None}
-    change = None if paired.has_failed else ratio_of(paired.contrast) - 1
-    return {
-        "change": change,
-        "reports": paired.pairs if row.state == Standing.SHADOW else row.reports,
-    }
+def _vehicle(release: Release, name: str, record: Record) -> VehicleShown:
+    own, paired = shadows.of_vehicle(release, record), Paired.from_bytes(record.paired)
+    # Older commands call any change that of a shadow.
+    ratio = own.ratio if own and release.shadow_frame and not own.is_unpaired else None
+    return VehicleShown.of(
+        record,
+        name=name,
+        recent=_recent(record),
+        comparison=own,
+        change=None if ratio is None else ratio - 1,
+        reports=paired.pairs if paired and record.state == Standing.SHADOW else record.reports,
+    )
 
 
-def _recent(row: ReleaseVerdict) -> RecentShown | None:
-    if (window := Window.from_bytes(row.recent)) is None or row.recent_at is None:
+def _recent(record: Record) -> RecentShown | None:
+    if (window := Window.from_bytes(record.recent)) is None or record.recent_at is None:
         return None
     value = None if isnan(window.value) else window.value
-    return RecentShown(value=value, limit=window.limit, at=row.recent_at)
+    at = datetime.fromtimestamp(record.recent_at, UTC)
+    return RecentShown(value=value, limit=window.limit, at=at)
 
 
 @router.put("/releases/{name}/signature", dependencies=WRITE)
@@ -447,7 +457,7 @@ def promote_release(
             change,
             release,
             signed,
-            status.model_dump() if status else {},
+            status.to_store() if status else {},
             share=body.share,
             needs_approval=plane.needs_second_approval,
         )
@@ -527,6 +537,7 @@ def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
             fallback=fallback,
             aftermath=aftermath(transaction, release) if is_back else "",
             shadow=shadows.status_of(transaction, release),
+            canary=shadows.canary_of(transaction, release),
             worse_groups=[label for label, *_ in worse],
             **_standing(transaction, release),
         )

@@ -123,6 +123,8 @@ class Origin(Document):
     promotion: Promotion | None = None
     shadow: dict[str, Any] | None = None
     """The comparison at the promotion, which ``control.ota.shadows.ShadowStatus`` parses."""
+    canary: dict[str, Any] | None = None
+    """That of the canary period, once the release is retired."""
 
 
 def origin_of(release: Mapping[str, Any]) -> Origin:

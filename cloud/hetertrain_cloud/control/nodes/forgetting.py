@@ -17,7 +17,9 @@ from sqlalchemy import Text, cast, delete, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.ota.standing import NO_CODE
+from hetertrain.ota.release import WatchRule
+from hetertrain.ota.stage_tally import is_excused
+from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import conflict
@@ -97,8 +99,9 @@ def _erase_groups(transaction: Transaction, labels: set[str]) -> None:
         origin = release.origin
         if current := origin.current:
             origin = origin.changed(current=current.changed(groups=without(current.groups)))
-        if shadow := origin.shadow:
-            origin = origin.changed(shadow=shadow | {"groups": without(shadow["groups"])})
+        for period, kept in (("shadow", origin.shadow), ("canary", origin.canary)):
+            if kept:
+                origin = origin.changed(**{period: kept | {"groups": without(kept["groups"])}})
         release.origin = origin.changed(groups=without(origin.groups))
         release.facts = release.facts and facts.erase(release.facts, facts.GROUP, labels)
     field.forget_labels(transaction, labels)
@@ -121,17 +124,24 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
         release.origin_json = in_record(release.origin_json, name, alias)
         release.facts = release.facts and facts.erase(release.facts, facts.CONTRIBUTOR, {name})
         field.forget_vehicle(release, name)
-    # A verdict still counts: else forgetting a vehicle could let a bad release go on.
-    for released, _, record in list(verdicts.read(transaction, ReleaseVerdict.node == name)):
-        mine = update(ReleaseVerdict).filter_by(release=released, node=name)
-        why, codes = (record.why, record.codes) if record.is_recalled else (ERASED, NO_CODE)
-        mine = mine.values(node=alias, why=why, codes=int(codes))
-        transaction.execute(mine.values(metrics={}, recent=None, recent_at=None, paired=None))
+    _erase_records(transaction, name, alias)
     asked = select(Addressee.question).where(Addressee.node == name, Addressee.report.is_(None))
     for question in transaction.scalars(
         select(Question).where(Question.name.in_(asked)).with_for_update()
     ).all():
         note_refusal(transaction, question, name, "it is no longer in the fleet")
+
+
+def _erase_records(transaction: Transaction, name: str, alias: str) -> None:
+    """Erase a vehicle's figures. Its verdicts still count, or a bad release could go on."""
+    for release, _, record in list(verdicts.read(transaction, ReleaseVerdict.node == name)):
+        mine = update(ReleaseVerdict).filter_by(release=release, node=name).values(node=alias)
+        if not record.is_recalled:
+            mine = mine.values(why=ERASED, codes=int(record.codes & ReasonCode.CHECKED))
+        watch = transaction.get_one(Release, release).watch
+        if watch and is_excused(WatchRule.parse(watch), record):
+            mine = mine.values(is_good=None)  # Without its figures, the miss would count as gross.
+        transaction.execute(mine.values(metrics={}, recent=None, recent_at=None, paired=None))
 
 
 def pending(transaction: Transaction, forgotten: ForgottenNode) -> list[str]:

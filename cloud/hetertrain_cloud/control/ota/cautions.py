@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.export import GRAPH
+from hetertrain.ota.detections import COSTS, COUNTS
 from hetertrain.ota.lifecycle import ENDED, UNDER_WAY
+from hetertrain.ota.record import Record
 from hetertrain.ota.release import Manifest, WatchRule, is_portable_watch
 from hetertrain.ota.rollout import measured_vehicles
 from hetertrain.ota.standing import ReasonCode, Standing
@@ -24,7 +27,7 @@ from hetertrain_cloud.control.ota.releases import (
     input_of,
     rollout_of,
 )
-from hetertrain_cloud.control.ota.verdicts import has_code
+from hetertrain_cloud.control.ota.verdicts import has_code, read
 
 REASONS_SHOWN, GROUPS_SHOWN = 3, 10
 UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
@@ -32,6 +35,12 @@ UNREADABLE = (
     "agents of 0.2.0 and 0.3.0 cannot read the metric's name in its --watch rule, so they "
     "refuse the release and give no verdict: upgrade them, or use a name of letters, digits and _"
 )
+_NO_MEAN = re.compile(
+    r"(?:^|[_/.])(?:auc|auroc|auprc|r2|average_precision|quantile|percentile|[pq](?:50|75|9\d+))"
+    r"(?:$|[_/.])(?!loss)",
+    re.IGNORECASE,
+)
+"""The names of metrics whose mean over reports is not their value on all the data."""
 
 
 def warnings(transaction: Transaction, release: Release) -> list[str]:
@@ -45,7 +54,7 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
         found += [] if is_portable_watch(release.watch) else [UNREADABLE]
         fits = rollout_of(release).fits
         nodes = {node for node, labels in active_vehicles(transaction).items() if fits(labels)}
-        found += _unchecked(transaction, release, nodes)
+        found += _of_rule(transaction, release, nodes) if release.watch else []
         if not (num := len(nodes)):
             found.append("no active vehicle has its labels, so it waits for one")
         elif num < release.vehicles_min:
@@ -71,21 +80,57 @@ def of_groups(origin: Origin, worse: Sequence[tuple[str, float, float]]) -> list
     return [f"its {metric} is worse than that of {other} where {first_of(named, GROUPS_SHOWN)}"]
 
 
-def _unchecked(transaction: Transaction, release: Release, nodes: set[str]) -> list[str]:
-    """Warn of the vehicles in which the rule's ``current`` will have no value."""
-    if not release.watch or (rule := WatchRule.parse(release.watch)).limit is not None:
-        return []
-    earlier = list(earlier_records(transaction, release))
-    able = measured_vehicles(rollout_of(release), earlier)
-    able |= {
-        node for node, record in earlier if record.state == Standing.UNDISCLOSED
-    }  # Nobody can tell.
-    if not (num := len(nodes - able)):
+def _of_rule(transaction: Transaction, release: Release, nodes: set[str]) -> list[str]:
+    """Warn of what a release's rule cannot see."""
+    rule, found = WatchRule.parse(release.watch), []
+    if _NO_MEAN.search(rule.metric):
+        found.append(
+            f"its --watch rule averages the reports of {rule.metric}, so it cannot see false "
+            "alarms on vehicles without events: if events are rare, watch f1 or a mean error"
+        )
+    if rule.limit is None or rule.metric in COSTS:
+        earlier = [each for each in earlier_records(transaction, release) if each[0] in nodes]
+        found += _without_counts(transaction, release, earlier) if rule.metric in COSTS else []
+        found += _unchecked(transaction, release, nodes, earlier) if rule.limit is None else []
+    return found
+
+
+def _without_counts(
+    transaction: Transaction, release: Release, earlier: Sequence[tuple[str, Record]]
+) -> list[str]:
+    """Warn of the vehicles that have reported a detector's score, but never its counts."""
+    metric = WatchRule.parse(release.watch).metric
+    own = (each[1:] for each in read(transaction, ReleaseVerdict.release == release.name))
+    said = [(node, each.metrics) for node, each in (*earlier, *own) if metric in each.metrics]
+    counting = {node for node, metrics in said if metrics.keys() >= set(COUNTS)}
+    if not (num := len({node for node, _ in said} - counting)):
         return []
     return [
+        f"{many(num, 'vehicle')} reported {metric} without the counts {', '.join(COUNTS)}: its "
+        "--watch rule needs them, because a mean of scores misleads when events are rare"
+    ]
+
+
+def _unchecked(
+    transaction: Transaction,
+    release: Release,
+    nodes: set[str],
+    earlier: Sequence[tuple[str, Record]],
+) -> list[str]:
+    """Warn of the vehicles in which the rule's ``current`` may have no value."""
+    able = measured_vehicles(rollout_of(release), earlier)
+    able |= {n for n, each in earlier if each.state == Standing.UNDISCLOSED}  # Nobody can tell.
+    has_compared = ReleaseVerdict.release == release.name, ReleaseVerdict.paired.is_not(None)
+    able.update(transaction.scalars(select(ReleaseVerdict.node).where(*has_compared)))
+    if not (num := len(nodes - able)):
+        return []
+    ending = "whatever its error"
+    if any(node not in able and each.has_tried for node, each in earlier):
+        ending = "unless the application runs the previous model too, as hetertrain.runner does"
+    return [
         f"its --watch rule compares with current, but {num:,} of its {many(len(nodes), 'vehicle')} "
-        f"reported no {rule.metric} under an earlier release of {release.model}: these keep it "
-        "unchecked, whatever its error"
+        f"reported no {WatchRule.parse(release.watch).metric} under an earlier release of "
+        f"{release.model}: these keep it unchecked, {ending}"
     ]
 
 
@@ -97,7 +142,7 @@ def _beyond_predictions(release: Release, declared: SignalInput) -> list[str]:
     if release.origin.is_shadow and release.frame is None and not reported:
         return [
             "its task declares no target, so hetertrain.predictions does not run the shadow: the "
-            "application must, through Released.shadow"
+            "application must, through hetertrain.runner or Released.shadow"
         ]
     if not release.watch or (metric := WatchRule.parse(release.watch).metric) in reported:
         return []

@@ -15,8 +15,9 @@ from sqlalchemy.exc import SQLAlchemyError
 from hetertrain.errors import HetertrainError, TaskError
 from hetertrain.export import WEIGHTS
 from hetertrain.logging import get_logger
+from hetertrain.ota.canary import WEATHER
 from hetertrain.ota.lifecycle import Phase
-from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile
+from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile, WatchRule
 from hetertrain.ota.task_process import export_task
 from hetertrain.ota.ways import Way
 from hetertrain.signals.declaration import SignalInput
@@ -192,8 +193,20 @@ def _check_interface(
         if old.job != release.job and not release.origin.other_interface:
             advice = "If applications can run both, give --other-interface"
             raise conflict("other_interface", f"{text}. {advice}")
-        warnings.append(text)
+        warnings.append(text + _effect_on_canary(release, old, has_other_signals=bool(of_signals)))
     return warnings
+
+
+def _effect_on_canary(release: Release, old: Release, *, has_other_signals: bool) -> str:
+    """Say what another interface means for a rule with ``current``."""
+    if not release.watch or WatchRule.parse(release.watch).limit is not None:
+        return ""
+    if has_other_signals:
+        return f". The two cannot run on the same inputs: {WEATHER}"
+    return (
+        f". Its rule compares with current, so vehicles offer {old.name} as the shadow during the "
+        f"canary period. Unless the application can run both, {WEATHER}"
+    )
 
 
 def _remedy(plane: ControlPlane, job: Job, version: int) -> str:

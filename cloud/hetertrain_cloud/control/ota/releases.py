@@ -58,7 +58,7 @@ class NewRelease(Body):
         str, StringConstraints(max_length=WATCH_CHARACTERS_MAX), AfterValidator(portable_watch)
     ] = Of(
         "",
-        description="the rule that it must meet on each vehicle to avoid a rollback; empty: none",
+        description="the rule that it must meet in the vehicles to avoid a rollback; empty: none",
         examples=["error <= 1.05 * current for 2h"],
     )
     reports: int = Of(

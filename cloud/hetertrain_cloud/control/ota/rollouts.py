@@ -19,7 +19,7 @@ from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
 from hetertrain.ota.rollout import Labels, Rollout
 from hetertrain.ota.standing import PRESENT
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.ota import field, releases, verdicts
+from hetertrain_cloud.control.ota import field, releases, shadows, verdicts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
 
 ACTOR = "control plane"
@@ -212,6 +212,7 @@ class Rollouts:
         with self._plane.change(ACTOR) as change:
             release = change.find(Release, name)
             with change.to(release, "release_retired"):
+                shadows.keep(change.transaction, release)
                 release.tally = verdicts.tally(change.transaction, release)
             past = ReleaseVerdict.release == name, ReleaseVerdict.state.not_in(PRESENT)
             change.transaction.execute(delete(ReleaseVerdict).where(*past))

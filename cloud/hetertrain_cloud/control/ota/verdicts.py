@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from datetime import UTC, datetime
 
-from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_
+from sqlalchemy import ColumnElement, RowMapping, delete, func, insert, select, tuple_
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.record import Record
@@ -21,10 +21,16 @@ def read(
     transaction: Transaction, *which: ColumnElement[bool]
 ) -> Iterator[tuple[str, str, Record]]:
     """Yield records, each after the names of its release and its vehicle."""
-    for row in transaction.execute(select(ReleaseVerdict.__table__).where(*which)).mappings():
-        plain = dict(row) | {name: row[name] and row[name].timestamp() for name in TIMES}
-        plain["codes"] = ReasonCode(row["codes"])
-        yield plain.pop("release"), plain.pop("node"), Record(**plain)
+    yield from map(
+        parse, transaction.execute(select(ReleaseVerdict.__table__).where(*which)).mappings()
+    )
+
+
+def parse(row: RowMapping) -> tuple[str, str, Record]:
+    """Return the release, the vehicle and the record in a row of the table."""
+    plain = dict(row) | {name: row[name] and row[name].timestamp() for name in TIMES}
+    plain["codes"] = ReasonCode(row["codes"])
+    return plain.pop("release"), plain.pop("node"), Record(**plain)
 
 
 def has_code(codes: ReasonCode) -> ColumnElement[bool]:

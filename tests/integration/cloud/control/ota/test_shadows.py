@@ -1,4 +1,4 @@
-"""A shadow from its creation to its promotion, and the vehicles that keep a release unchecked."""
+"""A shadow up to its promotion, a canary's comparison, and unchecked vehicles."""
 
 import json
 
@@ -6,6 +6,7 @@ import pytest
 
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import ReleaseState
+from hetertrain.ota.field_error import NO_WINDOW
 from hetertrain.ota.messages import Shadows
 from hetertrain.ota.packages import digest_of
 from hetertrain.ota.release import UNCHECKED
@@ -82,16 +83,37 @@ def test_a_shadow_is_compared_by_label_and_kept_until_each_cars_stage(fleet, run
     fleet.compare(["van-0", "van-1"], 1.1)
     fleet.say(2, CARS[9:], "no_shadow", why="its owner accepts no shadows")
     shown = run("release show fleet-2").out
-    assert "region=north: mae -10.0% ± 1.1% (0.9000 against 1; 9 vehicles, 90 min in" in shown
-    assert "+10.0%" in run("release vehicles fleet-2").out
+    assert "region=north: mae ratio 0.900 (95 % interval 0.8" in shown
+    assert "clearly better on 9 of 9 vehicles and worse on 0, 90 min in all" in shown
+    assert "Next: hetertrain release vehicles" in shown
+    assert "1.100, worse" in run("release vehicles fleet-2").out
 
-    assert "where region=south, mae +10.0%" in run("release promote fleet-2 --share 10%").err
+    warnings = run("release promote fleet-2 --share 10%").err
+    assert "where region=south, mae ratio 1.100" in warnings
+    assert "it is better overall, but worse on 2 vehicles" in warnings
+    assert "worse on van-0 (1.100), van-1 (1.100)" in warnings
+    assert fleet.show(2)["shadow"]["harmed"] == [], "no name is stored"
     told = [fleet.told(car) for car in (*CARS[:9], "van-0", "van-1")]
     assert told.count([2]) in (1, 2)
     assert told.count([1, 2]) == 11 - told.count([2]), "the others keep its files"
     fleet.compare(CARS, 5.0)
     assert fleet.show(2)["shadow"]["value"] == 0.9, "it shows the grounds of the promotion"
     assert run("release promote fleet-2").code == 11
+
+
+def test_the_commands_and_the_card_show_a_canarys_comparison(fleet, run, tmp_path, monkeypatch):
+    run(f"release create fleet {RULE}")
+    for cars, value in ((CARS[:1], 1.2), (CARS[1:], 0.9)):
+        own = Paired(value, 1.0, 0.01, 7200.0, 7200, is_open=True)
+        fleet.say(2, cars, is_good=True, recent=NO_WINDOW + own.to_bytes())
+    shown = run("release show fleet-2").out
+    assert "As a canary  mae ratio 0.900" in shown
+    assert "the ratio leaves out 1 outlier, and is 0.926 with all vehicles" in shown
+    assert "1.200, worse" in run("release vehicles fleet-2").out
+    assert fleet.show(2, "/vehicles")["items"][0]["change"] is None, "it was no shadow"
+    monkeypatch.chdir(tmp_path)
+    run("release card fleet-2")
+    assert "| As a canary | mae ratio 0.900" in (tmp_path / "fleet-2.md").read_text()
 
 
 def test_a_shadow_that_is_taken_back_leaves_the_active_release_alone(fleet, run):

@@ -163,11 +163,11 @@ def test_other_weights_have_no_parent_and_a_new_head_has_one(jobs):
 
 
 def test_another_interface_is_refused_by_name_unless_the_user_insists(jobs, monkeypatch):
-    def exports(rows):
+    def exports(rows, outputs=1):
         def export(_code, scratch, *_, on_input, **__):
             on_input(SignalInput(signals=["Speed"], units=[""], rate=1, window=rows))
             scratch.mkdir()
-            (scratch / "model.onnx").write_bytes(linear_graph(np.ones((rows, 1))))
+            (scratch / "model.onnx").write_bytes(linear_graph(np.ones((rows, outputs))))
             return scratch
 
         monkeypatch.setattr(release_files, "export_task", export)
@@ -184,6 +184,12 @@ def test_another_interface_is_refused_by_name_unless_the_user_insists(jobs, monk
     )
     ran = jobs.run("release create next --as fleet --other-interface")
     assert (ran.code, "warning: its interface differs" in ran.err) == (0, True)
+    jobs.run("release take-back fleet-4 unwanted")
+    exports(3, outputs=2)
+    ran = jobs.run(
+        "release create next --version 7 --other-interface --watch 'mae <= current for 2h'"
+    )
+    assert "vehicles offer fleet-1 as the shadow" in ran.err
 
 
 def test_a_group_that_gets_worse_is_named_and_can_block_the_release(jobs):
