@@ -1,9 +1,10 @@
-"""The retraining tutorial as it stands: release, drift, retraining, and a second job's shadow."""
+"""The retraining tutorial as it stands: drift, retraining, a disturbed canary, and a shadow."""
 
 import json
 import re
 import shutil
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -15,6 +16,8 @@ from tests.support.waiting import wait_until
 EXAMPLE = ROOT / "examples" / "battery"
 COMMANDS = Page("tutorials/retraining.md").commands
 CARS = ("car-1", "car-2")
+WINTER_ERROR = 10.0
+"""That of the summer model, in volts."""
 
 
 def printed(log):
@@ -28,7 +31,7 @@ def printed(log):
 @pytest.mark.timeout(1500)
 def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
     cloud, login, create, claim, drive, enrol, agent, app, *later = COMMANDS
-    status, release, field, winter, alerts, _, release_better, summer, *last = later
+    status, release, field, winter, alerts, _, release_better, frost, show, summer, *last = later
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
     logs = [tmp_path / f"app-{car}.log" for car in CARS]
     with ExitStack() as ends:
@@ -41,9 +44,19 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         terminal.start(drive, "drive", "")
         agents = [terminal.start(agent.replace("car-1", car), car, "") for car in CARS]
 
-        def has_learnt():
-            best = re.search(r"Best +version \d+: mae ([\d.]+)", terminal.run(status))
-            return best and float(best[1]) < 0.5
+        def has_learnt(drift_min=0.0):
+            said = terminal.run(status)
+            best = re.search(r"Best +version \d+: mae ([\d.]+)", said)
+            drift = re.search(r"Drift .* is ([\d.]+) on the present data", said)
+            return best and float(best[1]) < 0.5 and float(drift[1] if drift else 0) >= drift_min
+
+        def cut_power():
+            victims = (agents, agent, "car-1"), (apps, app, "app-car-1")
+            for processes, *_ in victims:
+                processes[0].kill()
+            for processes, line, log_name in victims:
+                processes[0].wait()
+                processes[0] = terminal.start(line, log_name, "")
 
         def wait_for_errors(is_expected, what):
             """Wait for such a new line of each application; return their versions."""
@@ -68,17 +81,16 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         assert wait_for_errors(lambda error: error > 5, "the winter's error") == {first}
         ask_until(lambda: "release_decayed" in terminal.run(alerts), "the alert")
 
-        def has_recovered():
-            """Run the timer's command; an early release may be only half trained for the cold."""
-            last = [printed(log)[-1] for log in logs]
-            if all(version > first and error < 1 for version, error in last):
-                return True
-            if has_learnt():
-                terminal.run(release_better, codes=(0, 14))
-            return False
-
-        ask_until(has_recovered, "a better release in both applications")
-        ask_until(lambda: "release_decayed" not in terminal.run(alerts), "the alert's end")
+        ask_until(
+            lambda: has_learnt(1.0) and "Released" in terminal.run(release_better, codes=(0, 14)),
+            "a better release",
+        )
+        for car in CARS:
+            wait_until(partial(has_reported_a_pair, tmp_path, car), f"a pair of {car}")
+        terminal.run(frost)
+        cut_power()
+        check_that_pairs_keep_the_release(terminal, show)
+        ask_until(lambda: "battery-1 has decayed" not in terminal.run(alerts), "the alert's end")
 
         terminal.run(summer)
         wait_until(lambda: '": 20,' in (tmp_path / "car-1.json").read_text(), "the summer")
@@ -86,19 +98,36 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
             assert min(wait_for_errors(lambda error: error < 1, "the summer's error")) > first
         assert [each.poll() for each in apps] == [None, None]
 
-        car_1 = {"car-1": (agents[0], agent), "app-car-1": (apps[0], app)}
-        replace_through_a_shadow(terminal, last, logs, car_1)
+        replace_through_a_shadow(terminal, last, logs, cut_power)
         assert apps[1].poll() is None
 
 
-def replace_through_a_shadow(terminal, commands, logs, victims):
-    """``victims`` has the process and the command of all that a power cut ends, by log's name."""
+def has_reported_a_pair(folder, car):
+    """Read the application's reports, because a heartbeat would use up the canary period."""
+    reports = folder / car / "state" / car / "releases" / "battery" / "reports"
+    return reports.exists() and '"shadow"' in reports.read_text()
+
+
+def check_that_pairs_keep_the_release(terminal, show):
+    def release():
+        return json.loads(terminal.run(f"{show} --json"))
+
+    ask_until(lambda: release()["state"] != "rolling_out", "the canary period's end")
+    shown = release()
+    assert (shown["state"], shown["good"], shown["unchecked"]) == ("complete", 2, 0), shown[
+        "reason"
+    ]
+    assert (shown["canary"]["vehicles"], shown["canary"]["num_unpaired"]) == (2, 0)
+    assert shown["canary"]["value"] > 1.5 * WINTER_ERROR, "earlier drives would have failed it"
+    terminal.repeat(show)
+
+
+def replace_through_a_shadow(terminal, commands, logs, cut_power):
     stop, create, shadow, show, promote, card = commands
 
     def releases():
         return json.loads(terminal.run("hetertrain release list --json"))
 
-    ask_until(lambda: releases()[0]["state"] != "rolling_out", "the last release's end")
     terminal.run(stop)
     assert "--as battery" in terminal.run(f"{create} --skip-export")
     ask_until(lambda: "Best" in terminal.run("hetertrain job status small"), "a best version")
@@ -109,12 +138,9 @@ def replace_through_a_shadow(terminal, commands, logs, victims):
     links = [terminal.folder / f"{car}/state/{car}/releases/battery/shadow" for car in CARS]
     wait_until(lambda: all(link.exists() for link in links), "the shadow in both cars")
     files = [(link / "model.onnx").stat().st_ino for link in links]
-    for log_name, (process, line) in victims.items():
-        process.kill()
-        process.wait()
-        terminal.start(line, log_name, "")
+    cut_power()
 
-    ask_until(lambda: re.search(r"As a shadow +mae .*2 vehicles", terminal.run(show)), "pairs")
+    ask_until(lambda: re.search(r"As a shadow +mae .*\n.* 2 vehicles", terminal.run(show)), "pairs")
     wait_until(lambda: all(map(printed, logs)), "the restarted application")
     assert {printed(log)[-1][0] for log in logs} == before
     terminal.run(promote)
