@@ -34,7 +34,7 @@ def _show(title: str, status: Row, ending: str = "") -> None:
         meaning = words.sentence(release_text.meaning(status, status))
         with callout(meaning, tone=_tone(status, status)):
             for note in release_text.notes(status):
-                tag("p", words.sentence(note))
+                tag("p", f"{note[0].upper()}{note[1:]}.")
     if groups := status["groups"]:
         columns = (
             Column("Label", "label"),

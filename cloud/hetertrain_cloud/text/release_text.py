@@ -65,7 +65,7 @@ def vehicle_ratio(vehicle: Row) -> str:
     if not (own := vehicle.get("comparison")):  # A cloud of 0.6.0 has only the change.
         return "" if vehicle.get("change") is None else f"{1 + vehicle['change']:.3f}"
     parts = (
-        own["ratio"] is not None and f"{own['ratio']:.3f}",
+        "" if own["ratio"] is None else f"{own['ratio']:.3f}",
         own["verdict"] != "undecided" and own["verdict"],
         own["is_unpaired"] and "different drives",
     )
