@@ -118,8 +118,9 @@ def test_a_required_fact_can_be_neither_erased_nor_sealed_twice():
             facts.read(texts)
 
 
-def test_an_error_prints_none_of_the_clouds_control_characters(client, run, alter):
-    alter(create(client)["name"], state="\x1b[8m")
+def test_an_error_prints_none_of_the_clouds_control_characters(client, run, monkeypatch):
+    answer = create(client) | {"state": "\x1b[8m"}
+    monkeypatch.setattr("hetertrain.identity.control.ControlClient.get", lambda *_: answer)
     assert r"fleet-1 is \x1b[8m" in run("release sign fleet-1").err
 
 
