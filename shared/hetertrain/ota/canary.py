@@ -28,6 +28,9 @@ rule's time. The first minutes of all trips resemble each other."""
 EARLY_RADII, FINAL_RADII = 1.3, 0.5
 """In radii of the 95 % interval: how far a release must be beyond the limit for an early rollback,
 and how much worse than the old model for a rollback when no further evidence will come."""
+SCATTER_SHARE = 0.5
+"""A rollback against ``current`` needs a miss by this share of the vehicles' ``scatter``. Any
+retrained model suits some vehicles less, and a few can be just beyond the limit by chance."""
 WEATHER = "different drives are compared, so a change of weather can mislead"
 
 
@@ -74,6 +77,9 @@ def judge_stage(
 
     breaking = [r for r in used.values() if r.counts or not rule.allows(r.value, r.active)]
     may_fail = len(breaking) > (num_able >= OUTVOTING_VEHICLES)
+    may_fail &= rule.limit is not None or not meets(
+        0, limit + rule.worse * SCATTER_SHARE * found.scatter
+    )
     if not is_due:
         num_tried = sum(each.has_tried for each in records.values()) * len(used) / len(results)
         may_fail &= _are_typical(rule, breaking, num_tried, num_able)

@@ -60,6 +60,8 @@ class Difference:
     contrast: float | None = None
     radius: float = 2 * CONTRAST_MAX
     """Half the width of the contrast's 95 % confidence interval."""
+    scatter: float = 0.0
+    """The standard error that the differences between the vehicles give the contrast."""
     overall: float | None = None
     """The mean contrast including the outliers."""
     lacks_vehicles: bool = False
@@ -213,7 +215,8 @@ def _estimate(found: Difference, contrasts: Floats, noise: float, unseen: float)
     """
     within, between = NOISE_ERRORS * noise, 2 * CONTRAST_MAX
     if (num := len(contrasts)) > 1:
-        between = student(num - 1) * float(contrasts.std(ddof=1)) / sqrt(num)
+        found = replace(found, scatter=float(contrasts.std(ddof=1)) / sqrt(num))
+        between = student(num - 1) * found.scatter
     radius = max(within, hypot(sqrt(unseen) * between, sqrt(1 - unseen) * within))
     is_lacking = radius > sqrt(2) * within
     return replace(found, contrast=fmean(contrasts), radius=radius, lacks_vehicles=is_lacking)

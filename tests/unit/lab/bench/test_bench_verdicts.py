@@ -7,6 +7,7 @@ from math import nan
 import numpy as np
 import pytest
 
+from hetertrain import cli
 from hetertrain.errors import SignalError, TableError
 from hetertrain.ota.shadow import Paired, Reference
 from hetertrain_lab.bench.harness import Bench
@@ -23,7 +24,7 @@ def release(case, size):
 
 
 def last_comparison(case, agent=Agent.PAIRED):
-    course = draw_course(np.random.default_rng(1), STEADY, case, agent)
+    course = draw_course(np.random.default_rng(1), STEADY[0], case, agent)
     return course.records[-1].comparison(case.metric.rule), len(course.records) - 1
 
 
@@ -112,7 +113,7 @@ def test_unusable_data_is_refused_before_any_run(tmp_path, option):
 def test_the_releases_run_alone_on_the_users_data(tmp_path, logs, trips, monkeypatch, capsys):
     monkeypatch.setattr(Bench, "run_all", lambda _, do, jobs: (do(*job) for job in jobs))
     flags = [f"--logs={logs}", f"--trips={trips}", f"--output={tmp_path}"]
-    assert main(["bench", "month", "--releases", "--quick", "--json", *flags]) == 0
+    assert cli.main(["bench", "month", "--releases", "--quick", "--json", *flags]) == 0
     found = json.loads(capsys.readouterr().out)["results"]
     assert [(row["data"], row["rolled_back"]) for row in found["releases"]] == [("logs", 1)]
     assert {row["setting"] for row in found["further_releases"]} == {"real trips"}
@@ -121,5 +122,5 @@ def test_the_releases_run_alone_on_the_users_data(tmp_path, logs, trips, monkeyp
 
 @pytest.mark.parametrize("words", ["wire --releases", "wire --trips=t", "month --race --releases"])
 def test_a_flag_without_effect_is_refused(words, capsys):
-    assert main(["bench", *words.split()]) == 2
+    assert cli.main(["bench", *words.split()]) == 2
     assert words.split()[-1].removesuffix("=t") in capsys.readouterr().err

@@ -153,3 +153,11 @@ def test_codes_outrank_phrases_and_unknown_ones_are_ignored():
     why = f"failed: no space; {RECALLED}"
     assert codes_of(why) == ReasonCode.FAILED | ReasonCode.RECALLED
     assert codes_of(why, int(ReasonCode.SILENT) + (1 << 40)) == ReasonCode.SILENT
+
+
+@pytest.mark.parametrize(("num", "state"), [(1, "complete"), (20, "taken_back")])
+def test_a_narrow_miss_counts_only_if_it_is_no_accident_of_a_few_vehicles(num, state):
+    fleet = Fleet(5 * num)
+    for ratio in (0.94, 1.0, 1.06, 1.14, 1.2):
+        fleet.add(num, paired(ratio, 6))
+    assert fleet.step() == state

@@ -57,10 +57,10 @@ def rollout_of(case: Case, digest: str = NEW) -> Rollout:
     )
 
 
-def draw_course(rng: np.random.Generator, routes: Values, case: Case, agent: Agent) -> Course:
+def draw_course(rng: np.random.Generator, route: Values, case: Case, agent: Agent) -> Course:
     """Let a car use the old release for two to eight hours, and then try the new one."""
     car, history = _Car(case, agent), rng.integers(*HISTORY_MINUTES)
-    route = np.roll(routes[rng.integers(len(routes))], rng.integers(ROUTE_MINUTES), axis=1)
+    route = np.roll(route, rng.integers(ROUTE_MINUTES), axis=1)
     car.install(OLD)
     for values in _minutes(rng, case, route[:, -history:]):
         car.drive(values)

@@ -60,11 +60,11 @@ FURTHER = (
     replace(AS_GOOD, setting="a tenth twice as bad", harm=(0.1, 2.0)),
     replace(AS_GOOD, setting="a broken sensor", harm=(0.0, 100.0)),
     *(replace(each, setting="broken everywhere") for each in (Case("NaN", nan), THRICE)),
-    *(
-        replace(each, setting=setting, agents=agents)
-        for setting, agents in _AGENTS.items()
-        for each in (AS_GOOD, WORSE, *_IN_WEATHER)
-    ),
+)
+OTHER_AGENTS = tuple(
+    replace(each, setting=setting, agents=agents)
+    for setting, agents in _AGENTS.items()
+    for each in (AS_GOOD, WORSE, *_IN_WEATHER)
 )
 OTHER_METRICS = tuple(
     replace(each, setting=setting, metric=metric)
@@ -76,3 +76,4 @@ OTHER_METRICS = tuple(
     )
     for each in (AS_GOOD, worse)
 )
+ON_ONE_SOURCE = (*OTHER_AGENTS, *OTHER_METRICS)

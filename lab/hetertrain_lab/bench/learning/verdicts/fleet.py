@@ -21,7 +21,7 @@ from hetertrain.ota.record import Record
 from hetertrain.ota.rollout import Fleet, Rollout, fill_stage, step
 from hetertrain_lab.bench.harness import Results
 from hetertrain_lab.bench.learning.verdicts.car import Course, draw_course, rollout_of
-from hetertrain_lab.bench.learning.verdicts.cases import Case
+from hetertrain_lab.bench.learning.verdicts.cases import Agent, Case
 from hetertrain_lab.bench.learning.verdicts.intervals import covers
 from hetertrain_lab.bench.learning.verdicts.schedules import DAY, Schedules, draw_schedules
 from hetertrain_lab.bench.learning.verdicts.sources import Values
@@ -38,12 +38,21 @@ class Pool(NamedTuple):
 
 
 def draw_pool(rng: np.random.Generator, routes: Values, case: Case, size: int) -> Pool:
-    """Run ``size`` cars, and half as many harmed ones if the case has any."""
-    num, agents, harmed = size // len(case.agents), case.agents, []
-    if case.harm:
-        worse = replace(case, factor=case.harm[1])
-        harmed = [draw_course(rng, routes, worse, agents[0]) for _ in range(size // 2)]
-    return Pool([[draw_course(rng, routes, case, a) for _ in range(num)] for a in agents], harmed)
+    """Run ``size`` cars, and half as many harmed ones if the case has any.
+
+    Their routes are spread evenly from the new model's best to its worst, so that a small pool is
+    as hard as its source.
+    """
+    ranked = sorted(routes, key=case.metric.contrast)
+
+    def run(own: Case, agent: Agent, num: int) -> list[Course]:
+        ranks = (np.arange(num) + rng.random(num)) * len(ranked) / num
+        return [draw_course(rng, ranked[int(rank)], own, agent) for rank in ranks]
+
+    by_agent = [run(case, agent, size // len(case.agents)) for agent in case.agents]
+    if case.harm is None:
+        return Pool(by_agent, [])
+    return Pool(by_agent, run(replace(case, factor=case.harm[1]), case.agents[0], size // 2))
 
 
 def release(rng: np.random.Generator, pool: Pool, case: Case, size: int) -> Results:

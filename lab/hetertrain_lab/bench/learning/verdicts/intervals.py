@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
+from statistics import fmean
 
 import numpy as np
 
@@ -41,14 +42,20 @@ def at_fixed_times(
     for size in sizes:
         stages = {"all": size, "sample": max(SAMPLE_MIN, ceil(SAMPLE_SHARE * size))}
         for first in range(0, num_cars - size + 1, size):
+            own = slice(first, first + size)
             yield {"cars": size} | {
-                f"{stage}_after_{minutes}_min": covers(
-                    {car: cars[first + car][minutes] for car in range(num)},
-                    truths[first : first + size],
+                f"{stage}_after_{minutes}_min": _coverage(
+                    [car[minutes] for car in cars[own]], truths[own], num
                 )
                 for stage, num in stages.items()
                 for minutes in MINUTES
             }
+
+
+def _coverage(results: Sequence[Paired], truths: Sequence[float], num: int) -> float:
+    """Divide a fleet into stages of ``num`` cars; return the share whose intervals cover."""
+    stages = (range(first, first + num) for first in range(0, len(results) - num + 1, num))
+    return fmean(bool(covers({car: results[car] for car in each}, truths)) for each in stages)
 
 
 def _shadow(rng: np.random.Generator, route: Values) -> Iterator[tuple[int, Paired]]:

@@ -31,8 +31,8 @@ class Effort(NamedTuple):
     releases: Mapping[int, int]
 
 
-MAIN = Effort(250, {5: 100, 30: 70, 300: 15, 3000: 3})
-FURTHER = Effort(120, {5: 40, 30: 20, 300: 5, 3000: 1})
+MAIN = Effort(150, {5: 200, 30: 40, 300: 10, 3000: 2})
+FURTHER = Effort(150, {5: 30, 30: 15, 300: 3, 3000: 1})
 SHADOWS, QUICK = MAIN._replace(cars=15_000), Effort(3, {3: 1})
 
 
@@ -92,7 +92,7 @@ def _runs_of(bench: Bench, source: Source) -> Iterator[tuple[str, Case, Effort]]
     yield ALONE, replace(cases.AS_GOOD, reports=ALONE_REPORTS), MAIN
     if source.name == sources.GENERATED:
         return
-    further = [*cases.FURTHER, *(cases.OTHER_METRICS if source.name == sources.TRIPS else ())]
+    further = [*cases.FURTHER, *(cases.ON_ONE_SOURCE if source.name == sources.TRIPS else ())]
     yield from ((RELEASES, case, FURTHER) for case in bench.choose(further, []))
     for case in (cases.AS_GOOD, cases.WORSE) if bench.trips else ():
         yield RELEASES, replace(case, setting="real trips", trips=bench.trips), FURTHER
@@ -106,7 +106,7 @@ def measure(part: str, source: Source, case: Case, effort: Effort, seed: int) ->
     if part == INTERVALS:
         outcomes = list(intervals.at_fixed_times(rng, routes, effort.cars, effort.releases))
     elif part == ALONE:
-        outcomes = [_alone(rng, routes, case) for _ in range(effort.cars)]
+        outcomes = [_alone(rng, rng.choice(routes), case) for _ in range(effort.cars)]
     else:
         pool = fleet.draw_pool(rng, routes, case, effort.cars)
         sizes = [size for size, num in effort.releases.items() for _ in range(num)]
@@ -114,10 +114,10 @@ def measure(part: str, source: Source, case: Case, effort: Effort, seed: int) ->
     return labels | {"outcomes": outcomes}
 
 
-def _alone(rng: np.random.Generator, routes: Values, case: Case) -> Results:
+def _alone(rng: np.random.Generator, route: Values, case: Case) -> Results:
     """Find when a car rolls back an equally good model, and one with three times the error."""
     both = case, replace(case, factor=cases.THRICE.factor)
-    courses = (draw_course(rng, routes, each, Agent.PAIRED).records for each in both)
+    courses = (draw_course(rng, route, each, Agent.PAIRED).records for each in both)
     good, bad = (len(each) - 1 if each[-1].is_against else inf for each in courses)
     return {
         "good_rolled_back_early": 60 * good < case.metric.rule.seconds,

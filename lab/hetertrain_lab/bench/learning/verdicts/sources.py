@@ -103,10 +103,8 @@ def _refit(rng: np.random.Generator, data: _Recorded) -> Iterator[Values]:
 @lru_cache(maxsize=1)
 def _read_logs(folder: Path) -> _Recorded:
     """Read one vehicle's signals, each of which is to be forecast two seconds ahead."""
-    logged, span = (
-        read_trips(folder, SIGNALS, rate=RATE, dbc=dbc_files_in(folder)),
-        RATE + HORIZON_ROWS,
-    )
+    logged = read_trips(folder, SIGNALS, rate=RATE, dbc=dbc_files_in(folder))
+    span = RATE + HORIZON_ROWS
     rows = [each.values.astype(np.float64) for each in logged if len(each) > span]
     rows = [np.c_[r[span:], r[RATE:-HORIZON_ROWS], r[:-span], np.ones(len(r) - span)] for r in rows]
     num, least = sum(map(len, rows)) // (60 * RATE), TRIPS_MIN * LOG_TRIP_MINUTES
