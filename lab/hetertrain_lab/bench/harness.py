@@ -221,8 +221,9 @@ def tables(name: str, results: Results) -> list[Rows]:
 
 
 def table(title: str, rows: Sequence[dict[str, Any]]) -> Rows:
-    """Return groups of figures as a table; what is a group or a list itself is left out."""
+    """Return groups of figures as a table; nested values and empty columns are left out."""
     columns = [key for key, value in rows[0].items() if not isinstance(value, dict | list)]
+    columns = [key for key in columns if any(row.get(key) is not None for row in rows)]
     header = tuple(column.replace("_", " ") for column in columns)
     return title, header, [tuple(shown(row.get(column)) for column in columns) for row in rows]
 

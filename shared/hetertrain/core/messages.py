@@ -93,8 +93,8 @@ class ReleaseState(Message):
     why: ShortText = ""
     """The reason in words. Without ``codes``, the cloud recognises the prefixes ``failed: ``, ``no
     reports lately: ``, ``it lacks a signal: `` and ``its owner accepts ``, the ending ``the control
-    plane took it back``, and anywhere ``there is nothing to compare it with`` or ``asked for
-    is``."""
+    plane took it back``, and anywhere ``there is nothing to compare it with``, ``asked for is``
+    or ``the fleet decides``."""
     codes: Count = field(default=0, metadata=SPARSE)
     """The sum of each ``ReasonCode`` that applies. A reader ignores unknown ones."""
     is_good: bool | None = None

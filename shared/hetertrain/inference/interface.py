@@ -38,7 +38,13 @@ class Interface(NamedTuple):
         for name, (kind, shape) in self.inputs.items():
             array = given[name][None] if is_single else given[name]
             if not _shapes_agree(shape, array.shape or (-1,)):
-                raise ValueError(f"the input {name} takes {shape}, not {given[name].shape}")
+                # Another input may be the one that lacks an axis.
+                shapes = (
+                    f"{n} takes {s}, not {given[n].shape}"
+                    for n, (_, s) in self.inputs.items()
+                    if not _shapes_agree(s, given[n].shape or (-1,))
+                )
+                raise ValueError(f"the input {'; '.join(shapes)}")
             feed[name] = cast = array.astype(_DTYPES.get(kind, kind), copy=False)
             if cast is not array and cast.dtype.kind in "biu" and (cast != array).any():
                 raise ValueError(f"the input {name} takes {kind}, not {array.dtype}")

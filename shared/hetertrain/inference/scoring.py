@@ -25,6 +25,8 @@ def default_score(outputs: Arrays, truth: Any, watched: Collection[str], warn: W
     name, output = next(iter(outputs.items()))
     try:
         output, truth = np.squeeze(output), np.squeeze(np.asarray(truth))
+        if truth.dtype.hasobject:  # As from pandas.
+            truth = np.asarray(truth.tolist())
         if truth.dtype.hasobject or not truth.size:
             raise TypeError("it is no array of numbers or strings")
         if (output.dtype.kind == "U") != (truth.dtype.kind == "U"):

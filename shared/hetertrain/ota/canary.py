@@ -10,11 +10,16 @@ These boundaries are checked by simulation (``bench month``), and not proven to 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from statistics import median
 
 from hetertrain.core.rules.comparison import holds
-from hetertrain.ota.fleet_comparison import Difference, best_evidence, difference_of
+from hetertrain.ota.fleet_comparison import (
+    PAIRED_VEHICLES_MIN,
+    Difference,
+    best_evidence,
+    difference_of,
+)
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import Judgement, WatchRule
 from hetertrain.ota.shadow import Paired, contrast_of
@@ -63,46 +68,88 @@ def judge_stage(
         False for a rollback, None if the stage must wait, and True if only the vehicles' own
         verdicts can still hold it up.
     """
-    results = comparisons(rule, records)
-    judged = {node for node, each in records.items() if each.is_good is not None}
-    used = best_evidence(results)
-    found = difference_of(used.values(), num_fleet)
-    if found.contrast is None or 2 * len(results) < len(judged):
+    evidence = _Evidence(rule, records, num_able, num_fleet)
+    found, judged = evidence.found, evidence.judged
+    num_judged = sum(each.is_good is not None for each in records.values())
+    if found.contrast is None or 2 * evidence.num_results < num_judged:
         return Judgement(True, "")
-    contrast, why, old = found.contrast, _describe(rule, found), found.active or 1.0
-    limit = contrast_of(rule.limit_for(old), old) if rule.limit is None else 0.0
-
-    def meets(radii: float, level: float = limit) -> bool:
-        return holds(contrast - rule.worse * radii * found.radius, rule.sign, (level,))
-
-    breaking = [r for r in used.values() if r.counts or not rule.allows(r.value, r.active)]
-    may_fail = len(breaking) > (num_able >= OUTVOTING_VEHICLES)
-    may_fail &= rule.limit is not None or not meets(
-        0, limit + rule.worse * SCATTER_SHARE * found.scatter
-    )
-    if not is_due:
-        num_tried = sum(each.has_tried for each in records.values()) * len(used) / len(results)
-        may_fail &= _are_typical(rule, breaking, num_tried, num_able)
-        may_fail &= found.unpaired in (0, found.vehicles)  # Else more pairs are about to arrive.
-        return Judgement(False if may_fail and not meets(EARLY_RADII) else None, why)
-    if may_fail and not meets(1):
-        return Judgement(False, why)
-    if meets(-1 if is_last else 0):
-        return Judgement(True, why)
-    is_open = [r.is_open and bool(records[n].is_good) for n, r in used.items() if n in judged]
-    if 2 * sum(is_open) >= len(is_open):
-        return Judgement(None, f"more driving is needed: {why}")
-    is_chance = rule.limit is None and meets(FINAL_RADII, rule.worse * min(0, rule.worse * limit))
-    return Judgement(meets(0) or is_chance or not (is_last and may_fail), why)
+    # Older agents can make a stage due while the vehicles whose pairs decide have hardly driven.
+    num_unused = evidence.num_results - len(evidence.used)
+    if is_due and len(judged) >= min(PAIRED_VEHICLES_MIN, len(evidence.used) / 2, num_unused):
+        is_good = evidence.verdict(is_last=is_last)
+    else:
+        is_good = False if evidence.fails_early() else None
+    if is_good is not False and evidence.lacks_events:
+        return Judgement(None, f"no vehicle has had a true positive for {rule.metric} yet")
+    why = _describe(rule, found)
+    return Judgement(is_good, f"more driving is needed: {why}" if is_good is None else why)
 
 
-def _are_typical(
-    rule: WatchRule, breaking: Collection[Paired], num_tried: float, num_able: int
-) -> bool:
-    needed = max(min(EARLY_VEHICLES, num_able // 2 + 1), EARLY_SHARE * num_tried, 1)
-    if len(breaking) < needed:
-        return False
-    return median(each.seconds for each in breaking) >= EARLY_TIME_SHARE * rule.seconds
+class _Evidence:
+    """A stage's comparison, measured against its rule."""
+
+    def __init__(
+        self, rule: WatchRule, records: Mapping[str, Record], num_able: int, num_fleet: int
+    ) -> None:
+        self._rule, self._records, self._num_able = rule, records, num_able
+        results = comparisons(rule, records)
+        self.num_results, self.used = len(results), best_evidence(results)
+        self.judged = [node for node in self.used if records[node].is_good is not None]
+        self.found = found = difference_of(used := self.used.values(), num_fleet)
+        counts = [count for each in used for count in each.counts or ()]
+        self.lacks_events = bool(counts) and not any(each.hits for each in counts)
+        self._limit = tolerance = 0.0
+        if rule.limit is None:
+            old = found.active or 1.0
+            self._limit = contrast_of(rule.limit_for(old), old)
+            tolerance = SCATTER_SHARE * found.scatter
+        self._breaking = [r for r in used if r.counts or not rule.allows(r.value, r.active)]
+        self._may_fail = (
+            len(self._breaking) > (num_able >= OUTVOTING_VEHICLES)
+            and not self._meets(tolerance)
+            and (not counts or any(each.size for each in counts))
+        )
+
+    def _meets(self, allowance: float) -> bool:
+        """Tell whether the contrast meets the rule once it is better by an ``allowance``."""
+        contrast = (self.found.contrast or 0.0) - self._rule.worse * allowance
+        return holds(contrast, self._rule.sign, (self._limit,))
+
+    def fails_early(self) -> bool:
+        """Tell whether the release is clearly bad, by vehicles that are typical of the stage."""
+        found, breaking = self.found, self._breaking
+        num_tried = sum(each.has_tried for each in self._records.values())
+        return (
+            self._may_fail
+            and not self._meets(EARLY_RADII * found.radius)
+            and found.unpaired in (0, found.vehicles)  # Else more pairs are about to arrive.
+            and len(breaking) >= min(EARLY_VEHICLES, self._num_able // 2 + 1)
+            and len(breaking) >= EARLY_SHARE * num_tried * len(self.used) / self.num_results
+            and median(each.seconds for each in breaking) >= EARLY_TIME_SHARE * self._rule.seconds
+        )
+
+    def verdict(self, *, is_last: bool) -> bool | None:
+        """Decide on a stage that is due; return None if further driving can still tell more."""
+        found, keeping = self.found, [n for n in self.judged if self._records[n].is_good]
+        is_rejected = not keeping and len(self.judged) >= (1 if is_last else OUTVOTING_VEHICLES)
+        if self._may_fail and (is_rejected or not self._meets(found.radius)):
+            return False
+        if self._meets(-found.radius if is_last else 0):
+            return True
+        if not is_last and found.lacks_vehicles and found.vehicles < PAIRED_VEHICLES_MIN:
+            return True
+        if 2 * sum(self.used[node].is_open for node in keeping) >= len(self.judged):
+            return None
+        return not (is_last and self._may_fail) or self._is_chance()
+
+    def _is_chance(self) -> bool:
+        """Tell whether noise can explain the miss of a model that is as good as the old one.
+
+        Parked vehicles widen the fleet's interval, but are no evidence for the release.
+        """
+        allowance = FINAL_RADII * difference_of(self.used.values()).radius
+        granted = max(0.0, self._rule.worse * self._limit)
+        return self._rule.limit is None and self._meets(allowance - granted)
 
 
 def _describe(rule: WatchRule, found: Difference) -> str:
@@ -110,9 +157,8 @@ def _describe(rule: WatchRule, found: Difference) -> str:
     if rule.limit is not None:
         asked = f"the rule asks for {rule.sign} {rule.limit_for(0):.4g}"
         return f"the pooled {rule.metric} of {vehicles} is {found.value:.4g}, and {asked}"
-    return (
+    text = (
         f"on {vehicles}, the ratio of its {rule.metric} to the previous model's is "
         f"{found.describe()}, and the rule asks for {rule.sign} {rule.factor:g}"
-        + f"; {WEATHER}"
-        * bool(found.unpaired)
     )
+    return f"{text}; {WEATHER}" if found.unpaired else text

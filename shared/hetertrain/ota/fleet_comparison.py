@@ -196,6 +196,10 @@ def _of_counts(found: Difference, results: Sequence[Paired], unseen: float) -> D
         contrast, noise = total.contrast, total.noise / size
         excesses = counts[..., 0] - (counts @ [1, 0.5]) * [new.score, old.score]
         parts = excesses @ [1 / (new.size or 1), -1 / (old.size or 1)] / size
+        if not has_limit and len(results) >= PAIRED_VEHICLES_MIN:
+            # Events that both models treat alike add no noise to their difference.
+            changes = (counts[:, 0] - counts[:, 1]) @ [1 - size, -size / 2]
+            noise = min(noise, 2 * hypot(*changes, 1) / (new.size + old.size) / size)
     else:  # There was no event to find, so the model with fewer false alarms is better.
         size = (new.mistakes + old.mistakes) / 2 or 1.0
         contrast, noise = contrast_of(old.mistakes, new.mistakes), 2 / sqrt(size)

@@ -6,11 +6,12 @@ Newer agents still write the same phrases, because older gateways drop the codes
 from __future__ import annotations
 
 import re
-from math import isfinite, sqrt
+from math import sqrt
 
 from hetertrain.ota.release import (
     CHECKED,
     DECLINED,
+    DEFERRED,
     FAILED,
     LACKS_SIGNAL,
     RECALLED,
@@ -29,10 +30,11 @@ _PHRASES = (
     (ReasonCode.RECALLED, str.endswith, RECALLED),
     (ReasonCode.UNCHECKED, str.__contains__, UNCHECKED),
     (ReasonCode.CHECKED, str.__contains__, CHECKED),
+    (ReasonCode.DEFERRED, str.__contains__, DEFERRED),
 )
 DRIVE_NOISE = 0.1
 """The assumed standard error between two drives of a rule's time, as a share of the error."""
-TIME_SHARE_MIN = 0.01
+TIME_SHARE_MIN, FIGURE_MAX = 0.01, 1e38
 _NUMBER = r"(-?\d+(?:\.\d+)?(?:e[-+]\d+)?)"
 _FIGURES = re.compile(rf" is {_NUMBER}, {CHECKED} [<>]=? {_NUMBER}")
 _ELAPSED = re.compile(r"; (\d{1,3}(?:\.\d+)?)% of the time")
@@ -59,7 +61,9 @@ def comparison_with(value: float, limit: float, rule: WatchRule, share: float) -
     rule's time. A rule without ``current`` has none.
     """
     factor = rule.factor if limit >= 0 else 2 - rule.factor
-    if rule.limit is not None or not factor or not isfinite(current := limit / factor):
+    if rule.limit is not None or not factor:
+        return None
+    if not abs(value) + abs(current := limit / factor) <= FIGURE_MAX:
         return None
     noise = DRIVE_NOISE * rule.allowed_error(current) / sqrt(max(share, TIME_SHARE_MIN))
     return Paired(value, current, noise, share * rule.seconds, 0, Reference.PHRASE)

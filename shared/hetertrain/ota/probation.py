@@ -19,14 +19,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from math import hypot, inf, sqrt
+from typing import Self
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, model_validator
 
 from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.rules.comparison import holds
 from hetertrain.ota.detections import COUNTS, Detections
-from hetertrain.ota.field_error import VALUE_MAX, RecentError, Window, is_too_undefined
-from hetertrain.ota.release import CHECKED, SILENT, Judgement, Manifest, Mean, WatchRule
+from hetertrain.ota.field_error import (
+    VALUE_MAX,
+    WINDOW_SECONDS,
+    RecentError,
+    Window,
+    is_too_undefined,
+)
+from hetertrain.ota.release import CHECKED, DEFERRED, SILENT, Judgement, Manifest, Mean, WatchRule
 from hetertrain.ota.shadow import NOISE_ERRORS, Paired, Pairs, Reference, renewed
 from hetertrain.ota.standing import ReasonCode
 
@@ -49,6 +56,8 @@ GROSS_SHARE, GROSS_SECONDS = 0.25, 7200.0
 """On the same inputs, a miss is gross if it exceeds its noise and this share of the error that the
 rule allows. The share is larger before this time, or before the rule's time if that is shorter."""
 PATIENCE = 3.0
+SEASON_SECONDS = 4 * WINDOW_SECONDS
+"""A mean over more than this, two weeks of driving, may be that of another season."""
 SAME_INPUTS = " on the same inputs"
 QUIET_SECONDS_MIN = 60.0
 """The vehicle's program may take this long to start."""
@@ -95,6 +104,19 @@ class Trial(BaseModel):
     """The comparison for the cloud, as a ``Paired`` in hexadecimal."""
     is_open: bool = False
     """Whether that comparison goes on after a pass."""
+
+    @model_validator(mode="after")
+    def _keep_time(self) -> Self:
+        """Agents up to 0.6.0 did not store when the first report came."""
+        if self.means and "measured_seconds" not in self.model_fields_set:
+            self.measured_seconds = self.seconds
+        return self
+
+    def elapsed(self, rule: WatchRule) -> float:
+        """Return the seconds that count towards a rule's time. They begin shortly before the first
+        report at the earliest, or a late application's first seconds would stand for all of it.
+        """
+        return min(self.seconds, self.measured_seconds + _recent_seconds(rule))
 
     @property
     def is_running(self) -> bool:
@@ -191,9 +213,9 @@ class Trial(BaseModel):
         known = (each.recent for each in (before, self) if each.recent_metric == rule.metric)
         noises = (each.noise(EARLY_SECONDS) for each in known)
         noise = next((each for each in noises if each is not None), 0.0)
-        allowed = rule.allowed_error(current)
-        shortness = (EARLY_SECONDS / min(max(self.seconds, 1.0), EARLY_SECONDS)) ** EARLY_POWER
-        shortness = shortness if self.seconds < rule.seconds else 1.0
+        allowed, seconds = rule.allowed_error(current), self.elapsed(rule)
+        shortness = (EARLY_SECONDS / min(max(seconds, 1.0), EARLY_SECONDS)) ** EARLY_POWER
+        shortness = shortness if seconds < rule.seconds else 1.0
         margin = EARLY_ERRORS * max(noise, EARLY_NOISE_MIN * allowed) * shortness
         return max(float(margin), SPIKE_ERRORS * self.means.get(rule.metric, Mean()).error)
 
@@ -209,13 +231,14 @@ class Trial(BaseModel):
             return Judgement(True, "")
         rule = WatchRule.parse(manifest.watch)
         here, usual = (each.means.get(rule.metric, Mean()) for each in (self, before))
-        is_due = self.seconds >= rule.seconds and self.num_undefined + here.num >= manifest.reports
+        seconds = self.elapsed(rule)
+        is_due = seconds >= rule.seconds and self.num_undefined + here.num >= manifest.reports
         if is_due and not self.is_good and is_too_undefined(self.num_undefined, here.num):
             return Judgement(False, self._undefined_text(rule.metric))
         found = self._weigh(rule, before, manifest.reports, is_alone=is_alone)
         if self.is_good and found.is_good is not False:
             return replace(found, is_good=True)
-        is_recent = self.quiet_seconds <= max(RECENT_SECONDS_MIN, RECENT_SHARE * rule.seconds)
+        is_recent = self.quiet_seconds <= _recent_seconds(rule)
         if found.is_good is False or (found.is_good and is_recent):
             return found
         overdue_seconds = OVERDUE_FACTOR * rule.seconds
@@ -228,10 +251,12 @@ class Trial(BaseModel):
             return Judgement(False, f"no report of {rule.metric} for {self.dead_seconds:.0f} s")
         if self.quiet_seconds > overdue_seconds:
             text = f"{SILENT}{here.num} of {manifest.reports} of {rule.metric}"
+            if self.dead_seconds < self.quiet_seconds / 2:
+                text += "; the application runs, and may await true values"
             return Judgement(None, text, ReasonCode.SILENT)
-        if self.seconds < rule.seconds:
+        if seconds < rule.seconds:
             return Judgement(
-                None, f"{found.why}; {self.seconds / rule.seconds:.1%} of the time", found.codes
+                None, f"{found.why}; {seconds / rule.seconds:.1%} of the time", found.codes
             )
         return Judgement(None, found.why, found.codes)
 
@@ -247,10 +272,10 @@ class Trial(BaseModel):
             own = replace(self.pairs.measure(rule.seconds), is_open=is_open)
             return self._by_comparison(rule, own, self._gross_margin(rule, own), is_alone=is_alone)
         margin = self._margin(rule, before, current.value)
-        plain = rule.judge(here, current, self.seconds, reports_min, margin)
+        plain = rule.judge(here, current, self.elapsed(rule), reports_min, margin)
         if ReasonCode.CHECKED not in plain.codes or not (rule.limit is None or self.counts):
             return plain
-        if rule.limit is None and self.seconds < rule.seconds and self._awaits_pairs(rule):
+        if rule.limit is None and self._awaits_pairs(rule):
             return Judgement(None, f"no pair of {rule.metric} yet")
         own = self._unpaired(rule, before)
         if own.counts:
@@ -258,13 +283,14 @@ class Trial(BaseModel):
             margin = max(margin, NOISE_ERRORS * own.noise)
         elif is_alone:
             return plain
-        elif not current.value:
-            margin = max(margin, NOISE_ERRORS * here.error)
+        else:
+            least = 0.0 if current.value else NOISE_ERRORS * here.error
+            margin = max(margin, least) + abs(current.value - own.active)
         return self._by_comparison(rule, own, margin, is_alone=is_alone)
 
     def _awaits_pairs(self, rule: WatchRule) -> bool:
         """Tell whether the application may still be loading the previous model."""
-        return self.measured_seconds < min(QUIET_SECONDS_MIN, rule.seconds)
+        return self.measured_seconds < QUIET_SECONDS_MIN and self.elapsed(rule) < rule.seconds
 
     def _has_pairs(self, rule: WatchRule, reports_min: int) -> bool:
         """Tell whether the pairs stand for the trial. They do not if the application has reported
@@ -280,11 +306,16 @@ class Trial(BaseModel):
 
     def _unpaired(self, rule: WatchRule, before: Trial) -> Paired:
         """Compare the reports with the previous release's, or counts with a fixed limit."""
-        here, (current, seconds) = self.means[rule.metric], before.usual(rule)
-        own = Paired(here.value, rule.limit_for(0), 0.0, self.seconds, here.num, Reference.LIMIT)
+        # The worse of two means, as in ``usual``, would bias the fleet's ratio.
+        here, current = self.means[rule.metric], before.means.get(rule.metric, Mean())
+        seconds, is_same = before.seconds, before.recent_metric == rule.metric
+        if seconds > SEASON_SECONDS and is_same and before.recent.mean.num:
+            current, seconds = before.recent.mean, WINDOW_SECONDS
+        elapsed = self.elapsed(rule)
+        own = Paired(here.value, rule.limit_for(0), 0.0, elapsed, here.num, Reference.LIMIT)
         if self.counts and rule.limit is not None:
             return own.counted(self.counts, Detections())
-        spans = (self, self.seconds), (before, seconds)
+        spans = (self, elapsed), (before, seconds)
         noise = hypot(*(each.recent.noise(max(time, 1.0)) or 0.0 for each, time in spans))
         noise = max(noise, sqrt(here.squares) / here.num)
         own = replace(own, active=current.value, noise=noise, reference=Reference.EARLIER_DRIVES)
@@ -303,7 +334,7 @@ class Trial(BaseModel):
         self, rule: WatchRule, own: Paired, margin: float, *, is_alone: bool
     ) -> Judgement:
         """Keep a comparison for the cloud, and fail if it misses the limit by over ``margin``."""
-        is_over = self.seconds >= rule.seconds
+        is_over = self.elapsed(rule) >= rule.seconds
         if is_alone and not self.is_good:
             if self.measured_seconds >= PATIENCE * rule.seconds:
                 margin = own.noise
@@ -321,5 +352,9 @@ class Trial(BaseModel):
         text += f"{rule.limit_for(own.active):.4g}"
         text += SAME_INPUTS * (own.reference is Reference.SAME_INPUTS)
         if is_over and not (has_missed or is_alone or rule.allows(own.value, own.active)):
-            text += "; that is no gross miss, so the fleet decides"
+            return Judgement(True, f"{text}; {DEFERRED}", ReasonCode.CHECKED | ReasonCode.DEFERRED)
         return Judgement(False if has_missed else is_over or None, text, ReasonCode.CHECKED)
+
+
+def _recent_seconds(rule: WatchRule) -> float:
+    return max(RECENT_SECONDS_MIN, RECENT_SHARE * rule.seconds)

@@ -40,7 +40,8 @@ ZERO_ERRORS = 2.0
 SILENT, FAILED, RECALLED = "no reports lately: ", "failed: ", "the control plane took it back"
 DECLINED, LACKS_SIGNAL = "its owner accepts ", "it lacks a signal: "
 UNCHECKED, CHECKED = "there is nothing to compare it with", "asked for is"
-"""These seven phrases of ``ReleaseState.why`` must not change; ``phrases`` says why."""
+DEFERRED = "the fleet decides"
+"""These phrases of ``ReleaseState.why`` must not change; ``phrases`` says why."""
 SHADOW = "shadow"
 """The name of the link to the model that runs beside the active one."""
 _OLDER_RULE = re.compile(

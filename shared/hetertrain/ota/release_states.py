@@ -14,6 +14,8 @@ from hetertrain.ota.release import FAILED, RECALLED, UNCHECKED
 from hetertrain.ota.standing import NO_REASON, ReasonCode, Standing, Why
 
 WHY_CHARACTERS_MAX = 128
+DEFERRED_TIMES = 10
+"""A pass that leaves the decision to the fleet says so for this many times the rule's time."""
 _NOTED = (Standing.DOWNLOADING, Standing.READY, Standing.WAITING, Standing.IN_USE)
 """The states in which an offer's reason also says what is wrong with its signals."""
 
@@ -47,8 +49,11 @@ def _trial_state(machine: Installation, name: str, download: Why) -> ReleaseStat
     offer = machine.order.offer if machine.order else None
     trial = machine.progress.trials.get(name) or Trial()
     state, why = _standing(machine, name, trial, download)
-    window = trial.window(machine.disk.rule(name)) if state == Standing.IN_USE else None
-    if window is not None:
+    rule = machine.disk.rule(name) if state == Standing.IN_USE else None
+    window = trial.window(rule) if state == Standing.IN_USE else None
+    # The comparison's bytes may not have arrived, and the pass alone would then mislead.
+    is_young = rule is not None and trial.measured_seconds < DEFERRED_TIMES * rule.seconds
+    if window is not None and not (is_young and ReasonCode.DEFERRED in why.codes):
         # The window replaces the verdict's figures, so heartbeats do not grow.
         is_unchecked = ReasonCode.UNCHECKED in why.codes
         why = Why(UNCHECKED, ReasonCode.UNCHECKED) if is_unchecked else NO_REASON

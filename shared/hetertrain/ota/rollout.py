@@ -41,6 +41,7 @@ STALL_SECONDS = 86_400.0
 KEPT = 5
 """How many of a job's releases are kept of each kind: complete ones for each set of labels, those
 that were taken back, and discarded shadows."""
+UNPROVEN = "passed without their figures, which a gateway before 0.5.0 drops"
 UNSTAGE = "undisclosed vehicles give no verdict: take it back, and release without --share"
 Labels = Mapping[str, str]
 Fleet = Mapping[str, Labels]
@@ -259,7 +260,10 @@ def _step_stage(stage: Stage, fleet: Fleet, why_keep: Callable[[], str], now: fl
         return _on_failure(stage, found.why, why_keep, now)
     if needed > 0:
         able = {node: labels for node, labels in fleet.items() if node not in stage.unchecked}
-        return _wait(rollout, able, records, needed, now)
+        waiting = _wait(rollout, able, records, needed, now)
+        if num := stage.num_unproven:
+            return replace(waiting, reason=f"{waiting.reason.rstrip('; ')}; {num} {UNPROVEN}")
+        return waiting
     if found.is_good is None:
         return Step(rollout, reason=found.why, is_stalled=_is_idle(rollout, records, now))
     rollout = replace(rollout, since=now, num_judged=stage.num_judged)

@@ -28,6 +28,8 @@ BATCHES = 6
 """There are between this many batches and twice as many."""
 NOISE_ERRORS = 3.0
 """A vehicle's own interval has this many standard errors, which are estimated from few batches."""
+NOISE_MIN = 0.001
+"""As a share of the value. A steady difference of this size, as from rounding, harms nobody."""
 _WIRE, _COUNTS = struct.Struct("<4fI"), struct.Struct("<4f")
 _IS_OPEN = 128
 
@@ -132,7 +134,7 @@ class Paired:
     @property
     def side(self) -> int:
         """1 if the new model's value is clearly higher, -1 if it is clearly lower, and else 0."""
-        difference, noise = self.value - self.active, self.noise
+        difference, noise = self.value - self.active, max(self.noise, NOISE_MIN * abs(self.active))
         if self.counts and not (self.value or self.active):  # Only false alarms tell them apart.
             new, old = (each.mistakes for each in self.counts)
             difference, noise = old - new, sqrt(2 * (old + new))

@@ -43,7 +43,9 @@ class Stage:
         self.failed = [node for node in against if not (rule and is_excused(rule, records[node]))]
         self.recalling = [node for node in against if records[node].is_recalled]
         num_judged = sum(bool(each.is_good) or each.is_against for each in records.values())
-        self.num_passed = num_judged - len(self.failed)
+        deferred = (r for r in records.values() if r.is_good and ReasonCode.DEFERRED in r.codes)
+        self.num_unproven = sum(not (rule and each.comparison(rule)) for each in deferred)
+        self.num_passed = num_judged - len(self.failed) - self.num_unproven
         self.num_judged = max(num_judged, rollout.num_judged)
         absent = {node for node, each in records.items() if each.is_declined} | self.unchecked
         self.num_willing = rollout.num_vehicles - sum(map(rollout.reaches, absent))
@@ -96,9 +98,13 @@ class Stage:
         """Return ``judge_stage`` for a release that is meant for ``num_fleet`` vehicles."""
         if (rule := self.rollout.rule) is None:
             return Judgement(True, "")
+        records = self.records
+        if len(self.failed) > WORSE_SHARE_MAX * sum(bool(r.paired) for r in records.values()):
+            # These came first, and are too many for outliers. They count as failures only.
+            records = {node: records[node] for node in sorted(records.keys() - set(self.failed))}
         sizes = {"num_able": self.num_able, "num_fleet": num_fleet}
         is_last = self.rollout.is_last_stage
-        return judge_stage(rule, self.records, **sizes, is_due=is_due, is_last=is_last)
+        return judge_stage(rule, records, **sizes, is_due=is_due, is_last=is_last)
 
 
 def are_too_many(num_failed: int, num_tried: int, num_vehicles: int) -> bool:

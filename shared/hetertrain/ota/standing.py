@@ -60,6 +60,8 @@ class ReasonCode(IntFlag):
     """The rule's ``current`` has no value in this vehicle."""
     CHECKED = 64
     """The vehicle has compared the release with the rule's limit."""
+    DEFERRED = 128
+    """The release misses the limit here, but not grossly. The pass counts only with its figures."""
 
 
 NO_CODE = ReasonCode(0)

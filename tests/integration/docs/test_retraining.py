@@ -114,9 +114,7 @@ def check_that_pairs_keep_the_release(terminal, show):
 
     ask_until(lambda: release()["state"] != "rolling_out", "the canary period's end")
     shown = release()
-    assert (shown["state"], shown["good"], shown["unchecked"]) == ("complete", 2, 0), shown[
-        "reason"
-    ]
+    assert (shown["state"], shown["good"], shown["unchecked"]) == ("complete", 2, 0), shown
     assert (shown["canary"]["vehicles"], shown["canary"]["num_unpaired"]) == (2, 0)
     assert shown["canary"]["value"] > 1.5 * WINTER_ERROR, "earlier drives would have failed it"
     terminal.repeat(show)

@@ -128,7 +128,7 @@ def status_of(transaction: Transaction, release: Release) -> ShadowStatus | None
 
 
 def canary_of(transaction: Transaction, release: Release) -> ShadowStatus | None:
-    """Return the comparison by which ``canary.judge_stage`` decides; None if there is none."""
+    """Return the comparison of the canary periods so far; None if there is none."""
     if (kept := release.origin.canary) is not None:
         return ShadowStatus.model_validate(kept)
     if not release.watch or release.frame is None or release.tally is not None:

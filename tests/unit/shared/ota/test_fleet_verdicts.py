@@ -161,3 +161,35 @@ def test_a_narrow_miss_counts_only_if_it_is_no_accident_of_a_few_vehicles(num, s
     for ratio in (0.94, 1.0, 1.06, 1.14, 1.2):
         fleet.add(num, paired(ratio, 6))
     assert fleet.step() == state
+
+
+@pytest.mark.parametrize("heartbeats", [(paired(1.28, 6),), older(1.15)])
+def test_a_parked_vehicle_is_no_evidence_for_a_bad_model(heartbeats):
+    assert Fleet(2).add(1, *heartbeats).step() == "taken_back"
+
+
+@pytest.mark.parametrize(("old", "new"), [(1.8, 1.0), (0.8, 1.15)])
+def test_five_vehicles_first_minutes_of_pairs_do_not_outvote_the_rest(old, new):
+    assert Fleet(300).add(295, *older(old)).add(5, paired(new, 0.1)).step() == "rolling_out"
+
+
+def test_no_healthy_vehicle_turns_a_few_gross_misses_into_a_rollback():
+    fleet = Fleet(30).add(5, paired(5.0) | NAN | {"why": "mae is 5, asked for is <= 1.05"})
+    assert {fleet.add(1, paired(1.0)).step() for _ in range(25)} == {"rolling_out", "complete"}
+
+
+@pytest.mark.parametrize("watch", ["f1 >= 0.95 * current for 2h", "f1 >= 0.7 for 2h"])
+def test_a_detector_is_not_judged_without_events(watch):
+    fleet = Fleet(10, watch).add(10, detector(watch, (0, 0, 0), (0, 0, 0)))
+    assert (fleet.step(), "true positive" in fleet.reason) == ("rolling_out", True)
+
+
+def test_a_pass_that_leaves_the_decision_to_the_fleet_needs_its_figures():
+    said = {"is_good": True, "why": "f1 is 0.5, asked for is >= 0.7; the fleet decides"}
+    fleet = Fleet(3, "f1 >= 0.7 for 2h").add(3, said)
+    assert (fleet.step(), "gateway" in fleet.reason) == ("rolling_out", True)
+
+
+def test_one_vehicles_huge_numbers_decide_nothing():
+    fleet = Fleet(30).add(1, {"why": "mae is 1e+308, asked for is <= -1e+308"})
+    assert fleet.add(2, *older(1.06)).add(27, *older(0.8)).step() == "complete"

@@ -93,9 +93,10 @@ def test_thirty_seconds_of_pairs_do_not_stand_for_two_hours(tmp_path, as_candida
     assert sent(car.activate().steps(13, 1.9)).contrast > 0.4
 
 
-def test_pairs_are_still_collected_when_the_first_true_value_is_days_late(tmp_path):
+def test_the_canary_period_begins_with_a_first_true_value_that_is_days_late(tmp_path):
     car = Canary(tmp_path).activate()
     for _ in range(10):
         find_release(car.folder).report()
         car.look(3600)
-    assert car.steps(8, 0.5, 0.1).is_good is False
+    assert car.steps(3, 0.1, 0.1, seconds=10).is_good is None
+    assert car.steps(12, 0.5, 0.1).is_good is False

@@ -19,6 +19,15 @@ ONE_CAR = {
     "good_rolled_back_early": Target(at_most=0.01),
     "bad_rolled_back_in_10_min": Target(at_least=0.95),
 }
+_FORMER = dict.fromkeys(
+    (
+        *("good_rolled_back_early_by_reports", "bad_found_by_best_threshold"),
+        *("unchanged_fails_at_end", "fifth_better_fails_at_end", "trial_minutes", "shadow_minutes"),
+        *("shadow_shown_wrongly", "shadow_interval_covers", "shadow_shown_minutes_median"),
+        *("shadow_share_of_driving", "shadow_share_with_trips_redrawn"),
+    )
+)
+"""These keys of ``--json`` are public, but describe decisions that one car no longer makes."""
 _FIGURES = ("rolled_back", "undecided", "cars_without", "days", "interval_covers")
 
 
@@ -34,7 +43,7 @@ def summarise(runs: Sequence[Results], *, is_quick: bool) -> Results:
         "releases_by_weather": _means(main, ("data", "model", "weather"), "releases", _FIGURES),
         "further_releases": _means(further, ("data", "setting", "model", "cars"), "releases"),
         "interval_coverage": _means(intervals, ("data", "cars"), "fleets"),
-        "verdicts": _means(alone, ("data",), "trials"),
+        "verdicts": [row | _FORMER for row in _means(alone, ("data",), "trials")],
     }
     return found | {"failures": [] if is_quick else list(_failures(found))}
 
