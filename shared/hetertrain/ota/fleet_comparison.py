@@ -143,6 +143,8 @@ def difference_of(results: Collection[Paired], num_vehicles: int = 0) -> Differe
     if not sound:
         return found
     unseen = max(0.0, 1 - len(results) / max(num_vehicles, 1))
+    if num_vehicles and found.unpaired > 2:
+        unseen = 1.0  # A vehicle underestimates how much its drives differ; their spread does not.
     if all(each.counts for each in sound.values()):
         return _of_counts(found, list(sound.values()), unseen)
     return _of_means(found, sound, unseen)
