@@ -17,7 +17,7 @@ from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.messages import RECALLED_MAX, Recall, Release, Shadows
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import Manifest, ReleaseFile
-from hetertrain.ota.rollout import Labels, Rollout
+from hetertrain.ota.rollout_state import Labels, Rollout
 from hetertrain.ota.standing import GONE, PRESENT, Standing
 
 PLACEHOLDER_NUMBER = 1 << 31

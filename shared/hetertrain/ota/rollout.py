@@ -21,7 +21,6 @@ A shadow reaches the first stage's vehicles, and stays until a user promotes it 
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -33,64 +32,16 @@ from hetertrain.ota.field_error import FRESH_SECONDS, Window
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.record import Record, after_heartbeat
 from hetertrain.ota.release import WatchRule
+from hetertrain.ota.rollout_state import LAST_PLACE, Fleet, Rollout, place_of
 from hetertrain.ota.stage_tally import Stage
 from hetertrain.ota.standing import GONE, PRESENT, Standing
 
-LAST_PLACE = 1 << 56
 STALL_SECONDS = 86_400.0
 KEPT = 5
 """How many of a job's releases are kept of each kind: complete ones for each set of labels, those
 that were taken back, and discarded shadows."""
 UNPROVEN = "passed without their figures, which a gateway before 0.5.0 drops"
 UNSTAGE = "undisclosed vehicles give no verdict: take it back, and release without --share"
-Labels = Mapping[str, str]
-Fleet = Mapping[str, Labels]
-"""The active vehicles."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Rollout:
-    """A signed release."""
-
-    name: str
-    job: str
-    """The model's name in vehicles; releases of several jobs can share it."""
-    digest: str
-    frame: bytes
-    labels: Labels
-    shares: Sequence[float]
-    vehicles_min: int
-    state: Phase = Phase.ROLLING_OUT
-    since: float = 0.0
-    """When the state or stage began, in seconds."""
-    stage: int = 0
-    place_max: int = -1
-    num_vehicles: int = 0
-    num_judged: int = 0
-    """When the last stage ended; an upgraded database has no records of these."""
-    is_retired: bool = False
-    watch: str = ""
-    """Its rule; empty if it has none."""
-    shadow_frame: bytes = b""
-    """Its signed message as a shadow; empty if it has never been one."""
-
-    @property
-    def rule(self) -> WatchRule | None:
-        """The parsed ``watch``, if there is one."""
-        return WatchRule.parse(self.watch) if self.watch else None
-
-    @property
-    def is_last_stage(self) -> bool:
-        """Whether no further stage follows."""
-        return self.stage + 1 == len(self.shares)
-
-    def fits(self, labels: Labels) -> bool:
-        """Tell whether a vehicle has the labels that the release asks for."""
-        return self.labels.items() <= labels.items()
-
-    def reaches(self, node: str) -> bool:
-        """Tell whether a vehicle is in the stages so far, whatever its labels."""
-        return self.place_max == LAST_PLACE or place_of(self.name, node) <= self.place_max
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,11 +55,6 @@ class Step:
     is_stalled: bool = False
     why_kept: str = ""
     """Why a complete release stays although too many vehicles have failed it."""
-
-
-def place_of(release: str, node: str) -> int:
-    """Return a vehicle's place among those of a release: by chance, and always the same."""
-    return int.from_bytes(hashlib.sha256(f"{release} {node}".encode()).digest()[:7])
 
 
 def hear(
@@ -346,9 +292,8 @@ def _replaced(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> 
     that lack one can at most double the stage.
     """
     declining = {node for node, record in records.items() if record.is_declined}
-    if not (
-        lacking := sorted(node for node in declining if records[node].state == Standing.WAITING)
-    ):
+    lacking = sorted(node for node in declining if records[node].state == Standing.WAITING)
+    if not lacking:
         return declining
     size = math.ceil(rollout.shares[rollout.stage] * sum(map(rollout.fits, fleet.values())))
     return declining.difference(lacking[max(size, rollout.vehicles_min) :])
@@ -406,4 +351,6 @@ def to_retire(rollouts: Sequence[Rollout]) -> Iterator[Rollout]:
                 yield each
 
 
-__getattr__ = forward_names(__name__, release_order="VehicleOrder order_for")
+__getattr__ = forward_names(
+    __name__, release_order="VehicleOrder order_for", rollout_state="Labels"
+)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import ceil, log
-from typing import TYPE_CHECKING
 
 from hetertrain.ota.canary import OUTVOTING_VEHICLES, judge_stage
 from hetertrain.ota.lifecycle import Phase
@@ -16,10 +15,8 @@ from hetertrain.ota.phrases import comparison_in
 from hetertrain.ota.probation import EARLY_ERRORS, EARLY_NOISE_MIN
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import Judgement, WatchRule
+from hetertrain.ota.rollout_state import Rollout
 from hetertrain.ota.standing import ReasonCode, Standing
-
-if TYPE_CHECKING:
-    from hetertrain.ota.rollout import Rollout
 
 WORSE_SHARE_MAX = 0.2
 """If a release fails in more of a stage's vehicles, it is rolled back everywhere."""

@@ -21,7 +21,8 @@ from hetertrain.ota.field_error import FieldVerdict, Window, judge_field, summar
 from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import WatchRule
-from hetertrain.ota.rollout import Fleet, Rollout, fresh_windows, without_fallback
+from hetertrain.ota.rollout import fresh_windows, without_fallback
+from hetertrain.ota.rollout_state import Fleet, Rollout
 from hetertrain.ota.standing import Standing
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body

@@ -23,7 +23,8 @@ from hetertrain.ota.lifecycle import ENDED, UNDER_WAY, Cause, Phase, after
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import WATCH_CHARACTERS_MAX, Manifest, portable_watch
-from hetertrain.ota.rollout import Fleet, Rollout, Step, fill_stage, measured_vehicles, step
+from hetertrain.ota.rollout import Step, fill_stage, measured_vehicles, step
+from hetertrain.ota.rollout_state import Fleet, Rollout
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body, Labels, Name

@@ -16,7 +16,7 @@ from hetertrain.ota import rollout as machine
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.record import Record
 from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
-from hetertrain.ota.rollout import Labels, Rollout
+from hetertrain.ota.rollout_state import Fleet, Labels, Rollout
 from hetertrain.ota.standing import PRESENT
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, shadows, verdicts
@@ -92,12 +92,12 @@ class Rollouts:
         for rollout in list(machine.to_retire(list(self._rollouts.values()))):
             self._retire(rollout.name)
 
-    def _read_fleet(self) -> machine.Fleet:
+    def _read_fleet(self) -> Fleet:
         with self._plane.database.read() as transaction:
             return releases.active_vehicles(transaction)
 
     def _assess(
-        self, fleet: Callable[[], machine.Fleet], records: Mapping[str, Mapping[str, Record]]
+        self, fleet: Callable[[], Fleet], records: Mapping[str, Mapping[str, Record]]
     ) -> None:
         now, newest_first = self._plane.now(), list(self._rollouts.values())
         pause = (
@@ -119,7 +119,7 @@ class Rollouts:
             self._fields[rollout.name] = status
 
     def _step(
-        self, rollout: Rollout, fleet: Callable[[], machine.Fleet], records: Mapping[str, Record]
+        self, rollout: Rollout, fleet: Callable[[], Fleet], records: Mapping[str, Record]
     ) -> None:
         status = self._fields[rollout.name]
         is_doubtful = status.state == "uncertain" and rollout.state == Phase.COMPLETE

@@ -19,7 +19,7 @@ from hetertrain.ota.fleet_comparison import best_evidence, difference_of, ratio_
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import WatchRule
-from hetertrain.ota.rollout import Fleet
+from hetertrain.ota.rollout_state import Fleet
 from hetertrain.ota.shadow import Paired, Reference
 from hetertrain.ota.stage_tally import WORSE_SHARE_MAX, is_excused
 from hetertrain_cloud.control.db.fields import Body

@@ -19,7 +19,8 @@ from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.packages import digest_of, name_publishers, public_bytes, sign_release
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import Manifest, ReleaseFile
-from hetertrain.ota.rollout import Labels, Rollout, Step
+from hetertrain.ota.rollout import Step
+from hetertrain.ota.rollout_state import Labels, Rollout
 
 JOB = "driving"
 WATCH, REPORTS = "error <= 0.2 for 100s", 2

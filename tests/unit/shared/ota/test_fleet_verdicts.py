@@ -13,7 +13,8 @@ from hetertrain.ota.field_error import NO_WINDOW, Window
 from hetertrain.ota.phrases import codes_of
 from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import RECALLED, UNCHECKED
-from hetertrain.ota.rollout import KEPT, Rollout, fill_stage, hear, step, to_retire
+from hetertrain.ota.rollout import KEPT, fill_stage, hear, step, to_retire
+from hetertrain.ota.rollout_state import Rollout
 from hetertrain.ota.shadow import Paired
 from hetertrain.ota.stage_tally import are_too_many
 from hetertrain.ota.standing import ReasonCode

@@ -19,7 +19,8 @@ from hetertrain.ota.progress import Inventory, Progress
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import Manifest, ReleaseFile
 from hetertrain.ota.release_states import release_states
-from hetertrain.ota.rollout import Rollout, hear
+from hetertrain.ota.rollout import hear
+from hetertrain.ota.rollout_state import Rollout
 from hetertrain.ota.shadow import PairReport
 from hetertrain.ota.standing import NO_REASON
 from hetertrain_lab.bench.learning.verdicts.cases import Agent, Case

@@ -18,7 +18,8 @@ from hetertrain.ota.canary import comparisons
 from hetertrain.ota.fleet_comparison import best_evidence
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.record import Record
-from hetertrain.ota.rollout import Fleet, Rollout, fill_stage, step
+from hetertrain.ota.rollout import fill_stage, step
+from hetertrain.ota.rollout_state import Fleet, Rollout
 from hetertrain_lab.bench.harness import Results
 from hetertrain_lab.bench.learning.verdicts.car import Course, draw_course, rollout_of
 from hetertrain_lab.bench.learning.verdicts.cases import Agent, Case
