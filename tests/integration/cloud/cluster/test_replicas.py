@@ -234,7 +234,7 @@ def make_old(database: Database) -> None:
             transaction.execute(text(f"ALTER TABLE user_account DROP {column}"))
         for column in ("field", "model", "shadow_frame", "facts"):
             transaction.execute(text(f"ALTER TABLE model_release DROP {column}"))
-        for column in ("recent", "recent_at", "is_unchecked", "paired"):
+        for column in ("recent", "recent_at", "is_unchecked", "paired", "codes"):
             transaction.execute(text(f"ALTER TABLE release_verdict DROP {column}"))
         added = "earlier_code assigned_code code_failure excluded included yields yields_at"
         for column in (*added.split(), "declaration", "parent"):
