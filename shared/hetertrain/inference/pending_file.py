@@ -1,8 +1,8 @@
 """A bounded SQLite table of bytes by key, which several applications share.
 
-An application of another user can neither create nor delete a file beside it. So the agent makes
-the database and its journal, and both are only ever truncated. Each use opens the database anew
-under a file lock, which makes it safe to empty the files while applications run.
+An application that runs as another user cannot create or delete files in this folder. The agent
+therefore creates the database and its journal, which are truncated but never deleted. Each
+operation reopens the database under a file lock, so the files can be emptied at any time.
 """
 
 from __future__ import annotations

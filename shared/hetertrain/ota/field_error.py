@@ -48,7 +48,7 @@ VALUE_MAX = 1e100
 """A larger value counts as infinite: sums of its square would overflow."""
 FRESH_SECONDS = 7 * 86_400.0
 """A window that has not moved for longer no longer counts."""
-_SIGMA_PER_STEP, _SIGMA_PER_DEVIATION = 0.886, 1.483
+_SIGMA_PER_STEP, SIGMA_PER_DEVIATION = 0.886, 1.483
 """Ratios for normal noise: the standard deviation to the mean absolute difference of two values,
 and to the median absolute deviation."""
 _WIRE = struct.Struct("<H3f")
@@ -307,7 +307,7 @@ def _outliers(
         return set()
     deviation = median_low(abs(excess - middle) for excess, _ in excesses.values())
     noise = median_low(noise for _, noise in excesses.values())
-    spread = OUTLIER_ERRORS * max(_SIGMA_PER_DEVIATION * deviation, noise)
+    spread = OUTLIER_ERRORS * max(SIGMA_PER_DEVIATION * deviation, noise)
     highest = max(0.0, middle + max(spread, OUTLIER_SHARE * max(1.0, 1 + middle)))
     high = {node for node, (excess, _) in excesses.items() if excess > highest}
     is_error = sign.startswith("<") and all((each.limit or 0) > 0 for each in windows.values())

@@ -22,6 +22,7 @@ import numpy as np
 from hetertrain.core.results.influence import BoundedPool
 from hetertrain.core.results.pooling import Floats, Kind, Statistic
 from hetertrain.ota.detections import Detections
+from hetertrain.ota.field_error import SIGMA_PER_DEVIATION
 from hetertrain.ota.shadow import NOISE_ERRORS, Paired, Reference, contrast_of, student
 
 PAIRED_VEHICLES_MIN = 5
@@ -33,7 +34,6 @@ BIAS_SHARE = 0.2
 """The interval allows for a bias of this share of a vehicle's noise. Skewed errors bias the ratio
 over a short drive, and no number of vehicles averages that out."""
 CONTRAST_MAX, RATIO_MAX = 2.0, 1000.0
-_SIGMA_PER_DEVIATION = 1.483
 K = TypeVar("K")
 
 
@@ -175,7 +175,7 @@ def _outliers(contrasts: Floats, noise: float) -> list[int]:
     if len(contrasts) < 3:
         return []
     distances = np.abs(contrasts - (middle := median(contrasts.tolist())))
-    spread = max(_SIGMA_PER_DEVIATION * median(distances.tolist()), noise)
+    spread = max(SIGMA_PER_DEVIATION * median(distances.tolist()), noise)
     # A vehicle that agrees with a large change is no outlier because it sees less of it.
     reach = max(OUTLIER_SPREADS * spread, abs(middle))
     farthest = np.argsort(-distances)[: max(1, len(contrasts) // VEHICLES_PER_OUTLIER)]

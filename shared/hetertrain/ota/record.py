@@ -84,7 +84,7 @@ class Record:
         stored, has_verdict = Paired.from_bytes(self.paired), self.is_good is not None
         if rule.limit is not None:
             return stored if stored and stored.reference is Reference.LIMIT else None
-        if stored and stored.reference is not Reference.PHRASE:
+        if stored and stored.reference is not Reference.PHRASE and not stored.has_failed:
             # The pairs of a short time as a candidate must not stand for the canary period.
             if stored.is_open or stored.is_unpaired or stored.seconds >= rule.seconds:
                 return stored

@@ -40,7 +40,7 @@ STALL_SECONDS = 86_400.0
 KEPT = 5
 """How many of a job's releases are kept of each kind: complete ones for each set of labels, those
 that were taken back, and discarded shadows."""
-UNPROVEN = "passed without their figures, which a gateway before 0.5.0 drops"
+UNPROVEN = "passed without finite figures; a gateway before 0.5.0 drops them"
 UNSTAGE = "undisclosed vehicles give no verdict: take it back, and release without --share"
 
 

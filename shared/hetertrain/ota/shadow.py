@@ -270,7 +270,8 @@ def renewed(shown: str, present: Paired) -> str:
     there are an eighth more pairs, because heartbeats carry only new ones.
     """
     last = Paired.from_bytes(bytes.fromhex(shown))
-    if last and last.reference == present.reference and 8 * present.pairs < 9 * last.pairs:
+    kind = present.reference, present.has_failed
+    if last and (last.reference, last.has_failed) == kind and 8 * present.pairs < 9 * last.pairs:
         return shown
     return present.to_bytes().hex()
 

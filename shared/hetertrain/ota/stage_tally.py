@@ -40,8 +40,8 @@ class Stage:
         self.failed = [node for node in against if not (rule and is_excused(rule, records[node]))]
         self.recalling = [node for node in against if records[node].is_recalled]
         num_judged = sum(bool(each.is_good) or each.is_against for each in records.values())
-        deferred = (r for r in records.values() if r.is_good and ReasonCode.DEFERRED in r.codes)
-        self.num_unproven = sum(not (rule and each.comparison(rule)) for each in deferred)
+        counted = records.values() if rollout.state == Phase.ROLLING_OUT else ()
+        self.num_unproven = sum(_is_unproven(rule, each) for each in counted) if rule else 0
         self.num_passed = num_judged - len(self.failed) - self.num_unproven
         self.num_judged = max(num_judged, rollout.num_judged)
         absent = {node for node, each in records.items() if each.is_declined} | self.unchecked
@@ -131,3 +131,11 @@ def is_excused(rule: WatchRule, record: Record) -> bool:
         return False
     margin = EARLY_ERRORS * EARLY_NOISE_MIN * rule.allowed_error(own.active)
     return rule.allows(own.value - rule.worse * margin, own.active)
+
+
+def _is_unproven(rule: WatchRule, record: Record) -> bool:
+    """Tell whether a pass has a comparison that is not finite, or lacks one that it needs."""
+    if not record.is_good or record.is_against:
+        return False
+    own = record.comparison(rule)
+    return ReasonCode.DEFERRED in record.codes if own is None else own.has_failed

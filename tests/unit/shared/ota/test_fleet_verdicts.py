@@ -194,3 +194,15 @@ def test_a_pass_that_leaves_the_decision_to_the_fleet_needs_its_figures():
 def test_one_vehicles_huge_numbers_decide_nothing():
     fleet = Fleet(30).add(1, {"why": "mae is 1e+308, asked for is <= -1e+308"})
     assert fleet.add(2, *older(1.06)).add(27, *older(0.8)).step() == "complete"
+
+
+@pytest.mark.parametrize("num_undefined", [20, 30])
+def test_a_pass_whose_comparison_is_not_finite_ends_no_stage(num_undefined):
+    fleet = Fleet(30).add(num_undefined, paired(float("nan"), 6)).add(10, paired(0.9, 6))
+    assert (fleet.step(), "finite" in fleet.reason) == ("rolling_out", True)
+
+
+@pytest.mark.parametrize(("ratio", "state"), [(0.9, "complete"), (1.3, "taken_back")])
+def test_an_older_agents_failed_shadow_does_not_hide_its_canary_period(ratio, state):
+    shadow = {"state": "shadow", "recent": Paired(float("nan"), 1, 0, 9000, 30).to_bytes()[:20]}
+    assert Fleet(5).add(5, shadow, *older(ratio)).step() == state
