@@ -90,3 +90,11 @@ def delta_text(value: float) -> str:
         return factor
     power = "10" + str(int(exponent)).translate(str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹"))
     return power if factor == "1" else f"{factor}×{power}"
+
+
+def without_middle(text: str, characters_max: int) -> str:
+    """Shorten a text in its middle. A failure begins with its class, and ends with its place."""
+    if len(text) <= characters_max:
+        return text
+    end = 2 * characters_max // 5
+    return f"{text[: characters_max - end - 1]}…{text[-end:]}"

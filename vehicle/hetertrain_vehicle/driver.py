@@ -13,7 +13,7 @@ from math import inf
 
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.code_mark import is_other_code
-from hetertrain.core.description import ModelDescription
+from hetertrain.core.description import ModelDescription, differing_text
 from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import (
@@ -44,6 +44,7 @@ from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.version_floor import SavedVersionFloor
 from hetertrain.storage.writer import Writer
+from hetertrain.text import without_middle
 from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import TrainerReady
 from hetertrain.wire import topics
@@ -59,9 +60,8 @@ from hetertrain_vehicle.rules.permission import Circumstances  # noqa: F401  # r
 from hetertrain_vehicle.saved_progress import SavedProgress
 
 CODE_NOTE = "code"
-FAILURE_CHARACTERS_MAX, FAILURE_END_CHARACTERS = 200, 40
-"""A heartbeat stays small. How training failed begins with the error's class and ends with the
-memory: what is cut is between."""
+FAILURE_CHARACTERS_MAX = 240
+"""A heartbeat stays small."""
 
 
 class VehicleDriver(Driver):
@@ -103,6 +103,7 @@ class VehicleDriver(Driver):
         self._has_code = True
         self._train_failures = 0
         self._failure = ""
+        self._skipped_batches, self._skip_cause = 0, ""
         self._silence = ""
         """The disk has not answered for long, and for how long; empty: it has."""
         self._disk_failure = ""
@@ -267,6 +268,9 @@ class VehicleDriver(Driver):
         is_news = not self._step_seconds and self.participation.mode != Mode.TURN
         if report.steps:
             self._step_seconds = report.seconds / report.steps
+        if report.skipped_batches:
+            self._skipped_batches += min(report.skipped_batches, 1 << 20)
+            self._skip_cause = without_middle(report.skip_cause, FAILURE_CHARACTERS_MAX)
         self.participation.take_report(report)
         if report.examples and report.examples != self.worker.examples:
             self.participation.plateau.on_data(report.examples, str(report.examples))
@@ -320,10 +324,7 @@ class VehicleDriver(Driver):
 
     def trainer_failed(self, reason: str, now: float) -> None:
         """There is no trainer for a while; the aggregator is told why at once."""
-        self._failure = reason
-        if len(reason) > FAILURE_CHARACTERS_MAX:
-            begin = reason[: FAILURE_CHARACTERS_MAX - FAILURE_END_CHARACTERS - 1]
-            self._failure = f"{begin}…{reason[-FAILURE_END_CHARACTERS:]}"
+        self._failure = without_middle(reason, FAILURE_CHARACTERS_MAX)
         if self.slot.activity is Activity.EVALUATING:  # Else it would end the next trainer too.
             self._evaluations.end(Trained(steps=0, seconds=0.0, failure=self._failure))
         self.slot.on_failure()
@@ -433,6 +434,7 @@ class VehicleDriver(Driver):
         latitude, longitude = own.position or (None, None)
         # A label is data, and the job may yet turn out to be private.
         is_plain = worker.version != -1 or self.uplink.invitation is not None
+        self.uplink.log_share.is_plain = is_plain or self._code is not None
         self.uplink.report(
             replace(
                 self.uplink.state,
@@ -464,6 +466,8 @@ class VehicleDriver(Driver):
                 backlog_bytes=self._outbox.num_bytes,
                 train_failures=self._train_failures,
                 failure=misfit or self._failure,
+                skipped_batches=self._skipped_batches,
+                skip_cause=self._skip_cause,
                 rss_mib=own.rss_mib,
                 refused_jobs=own.refused_jobs,
                 recording=own.recording,
@@ -478,8 +482,9 @@ class VehicleDriver(Driver):
         """Say how the trainer's model is not the job's; empty: it is."""
         text = self.uplink.mismatch
         if self._differing:
-            text = f"frozen tensors differ from the job's: {', '.join(self._differing)}"
-        return text and Coded.of(Code.MODEL_MISMATCH, text[:FAILURE_CHARACTERS_MAX])
+            own, job = (x.torch_version if x else "" for x in (self._ready, self._matched))
+            text = differing_text(self._differing, own, job)
+        return text and Coded.of(Code.MODEL_MISMATCH, without_middle(text, FAILURE_CHARACTERS_MAX))
 
     def _on_message(self, event: Heard, now: float) -> None:
         match event:

@@ -76,6 +76,16 @@ def differing(
     return tuple(name[-128:] for name in names[:TENSORS_NAMED_MAX])
 
 
+def differing_text(names: tuple[str, ...], own_torch: str, job_torch: str) -> str:
+    """Say which frozen tensors differ and, unless both have the same PyTorch, the likely cause."""
+    text = f"frozen tensors differ from the job's: {', '.join(names)}"
+    own, job = (each.partition("+")[0][:12] for each in (own_torch, job_torch))
+    if not own or own == job:
+        return text
+    versions = f"PyTorch is {own} here, {job or 'unknown'} in the job"
+    return f"{text}. {versions}: load them from a file, not from a seed"
+
+
 @dataclass(frozen=True, slots=True)
 class ModelDescription:
     """A layout, and the fingerprints of the tensors that neither travel nor are personal.
@@ -86,7 +96,8 @@ class ModelDescription:
 
     Item 2, if present, is a map whose unknown keys are ignored. With ``proximal_mu``, a node adds
     FedProx's term of that weight to its loss. With ``asks_agreement`` true, it may add its
-    agreement, from -1 to 1, to each ``Result`` as the metric ``~agreement``.
+    agreement, from -1 to 1, to each ``Result`` as the metric ``~agreement``. ``torch_version``
+    is the version of PyTorch that built the frozen tensors.
     """
 
     layout: ParameterLayout
@@ -95,11 +106,17 @@ class ModelDescription:
     """The weight of FedProx's term in local training; 0: there is none."""
     asks_agreement: bool = False
     """Nodes are to report an agreement with each evaluation (``core.results.outliers``)."""
+    torch_version: str = ""
+    """The version of PyTorch that built the frozen tensors; empty: it is not known."""
 
     def to_bytes(self) -> bytes:
         """Return it as compressed JSON, without the values of constants."""
         parts: list[object] = [self.layout.to_plain(), dict(self.frozen)]
-        more = {"proximal_mu": self.proximal_mu, "asks_agreement": self.asks_agreement}
+        more = {
+            "proximal_mu": self.proximal_mu,
+            "asks_agreement": self.asks_agreement,
+            "torch_version": self.frozen and self.torch_version,
+        }
         if any(more.values()):
             parts.append({name: value for name, value in more.items() if value})
         return zlib.compress(json.dumps(parts).encode())
@@ -116,6 +133,7 @@ class ModelDescription:
             places, frozen, *more = json.loads(text)
             mu = float(more[0].get("proximal_mu", 0.0)) if more else 0.0
             asks_agreement = bool(more) and more[0].get("asks_agreement") is True
+            torch_version = str(more[0].get("torch_version", ""))[:64] if more else ""
             prints = {name: (float(a), float(b), float(c)) for name, (a, b, c) in frozen.items()}
             blanks = {place[0]: np.empty(0) for place in _places().validate_python(places)}
         except _MALFORMED as error:
@@ -125,7 +143,7 @@ class ModelDescription:
         layout = ParameterLayout.from_plain(places, blanks)
         if layout.size > SIZE_MAX:
             raise LayoutError(f"this is no model's description: it has over {SIZE_MAX} values")
-        return cls(replace(layout, constants={}), prints, mu, asks_agreement)
+        return cls(replace(layout, constants={}), prints, mu, asks_agreement, torch_version)
 
     def mismatch(self, own: ParameterLayout, *, adapts: bool) -> str:
         """Name the first tensor in which a node's layout is not the job's; empty: it fits.

@@ -287,6 +287,10 @@ class NodeState(_KeepsPeer):
     deferring: Count = field(default=0, metadata=SPARSE)
     """How many of the nodes that can train leave it to the cloud whether they still learn. A
     vehicle does so if it sends ``Update.progress``, and has not much new data."""
+    skipped_batches: Count = field(default=0, metadata=SPARSE)
+    """How many bad batches its trainers have skipped since its agent's start."""
+    skip_cause: Text = field(default="", metadata=SPARSE)
+    """What was wrong with the latest of them."""
 
     @property
     def peer(self) -> Peer:
@@ -815,4 +819,8 @@ class Trained(Message):
     """The model stands in the shared memory."""
     moments: Summary = b""
     """A summary of the node's squared gradients, if these steps have measured any."""
+    skipped_batches: Count = field(default=0, metadata=SPARSE)
+    """How many bad batches it has skipped since its last report. They are not among ``steps``."""
+    skip_cause: Text = field(default="", metadata=SPARSE)
+    """What was wrong with the latest of them."""
     payload: Payload = b""

@@ -71,6 +71,7 @@ class TrainerReady(Message):
     """Changes with its data."""
     builds: bool = False
     """It obeys ``TrainCommand.builds``."""
+    torch_version: Digest = ""
 
 
 @message(56)

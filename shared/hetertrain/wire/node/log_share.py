@@ -17,6 +17,8 @@ ANSWER_SECONDS_MIN = 2.0
 """Requests that come faster are not answered."""
 LINES_BYTES_MAX = 56 << 10
 """Of all lines together, as UTF-8: a frame of them is less than 64 KiB."""
+TASK_PREFIX = "task: "
+"""Begins each line that the task's process has written."""
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -26,6 +28,8 @@ class LogShare:
 
     read: Callable[[], Sequence[str]] | None = None
     """Returns them, the newest last; None: the node's owner does not share them."""
+    is_plain: bool = False
+    """Whether the job is known not to be private. Until then, the task's own lines stay here."""
     _number: int = -1
     """Of the newest request that was answered."""
     _answered_at: float = -math.inf
@@ -35,7 +39,8 @@ class LogShare:
         if request.number <= self._number or now < self._answered_at + ANSWER_SECONDS_MIN:
             return None
         self._number, self._answered_at = request.number, now
-        lines = () if self.read is None else bounded(self.read())
+        lines = () if self.read is None else self.read()
+        lines = bounded([x for x in lines if self.is_plain or not x.startswith(TASK_PREFIX)])
         return LogLines(
             node=request.node, number=request.number, is_shared=self.read is not None, lines=lines
         )
