@@ -9,11 +9,12 @@ import hashlib
 import re
 import shutil
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
+from random import SystemRandom
 from typing import IO, Annotated, Any, Protocol, Self
 from urllib.parse import urlsplit
 
@@ -25,11 +26,16 @@ from hetertrain.errors import SettingsError, StoreError, install_advice
 CONNECT_SECONDS, READ_SECONDS = 5, 15
 """Of each attempt: to connect, and for each read or write of the socket."""
 ATTEMPTS = 2
+"""Of a request that gets no answer; each one can take as long as the timeouts."""
+BUSY_ATTEMPTS, BUSY_PAUSE_SECONDS = 7, 0.25
+"""Of a request that the server asks us to repeat. The pauses double, and take 16 s at most."""
 OBJECT_BYTES_MAX = 5 << 30
 """What S3 takes in one request."""
 BLOCK_BYTES = 1 << 20
 _URL = re.compile(r"s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])((?:/[\w-][\w.-]*)*)/?", re.ASCII)
 _ABSENT = ("404", "NoSuchKey")
+_BUSY_STATUSES = (429, 500, 502, 503, 504)
+_BUSY_CODES = ("ConditionalRequestConflict", "OperationAborted", "RequestTimeout")
 
 
 def _check_url(text: str) -> str:
@@ -196,6 +202,8 @@ class S3Bucket:
             # Only the code: the server's text may quote the access key or the signed request.
             if (code := error.response.get("Error", {}).get("Code")) not in tolerated:
                 advice = "check the bucket, the keys and their rights"
+                if _is_busy(error.response):
+                    advice = f"it was busy or failing in {BUSY_ATTEMPTS} attempts, so try later"
                 raise StoreError(f"{failed}: the server answers {code}; {advice}") from None
         except (BotoCoreError, HTTPError, SettingsError) as error:
             raise StoreError(f"{failed}: {error}") from None
@@ -237,10 +245,29 @@ def _client(settings: StoreSettings, keys: dict[str, str]) -> Any:
         response_checksum_validation="when_required",
         s3={"addressing_style": "path" if settings.store_endpoint else "auto"},
     )
-    return boto3.session.Session(**keys).client(
+    client = boto3.session.Session(**keys).client(
         "s3",
         endpoint_url=settings.store_endpoint,
         region_name=settings.store_region,
         verify=None if settings.store_ca_file is None else str(settings.store_ca_file),
         config=configuration,
     )
+    client.meta.events.register_first("needs-retry.s3", _busy_pause)
+    return client
+
+
+def _is_busy(answer: Mapping[str, Any]) -> bool:
+    status = answer.get("ResponseMetadata", {}).get("HTTPStatusCode")
+    return status in _BUSY_STATUSES or answer.get("Error", {}).get("Code") in _BUSY_CODES
+
+
+def _busy_pause(
+    response: tuple[object, Mapping[str, Any]] | None, attempts: int, **_: object
+) -> float | None:
+    """Return the seconds until botocore repeats a request; None leaves it to botocore's rules.
+
+    Those have one limit for timeouts and for quick refusals, and never retry a conflicting write.
+    """
+    if response is None or attempts >= BUSY_ATTEMPTS or not _is_busy(response[1]):
+        return None
+    return BUSY_PAUSE_SECONDS * (1 << attempts) * SystemRandom().uniform(0.25, 0.5)
