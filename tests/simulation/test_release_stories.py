@@ -20,7 +20,7 @@ from hetertrain_vehicle.ota.releases import Releases
 
 # The function, its text before and after, the invariant that breaks, and a seed that shows it.
 BUGS = [
-    (Installation, "_kept", "self._ways_back(), ", "[], ", "had a working model", 0),
+    (Installation, "_kept", "self._ways_back(), ", "[], ", "had a working model", 16),
     (
         Installation,
         "_target",
@@ -36,17 +36,17 @@ BUGS = [
         "known = self.progress.recalled",
         "known = self.progress.recalled = []",
         "never returns",
-        128,
+        233,
     ),
     (Installation, "_due", "elif not refusal and", "elif", "owner's rule", 2),
-    (Installation, "_due", "if self._is_fresh", "if True", "only a whole model", 8),
+    (Installation, "_due", "if self._is_fresh", "if True", "only a whole model", 9),
     (Installation, "_due", "yield Delete(needless)", "pass", "bounded room", 0),
     (Installation, "to_install", "in self.disk.whole", "in self.disk.folders", "is repaired", 9),
-    (Installation, "_due", "yield SwitchShadow", "yield Switch", "never activated", 7),
+    (Installation, "_due", "yield SwitchShadow", "yield Switch", "never activated", 9),
     (Trial, "_add", "elif name == watched", "elif False", "only good models", 0),
     (Trial, "judge", " and is_recent", "", "only good models", 3),
     (Trial, "judge", "OVERDUE_FACTOR", "1e9", "unnoticed", 4),
-    (Releases, "_measure", "return machine.is_saved", "return True", "only good models", 162),
+    (Releases, "_measure", "return machine.is_saved", "return True", "only good models", 172),
     (Releases, "_perform", "(HetertrainError, OSError)", "HetertrainError", "always starts", 6),
     (ModelSlot, "_assemble", "sync(path)", "pass", "power cut leaves", 0),
     (
@@ -55,11 +55,11 @@ BUGS = [
         "draft.symlink_to",
         "(self.folder / link).unlink(True); draft.symlink_to",
         "order removes",
-        45,
+        62,
     ),
-    (Downloads, "_resume", "st_size - 1", "st_size", "next release reaches", 31),
+    (Downloads, "_resume", "st_size - 1", "st_size", "next release reaches", 48),
     (rollout, "hear", "dict(records)", "dict(records) if is_online else {}", "durable", 0),
-    (rollout, "step", "not in OFFERED", "!= Phase.ROLLING_OUT", "after completion", 14),
+    (rollout, "step", "not in OFFERED", "!= Phase.ROLLING_OUT", "after completion", 52),
     (Stage, "__init__", "bool(each.is_good)", "True", "silence completes", 0),
     (
         Stage,
