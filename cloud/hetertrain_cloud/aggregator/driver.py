@@ -21,7 +21,7 @@ from pathlib import Path
 
 from hetertrain.core.aggregation.server_step import try_strategy
 from hetertrain.core.aggregation.update import Checkpoint, Model
-from hetertrain.core.aggregator import Aggregator, Event, NewVersion
+from hetertrain.core.aggregator import Aggregator, Event, NewVersion, Ready
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import SkipRecord, SyncOrdered, Tick, Waiting
 from hetertrain.core.exclusions import Exclusions
@@ -476,14 +476,21 @@ class JobDriver:
             if verdict.known:
                 self.turns.tell_gateways((node for node, _ in verdict.known), now)
             self.store.then(lambda now: self.cell.answer(verdict, now), now)
-        for refused in ready.refused:
-            self.cell.note(refused)
+        self._report(ready)
         if ready.sync is not None:
             self._log.info("sync_began", sync=ready.sync.sync)
             self.cell.begin_sync(ready.sync, now)
         if ready.new_version is not None:
             self._release_version(ready.new_version, now)
         self.cell.pull(ready.pulls, now)
+
+    def _report(self, ready: Ready) -> None:
+        """Tell the operator of refusals within a bundle, and of nodes with copied state."""
+        for refused in ready.refused:
+            self.cell.note(refused)
+        for notice in ready.copied:
+            self._log.warning("state_copied", node=notice.node, detail=notice.detail)
+            self._note_refusal(notice)
 
     def _adapt_weights(self) -> None:
         machine, weights = self.machine, self._weights

@@ -79,11 +79,11 @@ def replay(directory: Path, layout: ParameterLayout) -> Replay:
             if digests.get(last, digest) != digest:
                 different.append(last)
         counts = Counter(
-            (node, seq)
+            (node, seq, base)  # A reflashed node uses its numbers again, on newer versions.
             for row in select(journal, "SELECT contributions FROM versions")
-            for node, seq, *_ in row["contributions"]
+            for node, seq, base, *_ in row["contributions"]
         )
-    repeated = tuple(sorted(key for key, count in counts.items() if count > 1))
+    repeated = tuple(sorted(key[:2] for key, count in counts.items() if count > 1))
     return Replay(first, last, updates, tuple(different), repeated, len(damaged))
 
 

@@ -78,6 +78,7 @@ class Passage:
     recipe: Recipe = RECIPE
     moments: dict[str, tuple[str, int, bytes]] = field(default_factory=dict)
     """By node, the entries of ``PartialSums.moments``: no more than the cloud's pool holds."""
+    saved_on: list[tuple[str, int, int]] = field(default_factory=list)
     progress: list[tuple[str, int, float, int]] = field(default_factory=list)
 
     @property
@@ -139,6 +140,8 @@ class Forwarding:
                 machine.add_to(passage.partial, update)
                 if update.progress is not None:
                     passage.progress.append((update.node, update.seq, *update.progress))
+                if update.saved_on is not None:
+                    passage.saved_on.append((update.node, update.seq, update.saved_on))
                 if update.moments:
                     passage.moments[update.node] = update.node, update.seq, update.moments
                 if len(passage.moments) > passage.recipe.second_moment.pool_nodes:
@@ -168,7 +171,8 @@ class Forwarding:
             tuple(passage.moments.values()),
             tuple(passage.progress[-CELL_NODES_MAX:]),
         )
-        return pack(replace(sums, moments=moments, progress=progress))
+        saved_on = tuple(passage.saved_on[-CELL_NODES_MAX:])
+        return pack(replace(sums, moments=moments, progress=progress, saved_on=saved_on))
 
     def leaves_out(self, content: bytes) -> bool:
         """Tell whether a content in flight has left out some of its sums."""

@@ -28,6 +28,7 @@ from hetertrain import codec
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.gate import Seen, accept, duplicate, quarantine, reject
 from hetertrain.core.aggregation.moment_pool import MomentPool
+from hetertrain.core.aggregation.newest_work import NewestWork, Work
 from hetertrain.core.aggregation.partial_gate import believable, examine_partial
 from hetertrain.core.aggregation.relay import bundle_slots, read_bundle
 from hetertrain.core.aggregation.relayed import Relayed
@@ -119,6 +120,8 @@ class Ready:
     """Goes out at once, ahead of the disk and of the version that it names."""
     evidence: tuple[Evidence, ...] = ()
     """Of the updates that were merged."""
+    copied: tuple[Verdict, ...] = ()
+    """Notices for the operator about nodes that have used a number again."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -148,6 +151,7 @@ class Aggregator(Collector):
     _variances: NDArray[np.intp] = field(init=False)
     _refused: list[Verdict] = field(default_factory=list)
     _evidence: list[Evidence] = field(default_factory=list)
+    _copied: list[Verdict] = field(default_factory=list)
     _relayed: Relayed = field(default_factory=Relayed)
     _checks_relayed: bool = True
     """It is False only during the replay of an earlier release's journal."""
@@ -208,8 +212,9 @@ class Aggregator(Collector):
             persist.append(CutRecord(model.version, model.sync, attendance, self.recipe.name))
             pulls = self.laggards(self.checkpoint.version)
         wake_at, evidence, self._evidence = self._wake_at(), tuple(self._evidence), []
+        records, copied, self._copied = tuple(persist), tuple(self._copied), []
         return Ready(
-            tuple(persist), verdict, refused, sync, new_version, pulls, wake_at, receipt, evidence
+            records, verdict, refused, sync, new_version, pulls, wake_at, receipt, evidence, copied
         )
 
     def _receipt(self, node: str, seq: int, *, is_open: bool) -> Receipt:
@@ -309,6 +314,7 @@ class Aggregator(Collector):
                 self._accept(record)
                 self._refused.clear()  # They were reported when the bundle arrived.
                 self._evidence.clear()
+                self._copied.clear()
                 return None
             case ConfigRecord():
                 self._configure(record)
@@ -347,11 +353,28 @@ class Aggregator(Collector):
                     raise FrameError("content", f"{type(content).__name__} is nothing to merge")
         except FrameError as error:
             verdict = quarantine(content, Reason.CONTENT, str(error))
-        self.note(content, verdict, base_version)
         if verdict.outcome is Outcome.MERGED:
+            self._note_work(Work(content.node, content.run_id, base_version, content.seq))
             self._relayed.confirm(content.node, content.seq)
             self._senders.add(content.node)
+        self.note(content, verdict, base_version)
         return verdict
+
+    def _note_work(self, work: Work) -> None:
+        """Note merged work, before its number enters ``seen``."""
+        if self.newest_work.goes_back(work) and (work.node, work.seq) in self.seen:
+            self._copied.append(work.notice(Outcome.MERGED))
+        self.newest_work.add(work)
+
+    def _frees_number(self, work: Work, saved_on: int | None) -> bool:
+        """Tell whether work counts although its number is taken; see ``Update.saved_on``."""
+        if not self._checks_relayed or (work.node, work.seq) not in self.seen:
+            return False
+        oldest = work if saved_on is None else min(work, work._replace(base_version=saved_on))
+        is_new = self.newest_work.precedes(oldest)
+        if not is_new and self.newest_work.goes_back(work):
+            self._copied.append(work.notice(Outcome.DUPLICATE))
+        return is_new
 
     def _is_disputed(self, sender: str, work: Update | Contribution) -> bool:
         """Tell whether an update's number is taken, but only a fingerprint can show by what."""
@@ -360,6 +383,8 @@ class Aggregator(Collector):
 
     def _seen_for(self, sender: str, update: Update) -> Seen:
         """Return the numbers that count against an update: none, if other work took its own."""
+        if self._frees_number(Work.of(update, update.run_id), update.saved_on):
+            return Seen()
         if self._is_disputed(sender, update):
             with suppress(PayloadError):  # The gate refuses it.
                 norm = codec.parse(update.payload, self.gate.size).norm()
@@ -368,9 +393,11 @@ class Aggregator(Collector):
             return Seen()
         return self.seen
 
-    def _is_known(self, gateway: str, item: Contribution) -> bool:
-        if self._is_disputed(gateway, item):
-            return self._relayed.has_merged(gateway, item, item.norm)
+    def _is_known(self, sums: PartialSums, item: Contribution, saved_on: int | None) -> bool:
+        if self._frees_number(Work.of(item, sums.run_id), saved_on):
+            return False
+        if self._is_disputed(sums.node, item):
+            return self._relayed.has_merged(sums.node, item, item.norm)
         return (item.node, item.seq) in self.seen
 
     def _add(self, update: Update, delta: codec.Decoded, usual: Statistics) -> Contribution:
@@ -397,13 +424,20 @@ class Aggregator(Collector):
         return accept(update)
 
     def _refuse_relayed(
-        self, content: Content, slots: int, caps: Mapping[int, int]
+        self, content: Content, slots: int, caps: Mapping[int, int], works: Iterable[Work]
     ) -> Verdict | None:
-        """Return the verdict on what cannot be merged into the open version now; ``caps`` of
-        examples: of its groups, by base version.
+        """Return the verdict on a gateway's batch that cannot enter the open version now.
+
+        Args:
+            content: the batch.
+            slots: the room that it takes in the sums.
+            caps: the caps of examples of its groups, by base version.
+            works: its updates. A new one under a taken number shows a reflashed gateway.
         """
         key = content.node, content.seq
-        if key in self.seen and not self._relayed.doubts(content.node, *key):
+        is_taken = key in self.seen and not self._relayed.doubts(content.node, *key)
+        are_new = ((w.node, w.seq) not in self.seen or self.newest_work.precedes(w) for w in works)
+        if is_taken and not any(are_new):
             return duplicate(content)
         if content.run_id != self.gate.run_id:
             detail = f"bases {content.run_id} are not of this run, {self.gate.run_id}"
@@ -458,7 +492,8 @@ class Aggregator(Collector):
         bases = {update.base_version for update in updates} & statistics.keys()
         caps = {base: statistics[base].examples_cap for base in bases}
         slots = bundle_slots(updates, statistics, self.gate.size)
-        refusal = self._refuse_relayed(bundle, slots, caps)
+        works = (Work.of(update, update.run_id) for update in updates)
+        refusal = self._refuse_relayed(bundle, slots, caps, works)
         refusal = refusal or self._refuse_left_out(bundle, ((u.node, u.seq) for u in updates))
         refusal = refusal or self._admit_nodes(bundle, {update.node for update in updates})
         if refusal is not None:
@@ -471,13 +506,15 @@ class Aggregator(Collector):
             if not isinstance(delta, Verdict):
                 item = self._add(update, delta, statistics[update.base_version])
                 self._relayed.add(bundle.node, (item,))
+                self._note_work(Work.of(item, bundle.run_id))
             elif verdict.is_refusal:
                 self._refused.append(verdict)
             self.seen.note(verdict)
         return accept(bundle)
 
     def _accept_partial(self, sums: PartialSums) -> Verdict:
-        refusal = self._refuse_relayed(sums, len(sums.contributions), dict(sums.groups))
+        works = sorted(Work(n, sums.run_id, base, seq) for n, seq, base, *_ in sums.contributions)
+        refusal = self._refuse_relayed(sums, len(works), dict(sums.groups), works)
         if refusal is not None:
             return refusal
         version = self.checkpoint.version
@@ -486,11 +523,11 @@ class Aggregator(Collector):
             return partial
         if (refusal := self._refuse_left_out(sums, partial.contributions)) is not None:
             return refusal
-        items = partial.contributions
-        known = tuple(sorted(key for key in items if self._is_known(sums.node, items[key])))
+        items, saved_on = partial.contributions, {each[:2]: each[2] for each in sums.saved_on}
+        known = sorted(key for key in items if self._is_known(sums, items[key], saved_on.get(key)))
         if known:
             refusal = reject(sums, Reason.KNOWN, "contributions were merged before")
-            return replace(refusal, known=known)
+            return replace(refusal, known=tuple(known))
         if not self.open.has_room(partial.slots):
             return reject(sums, Reason.FULL, FULL)
         if (refusal := self._admit_nodes(sums, partial.nodes())) is not None:
@@ -498,6 +535,8 @@ class Aggregator(Collector):
         self.open.vacate(items)
         self.open.absorb(partial)
         self._relayed.add(sums.node, items.values())
+        for work in works:
+            self._note_work(work)
         for key in items:
             self.seen.add(key)
         self._read_reports(sums, items)
@@ -666,6 +705,7 @@ class Aggregator(Collector):
             "samples": self.fleet.to_plain(),
             "seen": self.seen.to_plain(),
             "refused": dict(self.seen.refused),
+            "newest_work": self.newest_work.to_plain(),
             "relayed": self._relayed.to_plain(),
             "moments": self.moments.to_plain(),
             "last_sync": self.last_sync,
@@ -680,6 +720,11 @@ class Aggregator(Collector):
         )
         self.seen = Seen.from_plain(snapshot["seen"])
         self.seen.refused = dict(snapshot["refused"])
+        if "newest_work" in snapshot:
+            self.newest_work = NewestWork.from_plain(snapshot["newest_work"])
+        else:
+            run_id, version = self.gate.run_id, self.checkpoint.version
+            self.newest_work = NewestWork.up_to(run_id, version, self.seen)
         if "relayed" in snapshot:
             self._relayed = Relayed.from_plain(snapshot["relayed"])
         if "moments" in snapshot:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import Gate, Seen, quarantine
+from hetertrain.core.aggregation.newest_work import NewestWork
 from hetertrain.core.aggregation.norm_budget import NormBudget
 from hetertrain.core.exclusions import LEFT_OUT
 from hetertrain.core.messages import Content, Outcome, Reason, Update, Verdict
@@ -27,6 +28,7 @@ class Collector:
     statistics: dict[int, Statistics] = field(default_factory=dict)
     """By version, for each version that an update may start from."""
     seen: Seen = field(default_factory=Seen)
+    newest_work: NewestWork = field(default_factory=NewestWork)
     members: Members = field(default_factory=Members)
     norm_budget: NormBudget = field(default_factory=NormBudget)
     left_out: frozenset[str] = frozenset()

@@ -27,8 +27,9 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.core.aggregation.gate import Gate, accept, reject
+from hetertrain.core.aggregation.gate import Gate, Seen, accept, reject
 from hetertrain.core.aggregation.local_merge import LocalMerge
+from hetertrain.core.aggregation.newest_work import Work
 from hetertrain.core.aggregation.update import CONTRIBUTIONS_MAX, Model, Partial, slots_for
 from hetertrain.core.collector import Collector
 from hetertrain.core.events import NodeGone, Tick, Waiting, waiting_for_updates
@@ -218,6 +219,7 @@ class Gateway(Collector):
             return False
         self.waiting.add(Queued.of(update))
         self.seen.add(key)
+        self.newest_work.add(Work.of(update, update.run_id))
         self._first_at = now
         return True
 
@@ -279,16 +281,25 @@ class Gateway(Collector):
         """Have an admissible update wait; return the verdict on it."""
         if now >= self._norm_budget_until:
             self._renew_norm_budget(now)
-        delta = self.admit(update, self.version)
+        delta = self.admit(update, self.version, Seen() if self._reuses_number(update) else None)
         if isinstance(delta, Verdict):
             return delta
         if len(self.waiting) >= WAITING_MAX:
             return reject(update, Reason.FULL, "the inbox is full")
         self.waiting.add(Queued.of(update))
+        self.newest_work.add(Work.of(update, update.run_id))
         self._first_at = now if self._first_at is None else self._first_at
         if self.local is not None:
             self.local.add(update, self.statistics)
         return accept(update)
+
+    def _reuses_number(self, update: Update) -> bool:
+        """Tell whether an update is new work under a taken number that the backlog has freed."""
+        key = update.node, update.seq
+        if key not in self.seen or not self.newest_work.precedes(Work.of(update, update.run_id)):
+            return False
+        flying = () if self.in_flight is None else self.in_flight.keys
+        return key not in self.waiting.updates and key not in flying
 
     def _renew_norm_budget(self, now: float) -> None:
         """The cloud's cuts come so often, though without it none is heard of."""

@@ -651,7 +651,8 @@ class Content(Message):
     node: Name
     """Who sends."""
     seq: Count
-    """Rises with each content of the node; (node, seq) is applied at most once."""
+    """Rises with each content of the node. A number counts once, unless it returns with a newer
+    base version, as after the node was reflashed."""
     run_id: Digest = ""
     """The run of versions that base versions count in."""
     sync: Count | None = None
@@ -684,6 +685,9 @@ class Update(Content):
     """The mean training loss, without a long turn's extra steps, as a multiple of the node's first.
     Then 2 if a quarter of its data is new since it last trained while the job improved, 1 if any is
     new since its last update, and otherwise 0."""
+    saved_on: Count | None = field(default=None, metadata=SPARSE)
+    """The base version of any work in it that the node found on its disk at its start. It stands
+    for ``base_version`` if ``seq`` is taken, since a copy of that disk may have sent the work."""
 
 
 @message(17)
@@ -705,6 +709,8 @@ class PartialSums(Content):
     """The node, ``seq`` and ``Update.moments`` of a sample of the contributions."""
     progress: tuple[tuple[Name, Count, Loss, Count], ...] = field(default=(), metadata=SPARSE)
     """The node, ``seq`` and ``Update.progress`` of the contributions that have one."""
+    saved_on: tuple[tuple[Name, Count, Count], ...] = field(default=(), metadata=SPARSE)
+    """The node, ``seq`` and ``Update.saved_on`` of the contributions that have one."""
 
 
 @message(19)

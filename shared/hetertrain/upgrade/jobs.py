@@ -82,7 +82,9 @@ def repeat_journal(
             elif digests[row["version"]] != row["digest"]:
                 inbox.report(FrameError("digest", f"version {row['version']} is another model"))
     is_whole = not inbox.is_damaged and machine.checkpoint.version >= max(digests, default=0)
-    return moved(machine.checkpoint, old, layout), machine.snapshot(), is_whole
+    converted = machine.snapshot()
+    del converted["newest_work"]  # The old journal's updates have bypassed it.
+    return moved(machine.checkpoint, old, layout), converted, is_whole
 
 
 def _versions(machine: Aggregator, inbox: OldStore) -> Iterator[NewVersion]:

@@ -18,6 +18,7 @@ from threading import Lock
 from sqlalchemy import BigInteger, String, bindparam, delete, func, insert, select
 from sqlalchemy.orm import Session as Transaction
 
+from hetertrain.core.aggregation.newest_work import STATE_COPIED
 from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeState
 from hetertrain.core.private import PrivateState
 from hetertrain.core.reasons import Code
@@ -257,6 +258,8 @@ class JobFollower:
             self._refusals[job] = row["number"]
             kind, reason = REFUSED.get(row["outcome"], "rejected"), row["reason"]
             text = f"{reason}: {row['detail']}"
+            if reason == STATE_COPIED:
+                kind, text = reason, row["detail"]
             self._log.add(Event(row["node"], kind, text, now, row["count"], reason))
 
 

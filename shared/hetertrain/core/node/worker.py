@@ -146,6 +146,8 @@ class Worker:
     _parameters: str = "{}"
     _is_untried: bool = False
     """No step was made with changed parameters yet: an update would pass for work with them."""
+    _saved_on: int | None = None
+    """``Update.saved_on`` of the unsent work."""
     _wake_at: float | None = None
     """The timer that was asked for last. Each ``Ready`` replaces the driver's timer."""
 
@@ -273,6 +275,7 @@ class Worker:
         """Add the work that was saved before the last stop. Call this before the first model."""
         assert self.version == -1, "only a worker without a model begins with progress"
         self.work.restore(progress)
+        self._saved_on = max(progress.version, 0)
         self.examples = self.examples or progress.examples
 
     take_up = restore  # Its name up to 0.3.0.
@@ -320,6 +323,10 @@ class Worker:
             self._end_hold_for_update()
         returns = verdict.outcome is Outcome.REJECTED and verdict.reason != Reason.RUN_ID
         if returns and update is not None and update.payload:
+            if update.saved_on is not None:
+                self._saved_on = update.saved_on
+            elif not self.num_updates:  # It was in the outbox at the node's start.
+                self._saved_on = update.base_version
             is_stale = verdict.reason == Reason.LAG
             self.work.take_refused(update, self.version, self.policy.max_lag, is_stale=is_stale)
             if self.is_dismissed:
@@ -329,7 +336,7 @@ class Worker:
         """Undo the update that was just made, and wait before making the next."""
         update, self.in_flight = self.in_flight, None
         assert update is not None, "it was just made"
-        self.next_seq = update.seq
+        self.next_seq, self._saved_on = update.seq, update.saved_on
         self.num_updates -= 1
         self.unmerged.drop(update.seq)
         self.work.take_back(update)
@@ -456,6 +463,7 @@ class Worker:
             integers=plain_integers(self.work.integers),
             covers=self.work.covers,
             moments=self.moments.pop_own(len(encoded.payload)),
+            saved_on=self._saved_on,
             payload=encoded.payload,
         )
         if self.policy.awaits_merge:
@@ -467,7 +475,7 @@ class Worker:
         self.next_seq += 1
         self.num_updates += 1
         self.num_clamped += self.local.was_clamped
-        self.in_flight = update
+        self.in_flight, self._saved_on = update, None
         self.work.clear()
         self.cadence.on_update(now)
         return update

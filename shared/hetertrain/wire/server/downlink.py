@@ -156,6 +156,8 @@ class Downlink:
     _away: dict[str, None] = field(default_factory=dict)
     """Nodes that are away with a transfer half arrived, the longest first."""
     _verdicts: dict[str, Verdict] = field(default_factory=dict)
+    _digests: dict[str, str] = field(default_factory=dict)
+    """Of each node's last content. A reflashed node sends another one under the same number."""
     _unreadable: dict[str, Begin] = field(default_factory=dict)
     """Each node's last transfer of another protocol, which is not asked for again."""
     _send: list[Outgoing] = field(default_factory=list)
@@ -445,7 +447,9 @@ class Downlink:
 
     def _handle_content(self, begin: Begin, content: memoryview) -> None:
         """Read what a node has sent, and see that it is of that node."""
-        num_updates = 0
+        if self._digests.get(begin.node) != begin.digest:
+            self._verdicts.pop(begin.node, None)
+        self._digests[begin.node], num_updates = begin.digest, 0
         try:
             found = unpack(content)
             if not isinstance(found, Content):
@@ -578,7 +582,8 @@ class Downlink:
         if self._unreadable.get(begin.node) == begin:
             return
         verdict = self._verdicts.get(begin.node)
-        if verdict is not None and verdict.seq == begin.seq:
+        is_same = self._digests.get(begin.node, begin.digest) == begin.digest
+        if verdict is not None and verdict.seq == begin.seq and is_same:
             self._send_verdict(verdict)
             return
         receiver = self._receivers.get(begin.node)

@@ -341,3 +341,15 @@ def test_updates_that_go_up_one_by_one_are_no_more_than_the_cloud_takes() -> Non
     assert sum(sizes) == 11
     long = replace(make_update("n" * 64, 1), layout="l" * 64, run_id="r" * 64)
     assert max(sizes) * len(pack(long)) <= gateway.bytes_max
+
+
+def test_a_reflashed_vehicles_number_is_free_once_the_cloud_has_the_original():
+    gateway, update = make_gateway(), make_update("n0", 1, base_version=1)
+    assert gateway.handle(make_update("n0", 1), 1.0).forward
+    gateway.handle(announced(1, 0, 1), 1.0)
+    assert gateway.handle(update, 2.0).persist is None
+    gateway.handle(Verdict(node="edge", seq=1, outcome=Outcome.MERGED), 3.0)
+    assert gateway.handle(update, 4.0).persist == update
+    assert gateway.handle(Pull(), 5.0).forward
+    gateway.handle(Verdict(node="edge", seq=2, outcome=Outcome.MERGED), 5.0)
+    assert gateway.handle(update, 6.0).verdict.outcome is Outcome.DUPLICATE

@@ -1,69 +1,21 @@
 """What a gateway's word can do to the updates of vehicles in other cells."""
 
-import json
 from dataclasses import asdict, replace
-from itertools import count, permutations
+from itertools import permutations
 
 import pytest
 
-from hetertrain import codec
 from hetertrain.core import queue
 from hetertrain.core.aggregation import gate, relayed
-from hetertrain.core.aggregation.relay import bundle_of, sums_of
-from hetertrain.core.aggregation.update import Partial
+from hetertrain.core.aggregation.relay import bundle_of
 from hetertrain.core.events import ConfigRecord, Tick
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Mode, Need, Outcome, Reason
-from hetertrain.core.policy import SYNC_PRESETS
-from tests.support.builders import SIZE, make_aggregator, make_state, make_update, seen
+from tests.support.builders import make_state, make_update
 from tests.support.cloud.job_driver import LAYOUT, start
+from tests.support.cloud.routes import Cloud
 
 FORGED = 0.2
-
-
-class Cloud:
-    """An aggregator that cuts only when it is told to."""
-
-    def __init__(self, form):
-        self.form, self.numbers, self.now = form, count(1), 0.0
-        self.policy = replace(SYNC_PRESETS["sap"], sync_seconds=None, max_lag=3)
-        self.machine, self.journal, self.statistics = make_aggregator(self.policy), [], {}
-        self.handle(seen("crowd", 1000))
-
-    def handle(self, event):
-        ready = self.machine.handle(event, self.now)
-        self.journal += ready.persist
-        self.statistics |= self.machine.statistics
-        return ready
-
-    def send(self, via, *updates):
-        if via == "direct":
-            return self.handle(*updates).verdict
-        head, partial = (via, next(self.numbers), None), Partial()
-        if self.form == "bundle":
-            return self.handle(bundle_of(*head, [*map(pack, updates)], "", self.statistics)).verdict
-        for each in updates:
-            partial.add(each, codec.parse(each.payload, SIZE), self.statistics[each.base_version])
-        return self.handle(sums_of(*head, partial)).verdict
-
-    def merges(self, via, *updates):
-        before = len(self.machine.open.contributions)
-        self.send(via, *updates)
-        return len(self.machine.open.contributions) - before
-
-    def restart(self):
-        """Cut, compare with a replay of the journal, and go on from a snapshot."""
-        self.now += 1000
-        assert self.handle(Tick()).new_version
-        again = make_aggregator(self.policy)
-        for record in self.journal:
-            again.replay(record)
-        assert again.checkpoint.digest() == self.machine.checkpoint.digest()
-        snapshot = json.loads(json.dumps(self.machine.snapshot()))
-        self.machine = replace(make_aggregator(self.policy), checkpoint=again.checkpoint)
-        self.machine.optimizer.state = again.optimizer.state
-        self.machine.restore(snapshot)
-        self.handle(seen("crowd", 1000))
 
 
 @pytest.fixture(params=["sums", "bundle"])

@@ -501,3 +501,17 @@ def test_a_sync_holds_it_for_an_hour_at_most_whatever_its_deadline() -> None:
     worker.handle(Sync(sync=7, deadline_seconds=1e9), 10.0)
     assert worker.handle(trained(worker, 1.0), 10.3).train is None
     assert worker.handle(Tick(), 3610.0).train is not None
+
+
+def test_updates_name_the_version_of_saved_work_until_that_is_accepted():
+    worker = make_worker()
+    worker.restore(Progress(vector_of(1.0), NONE, 5, 100, 3))
+    worker.handle(model(5), 0.0)
+    versions = []
+    for number, outcome in enumerate([Outcome.REJECTED, Outcome.MERGED, Outcome.MERGED], 1):
+        for now in (1000.0 * number, 1000.0 * number + 500):
+            worker.handle(trained(worker, 1.0), now)
+        versions.append(worker.in_flight.saved_on)
+        worker.handle(settled(worker, outcome), now)
+        worker.handle(model(5 + number), now)
+    assert versions == [3, 3, None]

@@ -233,3 +233,16 @@ def test_a_verdict_fits_a_packet_however_many_contributions_it_names() -> None:
     (sent,) = [item.frame for item in aggregator.answer(verdict, 1.0).send]
     assert len(sent) < 262_144
     assert known[:1000] == unpack_as(Verdict, sent).known[:1000]
+
+
+def test_the_last_verdict_does_not_answer_another_content_with_its_number():
+    aggregator, arrived = ready_to_take(), []
+    heard(aggregator, STATE)
+    for size in (1000, 1000, 900, 900):
+        topic, frames = frames_of("n0", content_of(1, size))
+        events = [
+            each for frame in frames for each in aggregator.received(topic, frame, 1.0).events
+        ]
+        arrived.append(any(isinstance(each, Update) for each in events))
+        aggregator.answer(Verdict(node="n0", seq=1, outcome=Outcome.MERGED), 1.0)
+    assert arrived == [True, False, True, False]
