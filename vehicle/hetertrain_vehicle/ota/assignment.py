@@ -7,6 +7,7 @@ start without a link, and takes no old order that is sent again.
 
 from __future__ import annotations
 
+import json
 import math
 import operator
 import re
@@ -39,6 +40,8 @@ from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
 from hetertrain_vehicle.ota.trust import SIGNER, check_trust, is_still_trusted, record_signer
 from hetertrain_vehicle.settings import VehicleSettings
 
+DECLINED = "declined.json"
+"""Tells the doctor why packages were not installed, because their downloads are deleted."""
 JOBS_KEPT = 8
 """A vehicle keeps what it has not sent of so many jobs."""
 REASON_CHARACTERS_MAX = 128
@@ -81,14 +84,15 @@ class Choice(StoredAssignment):
         before = self.order
         is_followed = super().take(order, run_on_disk)
         if self.order != before:
-            self._start_over()
+            self._start_over({each.job for each in self.order.jobs if each in before.jobs})
         return is_followed
 
-    def _start_over(self) -> None:
-        self._failed.clear()
+    def _start_over(self, unchanged: set[str]) -> None:
+        """Try all jobs again, except the ``unchanged`` ones that still wait for libraries."""
+        self._missing = {job: names for job, names in self._missing.items() if job in unchanged}
+        self._failed = {job: self._failed[job] for job in self._missing}
         self._postponed.clear()
         self._retry_at.clear()
-        self._missing.clear()
         self._repairs.clear()
         self._forget_old()
         self._choose()
@@ -189,7 +193,25 @@ class Choice(StoredAssignment):
         """The present job cannot be trained here: take another one."""
         assert self.job is not None, "a job was tried"
         self._failed[self.job.job] = reason
+        if self.lacks:
+            jobs = {job: (why, self._missing.get(job, ())) for job, why in self._failed.items()}
+            with suppress(OSError):
+                text = json.dumps([self.order.number, jobs])
+                (self._settings.directory / DECLINED).write_text(text, encoding="utf-8")
         self._choose()
+
+    def recall_declined(self) -> None:
+        """In another process than the agent, decline the packages that it has declined under the
+        present order, unless they or their libraries have been installed since.
+        """
+        with suppress(OSError, LookupError, TypeError, ValueError):
+            number, jobs = json.loads((self._settings.directory / DECLINED).read_bytes())
+            while number == self.order.number and self.job is not None and self.lacks:
+                reason, libraries = jobs[self.job.job]
+                if not reason or (libraries and not missing_libraries(libraries)):
+                    return
+                self._failed[self.job.job] = str(reason)
+                self._choose()
 
     def await_libraries(self, names: tuple[str, ...]) -> None:
         """Give up the present job until these libraries are installed."""

@@ -1,6 +1,7 @@
 """An agent fetches a package once, as a stream, and only if it can use and afford it."""
 
 import tracemalloc
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -75,6 +76,8 @@ def test_a_missing_library_is_named_before_the_download_and_awaited(tmp_path, mo
     trip = Trip(make_package(tmp_path, libraries=("numpy", "lidar_kit"))).live(20)
     assert trip.choice.refused == {JOB: "task_unsupported: lidar_kit is missing"}
     assert trip.num_bytes < 2 * FIRST_BYTES
+    trip.choice.take(replace(trip.choice.order, number=trip.choice.order.number + 1))
+    assert trip.choice.job is None, "a new release is no reason to try again"
 
     (tmp_path / "lidar_kit.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
