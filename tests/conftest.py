@@ -33,6 +33,8 @@ os.environ["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.04"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 # Thread pools that spin for each other take hundreds of times as long on a busy machine.
 os.environ["OMP_NUM_THREADS"] = "1"
+if (_COPY := Path(__file__).parents[1] / "build/mosquitto").is_dir():  # See script/mosquitto.
+    os.environ["PATH"] = f"{_COPY}{os.pathsep}{os.environ['PATH']}"
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -165,9 +165,13 @@ class EdgeSettings(BrokerSettings):
         client_id = f"{north.client_id}-south"
         if broker is not None:
             return mqtt.Endpoint(host=broker.host, port=broker.port, client_id=client_id)
-        south = replace(north, client_id=client_id, port=self.south_port or north.port)
-        if self.south_host is None:
+        south = replace(north, client_id=client_id)
+        has_moved = (north.host, north.port) != (self.broker_host, self.broker_port)
+        if not self.has_own_broker and (has_moved or self.south_host is None):
             return south
+        south = replace(south, port=self.south_port or self.broker_port)  # It does not move along.
+        if self.south_host is None:
+            return replace(south, host=self.broker_host, websocket_path=self.broker_websocket_path)
         return replace(south, host=self.south_host, websocket_path=None)
 
     def own_work(self, south: mqtt.Endpoint) -> tuple[str, ...]:
@@ -175,16 +179,16 @@ class EdgeSettings(BrokerSettings):
         given: dict[str, object] = {"task": self.task, "config": self.own_work_config}
         if not any(given.values()):
             return ()
-        given |= {
-            "job": self.job,
-            "cell": self.node,
-            "broker-host": south.host,
-            "broker-port": south.port,
-        }
+        given |= {"job": self.job, "cell": self.node}
+        # At the advertised broker, the node follows a move by itself, unless it gets these flags.
+        told = self.known_brokers().advertised
+        if self.has_own_broker or told is None or told.place[:2] != (south.host, south.port):
+            given |= {"broker-host": south.host, "broker-port": south.port}
         if self.own_work_config is None:
             node = topics.check_name("node", f"{self.node}.own")
             given |= {"node": node, "state-directory": self.state_directory}
             given["broker-websocket-path"] = south.websocket_path
+            given["broker-ca-file"] = self.broker_ca_file if south.ca_file else None
         return tuple(
             word
             for name, value in given.items()
@@ -283,10 +287,11 @@ class EdgeService:
         self._north = mqtt.Connection(
             north,
             uplink.subscriptions,
-            lambda event: self._mailbox.put(("north", event)),
+            self._hear_north,
             uplink.will,
-            node_claim(uplink, north),
+            node_claim(uplink),
         )
+        self._north.search = settings.broker_search(settings.node)
         files = topics.files(topics.ANY, settings.node)
         # On the cloud's broker, the job's aggregator reports outdated nodes of every cell.
         outdated = (topics.first_state(topics.ANY),) if settings.has_own_broker else ()
@@ -329,6 +334,13 @@ class EdgeService:
         self._has_secured_broker = settings.has_own_broker and south.ca_file is not None
         self._traffic = MonthTraffic(directory, self._log)
         self._status_at = 0.0
+
+    def _hear_north(self, event: mqtt.Event) -> None:
+        """Queue an event. A cell on the cloud's broker goes wherever that is found."""
+        is_found = isinstance(event, mqtt.Connected) and self._north.search is not None
+        if is_found and not self._settings.has_own_broker:
+            self._south.move_to(self._settings.south(self._north.endpoint, None))
+        self._mailbox.put(("north", event))
 
     def _open_orders(self, directory: Path) -> CellOrders:
         return CellOrders(

@@ -48,6 +48,9 @@ class Settings(BaseModel):
     is_partial: ClassVar[bool] = False
     """Whether the section has more keys, which are another class's business."""
 
+    def note_overrides(self, names: frozenset[str]) -> None:
+        """Learn from ``load`` which values a flag, a variable or the part's own table gave."""
+
 
 S = TypeVar("S", bound=Settings)
 
@@ -83,6 +86,8 @@ def load(settings_class: type[S], flags: Mapping[str, object], file: Path | None
         settings = settings_class(**found.values)
     except ValidationError as error:
         raise SettingsError(_explain(settings_class, found.origins, error)) from error
+    own = (name for name, origin in found.origins.items() if not origin.endswith("[common]"))
+    settings.note_overrides(frozenset(own))
     return Loaded(
         settings, {n: found.origins.get(n, "default") for n in settings_class.model_fields}
     )

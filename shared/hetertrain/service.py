@@ -21,7 +21,7 @@ from functools import partial
 from multiprocessing.connection import wait
 from pathlib import Path
 from types import FrameType
-from typing import ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
 
 from pydantic import Field, SecretStr
 
@@ -31,6 +31,7 @@ from hetertrain.core.frames import unpack
 from hetertrain.core.messages import NodeState
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import FrameError, SettingsError
+from hetertrain.identity.known_brokers import KnownBrokers, brokers_file, read_broker_ca
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
 from hetertrain.transport.mqtt import Endpoint
@@ -38,6 +39,9 @@ from hetertrain.transport.single_instance import SingleInstance
 from hetertrain.wire import topics
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.signing import RESERVED_NAMES, Check, Sign
+
+if TYPE_CHECKING:
+    from hetertrain.identity.broker_search import BrokerSearch
 
 E = TypeVar("E")
 
@@ -138,22 +142,62 @@ class ConnectionSettings(Settings):
         None,
         description="connect by MQTT over WebSocket at this path, such as /mqtt; unset: by TCP",
     )
+    broker_ca_file: str | None = Field(
+        None,
+        description="PEM file of the broker's own CA, trusted for MQTT only; turns TLS on; the "
+        "cloud delivers its file to the nodes that set none",
+    )
     tls_ca_file: str | None = Field(
-        None, description="PEM file of the CA that issued the broker's certificate; turns TLS on"
+        None,
+        description="PEM file of the CA that issued the broker's and the API's certificates; turns "
+        "TLS on; for the cloud, the same as broker_ca_file",
     )
     tls_certificate_file: str | None = Field(None, description="PEM file of the client certificate")
     tls_key_file: str | None = Field(
         None, description="PEM file of the client certificate's private key"
     )
 
+    _has_own_address: bool = False
+
+    def note_overrides(self, names: frozenset[str]) -> None:
+        """Note whether the owner has set the address: enrolment writes only to ``[common]``."""
+        address = {"broker_host", "broker_port", "broker_websocket_path"}
+        self._has_own_address = bool(names & address)
+
+    def known_brokers(self) -> KnownBrokers:
+        """Return what the cloud has said of its broker; nothing unless this node is enrolled."""
+        if self.tls_certificate_file is None or self.tls_ca_file is None:
+            return KnownBrokers.model_construct()
+        return KnownBrokers.read(brokers_file(self.tls_certificate_file))
+
+    def follows_broker(self, known: KnownBrokers) -> bool:
+        """Tell whether the broker's address is the cloud's choice, and not the owner's."""
+        place = (self.broker_host, self.broker_port, self.broker_websocket_path)
+        is_told = place in (known.enrolled, known.advertised and known.advertised.place)
+        is_presumed = known.enrolled is None and not self._may_name_a_gateway()
+        return (is_told or is_presumed) and not self._has_own_address
+
+    def _may_name_a_gateway(self) -> bool:
+        """Tell whether an address of unknown origin may be that of a gateway's own broker."""
+        return False
+
     def endpoint(self, client_id: str) -> Endpoint:
-        """Describe the broker for a connection.
+        """Describe the broker for a connection, at its last known address.
+
+        Raises:
+            SettingsError: the key file or ``broker_ca_file`` cannot be read.
+        """
+        known, configured = self.known_brokers(), self.configured_endpoint(client_id)
+        return known.endpoints(configured, follows=self.follows_broker(known))[0]
+
+    def configured_endpoint(self, client_id: str) -> Endpoint:
+        """Describe the broker that the settings name.
 
         A broker ends the older of two sessions of one client id. So the id ends with a digest of
         our credential: nobody who has another one can end our session.
 
         Raises:
-            SettingsError: the key file cannot be read.
+            SettingsError: the key file or ``broker_ca_file`` cannot be read.
         """
         password = self.broker_password
         secret = b"" if password is None else password.get_secret_value().encode()
@@ -169,7 +213,8 @@ class ConnectionSettings(Settings):
             client_id=client_id,
             username=self.broker_username,
             password=None if password is None else password.get_secret_value(),
-            ca_file=self.tls_ca_file,
+            ca_file=self.broker_ca_file if self.tls_ca_file is None else self.tls_ca_file,
+            ca_pem=None if self.broker_ca_file is None else read_broker_ca(self.broker_ca_file),
             certificate_file=self.tls_certificate_file,
             key_file=self.tls_key_file,
             websocket_path=self.broker_websocket_path,
@@ -222,6 +267,20 @@ class BrokerSettings(ConnectionSettings):
         from hetertrain.identity.security import Verifier
 
         return Verifier(Path(self.authority_file)).check
+
+    def broker_search(self, client_id: str, file: Path | None = None) -> BrokerSearch | None:
+        """Return what finds the broker after a move; None: this node is not enrolled.
+
+        Raises:
+            SettingsError: the key file or ``broker_ca_file`` cannot be read.
+        """
+        files = (self.tls_ca_file, self.tls_certificate_file, self.tls_key_file)
+        if self.control_url is None or not all(files):
+            return None
+        from hetertrain.identity.broker_search import BrokerSearch
+
+        configured = self.configured_endpoint(client_id)
+        return BrokerSearch(configured, self.control_url, file, follows=self.follows_broker)
 
     def start_renewer(self) -> Callable[[], None]:
         """Renew our certificate from now on, where there is a control plane; return what ends it.
@@ -330,7 +389,7 @@ def resident_mib() -> int:
     return round(pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20))
 
 
-def node_claim(uplink: Uplink, endpoint: Endpoint) -> SingleInstance:
+def node_claim(uplink: Uplink) -> SingleInstance:
     """Let a node be refused where one with its name is at work."""
 
     def is_online(frame: bytes) -> bool:
@@ -341,7 +400,6 @@ def node_claim(uplink: Uplink, endpoint: Endpoint) -> SingleInstance:
         return isinstance(message, NodeState) and message.is_online
 
     return SingleInstance(
-        endpoint=endpoint,
         topic=topics.state(uplink.state.node),
         seconds=CLAIM_HEARTBEATS * uplink.heartbeat_seconds,
         is_online=is_online,

@@ -19,7 +19,7 @@ PREFIX = "HETERTRAIN_"
 TYPO_SIMILARITY_MIN = 0.8
 
 _CONNECTION = """state_directory broker_host broker_port broker_username broker_password
-    broker_websocket_path tls_ca_file tls_certificate_file tls_key_file"""
+    broker_websocket_path broker_ca_file tls_ca_file tls_certificate_file tls_key_file"""
 _JOB = f"{_CONNECTION} job control_url authority_file task"
 _RULES = """key_holder_fingerprint max_epsilon privacy_delta privacy_directory
     max_epsilon_per_year allow_without_noise privacy_witness_file job_rule_signals

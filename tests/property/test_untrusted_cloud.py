@@ -165,6 +165,7 @@ def identity(_):
         found[name] = x509.load_pem_x509_certificates(found[name])
     settings = tomllib.loads(found.pop("hetertrain.toml").decode())
     settings.pop("common", None)  # The cloud says where its broker is.
+    found.pop("node.brokers.json", None)
     return found, settings
 
 

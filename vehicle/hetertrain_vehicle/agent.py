@@ -123,6 +123,7 @@ class Agent:
         self._job = None if choice is None else choice.job
         if choice is not None and choice.lacks:
             self._state = replace(self._state, follows=False)
+        self._search = settings.broker_search(settings.node)
         self._owner = own_directory(settings.directory)
         prepare_vehicle(settings.directory, settings.job, PAGE_BYTES)
         self._settings = settings
@@ -294,19 +295,24 @@ class Agent:
     ) -> mqtt.Connection:
         """Make a connection to the broker of the cell that the vehicle is in."""
         endpoint = self._settings.endpoint_in(uplink.state.cell)
+        search = None if uplink.state.cell in self._settings.cells else self._search
         if self._listed is not None and (address := self._listed.address_of(uplink.state.cell)):
-            endpoint = replace(endpoint, host=address.host, port=address.port)
+            own, search = self._settings.configured_endpoint(self._settings.node), None
+            endpoint = replace(own, host=address.host, port=address.port, ca_pem=None)
         whole = (*uplink.subscriptions, *self._link.more_subscriptions)
         connect: Callable[..., mqtt.Connection] = mqtt.Connection
         if self._settings.limit_link:
             connect = partial(LimitedConnection, TIERS[self._settings.tier].rate_bits_per_second)
-        return connect(
+        connection = connect(
             endpoint,
             uplink.quiet_subscriptions if listens else whole,
             put,
             None if listens else uplink.will,  # The farewell stands, which says why it is closed.
-            node_claim(uplink, endpoint),
+            node_claim(uplink),
         )
+        if search is not None:
+            connection.search, search.may_ask = search, not listens
+        return connection
 
     def _serve(self) -> None:
         self._check(time.monotonic())
@@ -570,6 +576,8 @@ class Agent:
         if named and (named in known if known else topics.is_name(named)):
             self._follow_list(None, named)
             return named
+        if self._link.is_connecting(now):
+            return self._driver.uplink.state.cell
         if self._listed is not None:
             driver, is_open = self._driver, self._link.is_open
             cell = self._listed.wanted(driver.uplink, now, is_open=is_open, rests=driver.rests)

@@ -14,13 +14,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from hetertrain.transport import mqtt
+from hetertrain.transport.dialer import Dialer
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.received import ReceivedBytes
 
 LOOK_SECONDS = 3600.0
 """How often a closed link listens, about."""
 LISTEN_SECONDS = 30.0
-"""Enough for a slow link to connect; a retained order comes at once then."""
+"""Enough for most links to connect, and extended for the others. A retained order comes at once."""
 RETURN_SECONDS = 60.0
 """Over which time a fleet comes back after a rest where no aggregator has said yet how large it is,
 as after a start at the wrong time of day.
@@ -52,6 +53,7 @@ class VehicleLink:
         self._build = build
         self._put = put
         self._connection: mqtt.Connection | None = None
+        self._dialer = Dialer()
         self._life = 0
         self._bytes_up = self._bytes_down = 0
         """Of the connections that are closed."""
@@ -84,6 +86,10 @@ class VehicleLink:
         """Bytes that reached it."""
         return self._bytes_down + (self._connection.bytes_down if self._connection else 0)
 
+    def is_connecting(self, now: float) -> bool:
+        """Tell whether the broker answers, over a link so slow that it deserves more time."""
+        return self._connection is not None and self._dialer.is_under_way(now)
+
     def return_within(self, seconds: float) -> None:
         """Come back at random within this time, after a break and after a rest; 0: no aggregator
         has said yet how long.
@@ -113,7 +119,7 @@ class VehicleLink:
         """Stay closed; where it may, listen now and then. Call it again and again."""
         if self._open_at is not None:
             self._open_at, self._rests_since = None, now
-        if now >= self._listens_until or not may_listen:
+        if (now >= self._listens_until and not self.is_connecting(now)) or not may_listen:
             self._stop()
         if self._look_at is None:
             self._look_at = now + random.uniform(0.0, LOOK_SECONDS)  # noqa: S311  # guards nothing
@@ -140,6 +146,8 @@ class VehicleLink:
             self._put(Linked(life, event))
 
         self._connection = self._build(on_event, listens)
+        self._dialer.hang_up()
+        self._connection.dialer = self._dialer
         self._connection.start()
 
     def _stop(self) -> None:

@@ -227,8 +227,8 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     )
     share_log: bool = Field(
         False,
-        description="let operators fetch the last lines of this agent's log, which may reveal the "
-        "driver's behaviour",
+        description="let operators fetch the last lines of this agent's log and of its task's "
+        "output, which may reveal the driver's behaviour and data; never in a private job",
     )
     statistics_files: tuple[Annotated[str, AfterValidator(_check_listed)], ...] = Field(
         (),
@@ -473,8 +473,14 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         Raises:
             SettingsError: the address is malformed, or the key file cannot be read.
         """
+        endpoint = self.endpoint(self.node)
+        if cell not in self.cells:
+            return endpoint
         host, port = self.broker_of(cell)
-        return replace(self.endpoint(self.node), host=host, port=port)
+        return replace(endpoint, host=host, port=port, websocket_path=self.broker_websocket_path)
+
+    def _may_name_a_gateway(self) -> bool:
+        return self.cell != topics.CLOUD_CELL and self.cell not in self.cells
 
     def state(self) -> NodeState:
         """Return the node's state as it first announces it.

@@ -59,6 +59,8 @@ class Advertised:
     port: int
     is_tls: bool
     websocket_path: str | None
+    ca: str | None = None
+    """PEM certificates of the broker's own CA."""
 
 
 @dataclass(slots=True, kw_only=True)

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 from pydantic import AfterValidator, Field, SecretStr, model_validator
 
 from hetertrain.config import is_secret, variable_name
+from hetertrain.errors import SettingsError
+from hetertrain.identity.known_brokers import read_broker_ca
 from hetertrain.service import ConnectionSettings
 from hetertrain.wire import topics
 from hetertrain_cloud.control.sso.settings import SsoSettings
@@ -303,12 +305,33 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
             url, password_file=self.database_password_file, allows_standby=allows_standby
         )
 
+    def check_broker_files(self) -> None:
+        """Insist that each given file for the broker's TLS takes effect.
+
+        Raises:
+            SettingsError: one would not, or cannot be read.
+        """
+        for name in ("tls_certificate_file", "tls_key_file"):
+            if getattr(self, name):
+                raise SettingsError(f"the cloud issues its own client certificates: unset {name}")
+        if self.broker_ca_file and self.tls_ca_file not in (None, self.broker_ca_file):
+            raise SettingsError("for the cloud, tls_ca_file means broker_ca_file: set only one")
+        for name in ("broker_ca_file", "tls_ca_file"):
+            if (file := getattr(self, name)) is None:
+                continue
+            if self.broker == "embedded":
+                raise SettingsError(f"the embedded broker has no TLS: unset {name}, or set broker")
+            if Path(file).resolve() != (self.authority / "authority.crt").resolve():  # Made later.
+                read_broker_ca(file, name)
+
     def credential(self, user: str) -> dict[str, str]:
         """Return the settings by which a part of ours logs in at the broker."""
         if self.broker == "embedded":
             return {}
         own = self.directory / "credentials"
+        broker_ca = self.broker_ca_file or self.tls_ca_file
         return {
+            **({"broker_ca_file": broker_ca} if broker_ca else {}),
             "tls_ca_file": str(self.authority / "authority.crt"),
             "tls_certificate_file": str(own / f"{user}.crt"),
             "tls_key_file": str(own / f"{user}.key"),

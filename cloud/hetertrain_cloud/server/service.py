@@ -114,6 +114,7 @@ class ControlService:
                 port=settings.advertised_port or settings.broker_port,
                 is_tls=settings.broker != "embedded",
                 websocket_path=settings.advertised_websocket_path,
+                ca=endpoint.ca_pem,
             ),
             jobs_directory=settings.jobs_directory,
             files_directory=settings.files_directory,

@@ -88,6 +88,7 @@ class Supervisor:
             raise SettingsError(
                 "role aggregators needs store_url: else no control plane sees its jobs' models"
             )
+        settings.check_broker_files()
         self._owner = own_directory(settings.directory)
         check_complete(settings)
         self._settings = settings

@@ -23,7 +23,14 @@ from hetertrain.identity.check_in import (
     State,
 )
 from hetertrain.identity.control import ControlClient
-from hetertrain.identity.enrolment import AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, enrol
+from hetertrain.identity.enrolment import (
+    AUTHORITY_FILE,
+    CERTIFICATE_FILE,
+    KEY_FILE,
+    enrol,
+    note_advertised,
+)
+from hetertrain.identity.known_brokers import BrokerAddress, brokers_file
 from hetertrain.identity.security import Signer, rewrite
 from hetertrain.logging import Logger
 from hetertrain.wire import topics
@@ -197,10 +204,19 @@ class CheckIns(threading.Thread):
             certificate = settings.broker_directory / BROKER_CERTIFICATE_FILE
             must_reload |= rewrite(certificate, told.certificate)
             self._delete_unused(told)
+            address = BrokerAddress(
+                host=told.broker_host,
+                port=told.broker_port,
+                is_tls=True,
+                websocket_path=told.broker_websocket_path,
+                ca=told.broker_ca,
+            )
+            note_advertised(address, settings.directory / CERTIFICATE_FILE)
             for job in told.jobs:
                 if job.certificate is not None:
                     name = gateway_name(settings.node, job.name)
                     rewrite(settings.certificate_of(name), job.certificate)
+                    note_advertised(address, settings.certificate_of(name))
             told = told.model_copy(update={"rights": None})
             rewrite(settings.directory / FILE, told.model_dump_json())  # Last: all else is there.
         finally:  # On a full disk too, the broker must learn of a revocation.
@@ -216,4 +232,5 @@ class CheckIns(threading.Thread):
         self._gone, self._named = self._named - named, named
         for name in gone - named:
             if not (settings.gateways_directory / name).exists():
+                brokers_file(settings.certificate_of(name)).unlink(missing_ok=True)
                 settings.certificate_of(name).unlink(missing_ok=True)

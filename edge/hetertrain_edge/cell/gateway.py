@@ -18,6 +18,7 @@ from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import FrameError, HetertrainError
 from hetertrain.identity.check_in import GatewayFigures
+from hetertrain.identity.known_brokers import KnownBrokers
 from hetertrain.logging import configure, get_logger
 from hetertrain.service import end_with_parent
 from hetertrain.storage.inbox import Inbox
@@ -43,9 +44,16 @@ class GatewaySettings(EdgeSettings):
 
     is_prompt: ClassVar[bool] = True
 
+    is_as_told: bool = True
+    """Whether the cell reaches the cloud's broker at the advertised address."""
+
+    def follows_broker(self, known: KnownBrokers) -> bool:  # noqa: ARG002
+        """Tell whether the cell's operator has left the address to the cloud."""
+        return self.is_as_told
+
     def south(self, north: mqtt.Endpoint, broker: EmbeddedBroker | None) -> mqtt.Endpoint:
         """Describe the cell's broker, whose certificate names its public address only."""
-        return replace(super().south(north, broker), checks_host=False)
+        return replace(super().south(north, broker), checks_host=False, ca_pem=None)
 
     def state(self) -> NodeState:
         """Return the gateway's first state; without a job there are no versions to follow."""

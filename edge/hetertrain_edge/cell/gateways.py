@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from hetertrain.identity.check_in import GATEWAYS_MAX, CellJob, GatewayFigures, Instructions
+from hetertrain.identity.known_brokers import brokers_file
 from hetertrain.logging import Logger
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellPresence, gateway_name
@@ -143,5 +144,6 @@ class Gateways:
             # A certificate without a folder may be a new one, which precedes its instructions.
             if folder.name not in known and folder.exists():
                 shutil.rmtree(folder, ignore_errors=True)
+                brokers_file(certificate).unlink(missing_ok=True)
                 certificate.unlink(missing_ok=True)
                 self._log.info("gateway_deleted", gateway=folder.name)

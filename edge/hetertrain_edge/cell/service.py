@@ -26,6 +26,8 @@ from hetertrain.identity.acl_folder import ACL_FILE, REVOCATIONS_FILE
 from hetertrain.identity.broker_renewal import CERTIFICATE_FILE
 from hetertrain.identity.check_in import Instructions, State
 from hetertrain.identity.enrolment import AUTHORITY_FILE, KEY_FILE
+from hetertrain.identity.enrolment import CERTIFICATE_FILE as OWN_CERTIFICATE_FILE
+from hetertrain.identity.known_brokers import brokers_file
 from hetertrain.identity.security import Verifier
 from hetertrain.link.held_orders import returned
 from hetertrain.logging import get_logger
@@ -177,6 +179,7 @@ class CellService:
             "broker_host": settings.broker_host or told.broker_host,
             "broker_port": settings.broker_port or told.broker_port,
             "broker_websocket_path": told.broker_websocket_path if is_as_told else None,
+            "is_as_told": is_as_told,
             "south_host": local_host(settings.listen_host),
             "south_port": settings.listen_port,
             "follow_link": False,  # A slow moment is load, and no reason for coarser models.
@@ -193,6 +196,9 @@ class CellService:
             "north": mqtt.Connection(north, (topics.CELLS,), lambda event: put(("north", event))),
             "south": mqtt.Connection(own.south(north, None), (), lambda e: put(("south", e))),
         }
+        # The gateway with this certificate writes the file beside it.
+        file = brokers_file(self._settings.directory / OWN_CERTIFICATE_FILE)
+        self._links["north"].search = own.broker_search(f"{own.node}-cell", file)
         for link in self._links.values():
             link.start()
 

@@ -83,7 +83,8 @@ def _run(arguments: argparse.Namespace) -> int:
         text = json.dumps(load.report(user), indent=2) if arguments.json else load.text(user)
         sys.stdout.write(f"{text}\n")
         return 0
-    check = BrokerCheck(settings.endpoint(user), user, cell, seconds)
+    endpoint = settings.endpoint(user)
+    check = BrokerCheck(endpoint, user, cell, seconds)
     with Console(stderr=True).status("") as status:
         results = check.run(lambda name: status.update(f"trying {name}"))
     if load is not None:
@@ -91,7 +92,7 @@ def _run(arguments: argparse.Namespace) -> int:
         sys.stderr.write(f"{load.text(user)}\n")
         with Console(stderr=True).status("") as status:
             results |= check.run_load(results, load.trials, lambda n: status.update(f"trying {n}"))
-    broker = f"{settings.broker_host}:{settings.broker_port}"
+    broker = f"{endpoint.host}:{endpoint.port}"
     notes = [] if load is None else broker_load.notes(results)
     if arguments.json:
         _print_json(broker, results, {} if load is None else load.report(user) | {"notes": notes})

@@ -14,20 +14,28 @@ import socket
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 
 import httpx2
 
-from hetertrain.doctor.run import BUSY, SECONDS_MAX, Check, Finding, failed, ok, skipped
-from hetertrain.errors import LinkError, SettingsError
+from hetertrain.doctor.run import BUSY, SECONDS_MAX, Check, Finding, failed, ok, skipped, warning
+from hetertrain.errors import HetertrainError, LinkError, SettingsError
+from hetertrain.identity.broker_search import fetch_address
+from hetertrain.identity.known_brokers import BrokerAddress
+from hetertrain.service import BrokerSettings
 from hetertrain.text import first_of
 from hetertrain.transport import mqtt
+from hetertrain.transport.dialer import Dialer
 from hetertrain.transport.endpoint import Endpoint, tls_context
+from hetertrain.transport.http_proxy import proxy_for
 from hetertrain.transport.link_error import RIGHTS_ADVICE, link_error
 from hetertrain.wire.events import Outgoing
 
 LAYERS = ("dns", "tcp", "tls", "websocket", "mqtt", "acl")
 LINK_SECONDS = SECONDS_MAX - 2
-"""For all layers together, so that a slow one can use what the others leave."""
+"""For MQTT's answers after the handshakes, unless those have shown that the link is slow."""
+NETWORK_SECONDS_MAX = 150.0
+"""For a whole check over a slow link. Each of its steps has a shorter deadline."""
 STOP_SECONDS = 0.5
 SILENCES = ("timed out", "does not answer", "ACK came")
 """Parts of the reasons that say only that an answer did not come in time."""
@@ -47,30 +55,33 @@ def link_check(
     def run() -> list[Finding]:
         try:
             return check_link(endpoint(), hears, says)
-        except SettingsError:
-            return []  # The key cannot be read: the certificate's check says so.
+        except SettingsError as error:
+            if "broker_ca_file" not in str(error):
+                return []  # The key cannot be read: the certificate's check says so.
+            return [*[skipped("tls comes first")] * 2, failed(str(error), "check broker_ca_file")]
 
     return Check(
         tuple(prefix + layer for layer in LAYERS),
         run,
-        SECONDS_MAX,
+        NETWORK_SECONDS_MAX,
         f"check the network, its name server and /etc/resolv.conf; {BUSY}",
     )
 
 
 def check_link(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]) -> list[Finding]:
     """Return what was found in each layer, up to the first that failed."""
-    host, path, addresses, fault = endpoint.host, endpoint.websocket_path, "", None
-    ends_at = time.monotonic() + LINK_SECONDS
+    host, path, fault, dialer = endpoint.host, endpoint.websocket_path, None, Dialer()
+    named = skipped("not needed: the proxy resolves the name")
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        addresses = first_of(sorted({str(item[4][0]) for item in found}), 4)
-        _try(endpoint, hears, says, ends_at)
+        named = _resolve(endpoint) or named
+        _try(endpoint, hears, says, dialer)
     except (LinkError, OSError, ValueError) as error:
         fault = link_error(error, endpoint)
     findings = [
-        ok(f"{host} is {addresses}"),
-        ok(f"{host}:{endpoint.port} accepts connections"),
+        named,
+        ok(
+            f"{host}:{endpoint.port} accepts connections" + " through the proxy" * dialer.uses_proxy
+        ),
         ok(f"the certificate is of {host}")
         if endpoint.ca_file
         else skipped("not used: tls_ca_file is not set"),
@@ -86,12 +97,56 @@ def check_link(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]
     if any(words in reason for words in SILENCES):
         advice += f"; {BUSY}"
     if fault.layer == "websocket":
-        reason += f"; the server answers {_web_status(endpoint, ends_at)}"
+        reason += f"; the server answers {_web_status(endpoint)}"
     return [*findings[: LAYERS.index(fault.layer)], failed(reason, advice)]
 
 
-def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...], ends_at: float) -> None:
-    """Connect, subscribe to each topic, and publish nothing on each, by monotonic ``ends_at``.
+def check_advertised(settings: BrokerSettings) -> Finding:
+    """Say that the API answers, and which broker it advertises if the settings name another."""
+    url, found = settings.control_url, f"{settings.control_url} answers"
+    if url is None or settings.tls_ca_file is None:
+        return ok(found)
+    known = settings.known_brokers()
+    try:
+        told, used = fetch_address(url, Path(settings.tls_ca_file)), settings.endpoint("doctor")
+    except (HetertrainError, OSError, ValueError) as error:
+        return ok(f"{found}; its broker's address was not compared: {error}")
+    own, learns = BrokerAddress.of(used), "the running node fetches it once it loses its broker"
+    if told.place != own.place:
+        found += f", and advertises the broker {told}, but this node uses {own}"
+        if settings.follows_broker(known):
+            return warning(found, f"{learns}; if it is wrong, check the cloud's advertised_host")
+        return ok(f"{found}, which its settings fix")
+    if told.ca not in (None, own.ca) and settings.broker_ca_file is None:
+        return warning(f"{found}, and advertises a new CA for the broker {told}", learns)
+    has_moved = (told.host, told.port) != (settings.broker_host, settings.broker_port)
+    return ok(found + f", and advertises the broker {told}, which this node follows" * has_moved)
+
+
+def _resolve(endpoint: Endpoint) -> Finding | None:
+    """Name a host's addresses; None: this machine knows none, but has a proxy."""
+    try:
+        found = socket.getaddrinfo(endpoint.host, None, type=socket.SOCK_STREAM)
+    except socket.gaierror:
+        if proxy_for(endpoint.host, endpoint.port) is None:
+            raise
+        return None
+    return ok(f"{endpoint.host} is {first_of(sorted({str(item[4][0]) for item in found}), 4)}")
+
+
+def _next_event(events: queue.SimpleQueue[mqtt.Event], dialer: Dialer) -> mqtt.Event:
+    """Wait for an event, or raise ``queue.Empty``. A handshake fails by its own deadline."""
+    while True:
+        try:
+            return events.get(timeout=STOP_SECONDS)
+        except queue.Empty:
+            now = time.monotonic()
+            if now >= dialer.connected_at + LINK_SECONDS and not dialer.is_under_way(now):
+                raise
+
+
+def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...], dialer: Dialer) -> None:
+    """Connect, subscribe to each topic, and publish nothing on each.
 
     Raises:
         LinkError: that failed.
@@ -100,6 +155,7 @@ def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...], ends
     client_id = f"{endpoint.client_id}-doctor-{secrets.token_hex(4)}"
     endpoint = replace(endpoint, client_id=client_id)
     connection = mqtt.Connection(endpoint, hears, events.put)
+    connection.dialer = dialer
     tries = tuple(Outgoing(topic, b"", token=i) for i, topic in enumerate(says))
     waiting: set[int | None] = set(range(len(says)))
     denied: list[str] = []
@@ -109,7 +165,7 @@ def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...], ends
     connection.start()
     try:
         while waiting:
-            match events.get(timeout=max(0.0, ends_at - time.monotonic())):
+            match _next_event(events, dialer):
                 case mqtt.Connected():
                     late = LinkError("acl", "no PUBACK came", "check the broker's log")
                     connection.publish(tries)
@@ -131,15 +187,18 @@ def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...], ends
         raise LinkError("acl", "we may not " + "; ".join(denied), RIGHTS_ADVICE)
 
 
-def _web_status(endpoint: Endpoint, ends_at: float) -> str:
+def _web_status(endpoint: Endpoint) -> str:
     """Return what a web server says at the path where MQTT was expected."""
     context = tls_context(endpoint)
     scheme = "http" if context is None else "https"
     url = f"{scheme}://{endpoint.host}:{endpoint.port}{endpoint.websocket_path}"
     try:
+        may_proxy = proxy_for(endpoint.host, endpoint.port) is not None
         response = httpx2.get(
-            url, verify=context or True, timeout=max(STOP_SECONDS, ends_at - time.monotonic())
+            url, verify=context or True, timeout=LINK_SECONDS, trust_env=may_proxy
         )
+    except (httpx2.InvalidURL, ValueError):  # Their texts can quote a proxy's password.
+        return "nothing, because its URL or the proxy's is malformed"
     except httpx2.HTTPError as error:
         return str(error) or type(error).__name__
     return f"{response.status_code} {response.reason_phrase}"

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import socket
 import ssl
 import threading
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
+from hetertrain.errors import LinkError
+from hetertrain.transport.dialer import Dialer, Open
 from hetertrain.transport.endpoint import Endpoint
 
-HANDSHAKE_SECONDS = 10.0
 CALM_SECONDS, URGENT_SECONDS = 600.0, 15.0
 URGENT = timedelta(days=14)
 """With less left there is an alert, which is to end soon after its cause."""
@@ -46,9 +46,10 @@ class CertificateWatch(threading.Thread):
                 expires_at = presented_expiry(self._endpoint)
                 self.presented = Presented(expires_at)
                 is_calm = expires_at > datetime.now(UTC) + URGENT
-            except (OSError, ValueError) as error:
+            except (LinkError, OSError, ValueError) as error:
                 where = f"{self._endpoint.host}:{self._endpoint.port}"
-                self.presented = Presented(self.presented.expires_at, f"{where}: {error}")
+                text = str(error) if where in str(error) else f"{where}: {error}"
+                self.presented = Presented(self.presented.expires_at, text)
                 is_calm = False
             self._stopping.wait(CALM_SECONDS if is_calm else URGENT_SECONDS)
 
@@ -57,7 +58,8 @@ def presented_expiry(endpoint: Endpoint) -> datetime:
     """Return when the certificate that a broker presents expires.
 
     Raises:
-        OSError: there was no handshake.
+        LinkError: there was no handshake.
+        OSError: our own certificate cannot be read.
         ValueError: the certificate is malformed.
     """
     from cryptography import x509  # A gateway without TLS never loads it.
@@ -67,9 +69,10 @@ def presented_expiry(endpoint: Endpoint) -> datetime:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if endpoint.certificate_file is not None:
         context.load_cert_chain(endpoint.certificate_file, endpoint.key_file)
-    with (
-        socket.create_connection((endpoint.host, endpoint.port), HANDSHAKE_SECONDS) as raw,
-        context.wrap_socket(raw, server_hostname=endpoint.host) as secured,
-    ):
-        der = secured.getpeercert(binary_form=True) or b""
+
+    def read(open_socket: Open) -> bytes:
+        with open_socket() as raw, context.wrap_socket(raw, server_hostname=endpoint.host) as tls:
+            return tls.getpeercert(binary_form=True) or b""
+
+    der = Dialer().connect(endpoint, read)
     return x509.load_der_x509_certificate(der).not_valid_after_utc

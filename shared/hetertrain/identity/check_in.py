@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field
 
 from hetertrain.core.messages import Count, Digest, Name, Text
 from hetertrain.identity.acl_folder import AclFiles
+from hetertrain.identity.known_brokers import BrokerCa
 from hetertrain.wire.cells import HOST_PATTERN
 
 CHECK_IN_SECONDS = 5.0
@@ -65,5 +66,6 @@ class Instructions(BaseModel):
     broker_host: str = Field(min_length=1, max_length=253, description="the cloud's broker")
     broker_port: Annotated[int, Field(ge=1, le=65535)]
     broker_websocket_path: Text | None
+    broker_ca: BrokerCa | None = Field(None, description="PEM, of that broker's own CA, if any")
     certificate: Pem = Field(description="PEM, of the cell's broker")
     rights: AclFiles | None = Field(description="of the cell's broker; null: no change")

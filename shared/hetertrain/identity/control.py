@@ -23,6 +23,7 @@ import httpx2
 from hetertrain.errors import ControlError, SettingsError
 from hetertrain.identity.issued import pinned_authority
 from hetertrain.storage.files import reserved_temporary, write_whole
+from hetertrain.transport.http_proxy import URL_ADVICE, is_loopback
 from hetertrain.url_paths import check_path, url_path
 
 STORED_BYTES_PER_SECOND = 1 << 20
@@ -58,9 +59,8 @@ class ControlClient:
         self.url = url.rstrip("/")
         context = ssl.create_default_context(cadata=authority_pem)
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
-        self._http = httpx2.Client(
-            base_url=self.url, verify=context, headers=headers, timeout=timeout_seconds
-        )
+        self._http = http_client(self.url, context, timeout_seconds)
+        self._http.headers.update(headers)
 
     def __enter__(self) -> ControlClient:
         return self
@@ -90,10 +90,11 @@ class ControlClient:
         self, path: str, body: object, bytes_max: int = ANSWER_BYTES_MAX
     ) -> dict[str, Any]:
         """Post something for a node, which does not trust the answer: that must be a JSON object
-        of ``bytes_max`` at most. See ``get``.
+        of ``bytes_max`` at most. Without a ``body``, it only reads. See ``get``.
         """
         try:
-            return _bounded(self._http, "POST", _api_path(path), body, bytes_max)
+            method = "GET" if body is None else "POST"
+            return _bounded(self._http, method, _api_path(path), body, bytes_max)
         except httpx2.HTTPError as error:
             raise _unreachable(self.url, error) from error
 
@@ -171,6 +172,25 @@ class ControlClient:
         return response
 
 
+def http_client(
+    url: str, context: ssl.SSLContext, timeout_seconds: float = TIMEOUT_SECONDS
+) -> httpx2.Client:
+    """Return a client for a server. It uses the environment's proxy, except for this machine.
+
+    Raises:
+        SettingsError: a proxy's URL is malformed.
+    """
+    base = httpx2.URL(url)
+    may_proxy = not is_loopback(base.host)
+    try:
+        return httpx2.Client(
+            base_url=base, verify=context, timeout=timeout_seconds, trust_env=may_proxy
+        )
+    except (httpx2.InvalidURL, ValueError, ImportError):  # Their texts can quote a password.
+        variables = "HTTPS_PROXY, HTTP_PROXY, ALL_PROXY or NO_PROXY"
+        raise SettingsError(f"cannot use {variables}: for a proxy, {URL_ADVICE}") from None
+
+
 def _api_path(path: str) -> str:
     check_path(path)
     return PREFIX + path
@@ -207,7 +227,7 @@ def fetch_authority(url: str, expected: str) -> str:
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
-        with httpx2.Client(base_url=url, verify=context, timeout=TIMEOUT_SECONDS) as http:
+        with http_client(url, context) as http:
             pem = str(_bounded(http, "GET", f"{PREFIX}/authority")["certificate"])
     except (httpx2.HTTPError, ControlError, ValueError, KeyError) as error:
         raise _unreachable(url, error) from error
@@ -237,7 +257,10 @@ def _bounded(
 
 
 def _unreachable(url: str, error: Exception) -> ControlError:
-    return ControlError("control_unreachable", f"{url}: {type(error).__name__}: {error}")
+    text = f"{url}: {type(error).__name__}: {error}"
+    if isinstance(error, httpx2.ProxyError):
+        text += "; check the credentials in HTTPS_PROXY, and that the proxy allows this address"
+    return ControlError("control_unreachable", text)
 
 
 def _refusal(response: httpx2.Response) -> ControlError:

@@ -36,9 +36,11 @@ from hetertrain.identity.issued import (
     Enrolment,
     holder_names,
     to_pem,
+    verify_address,
     verify_enrolment,
     verify_renewal,
 )
+from hetertrain.identity.known_brokers import BrokerAddress, KnownBrokers, brokers_file
 from hetertrain.identity.security import (
     KeyStore,
     load_or_make_key,
@@ -252,20 +254,6 @@ def write_enrolment(
         set_aside(directory, [AUTHORITY_FILE, CERTIFICATE_FILE])  # They are of another authority.
     write_private(trusted, authority)
     write_private(directory / CERTIFICATE_FILE, enrolment.certificate.encode())
-    given: dict[str, str | int | None] = {
-        "control_url": url,
-        "broker_host": broker.host,
-        "broker_port": broker.port,
-        "broker_websocket_path": broker.websocket_path,
-    }
-    files = {
-        "authority_file": AUTHORITY_FILE,
-        "tls_ca_file": AUTHORITY_FILE,
-        "tls_certificate_file": CERTIFICATE_FILE,
-        "tls_key_file": KEY_FILE,
-    }
-    for key, name in files.items():
-        given[key] = str(directory / name) if broker.is_tls else None
 
     settings = directory / SETTINGS_FILE
     document = _read_document(settings)
@@ -273,11 +261,7 @@ def write_enrolment(
     common.setdefault("state_directory", str(directory / "state"))
     if chosen is not None:
         common["job"] = chosen
-    for key, value in given.items():
-        if value is None:
-            common.pop(key, None)
-        else:
-            common[key] = value
+    _set_connection(common, directory, url, broker)
     own = document.setdefault(enrolment.role, {})
     is_new_vehicle = "node" not in own and is_vehicle
     given_before = {*common, *own}
@@ -295,8 +279,42 @@ def write_enrolment(
     if fleet_key is not None and is_vehicle:
         own["fleet_key"] = fleet_key
     write_private(settings, document.as_string().encode())
+    if broker.is_tls:
+        known = KnownBrokers(enrolled=broker.place, advertised=broker, working=broker)
+        rewrite(brokers_file(directory / CERTIFICATE_FILE), known.model_dump_json())
     data = _data_directory({**common, **own}) if is_vehicle else None
     return Enrolled(enrolment.node, jobs, settings, data, earlier)
+
+
+def _set_connection(
+    common: dict[str, Any], directory: Path, url: str, broker: BrokerAddress
+) -> None:
+    """Put the addresses and the credential's files into the table ``common``."""
+    given: dict[str, str | int | None] = {
+        "control_url": url,
+        "broker_host": broker.host,
+        "broker_port": broker.port,
+        "broker_websocket_path": broker.websocket_path,
+    }
+    files = {
+        "authority_file": AUTHORITY_FILE,
+        "tls_ca_file": AUTHORITY_FILE,
+        "tls_certificate_file": CERTIFICATE_FILE,
+        "tls_key_file": KEY_FILE,
+    }
+    for key, name in files.items():
+        given[key] = str(directory / name) if broker.is_tls else None
+    if common.get("tls_ca_file") not in (
+        None,
+        common.get("authority_file"),
+        str(directory / AUTHORITY_FILE),
+    ):
+        del given["tls_ca_file"]  # No enrolment has written it.
+    for key, value in given.items():
+        if value is None:
+            common.pop(key, None)
+        else:
+            common[key] = value
 
 
 def _data_directory(settings: Mapping[str, Any]) -> Path:
@@ -317,8 +335,11 @@ def _read_document(path: Path) -> TOMLDocument:
         raise SettingsError(f"cannot read the settings {path}: {error}") from error
 
 
-def renew(*, url: str, key_file: Path, certificate_file: Path, authority_file: Path) -> None:
-    """Get a new certificate for the enrolled key, in place of the old one.
+def renew(
+    *, url: str, key_file: Path, certificate_file: Path, authority_file: Path
+) -> BrokerAddress:
+    """Get a new certificate for the enrolled key, in place of the old one. Store and return the
+    broker's address, which comes with it.
 
     Raises:
         ControlError: it is refused, or nobody answers.
@@ -334,6 +355,20 @@ def renew(*, url: str, key_file: Path, certificate_file: Path, authority_file: P
     with ControlClient(url, authority_pem=pem) as client:
         answer = client.request_as_node("/renewals", {"request": request})
     install_renewal(answer, certificate_file, authority_file)
+    address = verify_address(answer.get("broker"))
+    note_advertised(address, certificate_file)
+    return address
+
+
+def note_advertised(address: BrokerAddress, certificate_file: Path) -> None:
+    """Store the broker's address for the node with this certificate, unless it is known.
+
+    Raises:
+        StoreError: it cannot be written.
+    """
+    known = KnownBrokers.read(file := brokers_file(certificate_file))
+    if known.told(address) != known:
+        rewrite(file, known.told(address).model_dump_json())
 
 
 def install_renewal(
@@ -430,12 +465,12 @@ class Renewer(threading.Thread):
         problem = error.problem if isinstance(error, ControlError) else ""
         if problem == "node_refused":
             return REFUSED_CHECK_SECONDS
-        is_offline = problem == "control_unreachable" and not _is_of_tls(error)
+        is_offline = problem == "control_unreachable" and not is_of_tls(error)
         ceilings = (CHECK_SECONDS, RETRY_SECONDS_MAX, OFFLINE_SECONDS_MAX)
         return retry_seconds(self._num_failed, 2.0, ceilings[is_offline + self._is_expired])
 
 
-def _is_of_tls(error: BaseException) -> bool:
+def is_of_tls(error: BaseException) -> bool:
     """Tell whether a handshake failed, which costs kilobytes."""
     cause = error.__cause__ or error.__context__
-    return isinstance(error, ssl.SSLError) or (cause is not None and _is_of_tls(cause))
+    return isinstance(error, ssl.SSLError) or (cause is not None and is_of_tls(cause))

@@ -8,29 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, ValidationError
 
-from hetertrain.core.messages import Name, Text
+from hetertrain.core.messages import Name
 from hetertrain.errors import CredentialError
+from hetertrain.identity.known_brokers import BrokerAddress
 from hetertrain.identity.security import certified_role, is_issued_by
 
 AUTHORITY_NAME = "Heter-Train fleet authority"
 """The common name of a fleet CA that the cloud has created itself."""
-
-
-class BrokerAddress(BaseModel, frozen=True, defer_build=True):
-    """Where a node finds its broker. The cloud chooses this."""
-
-    host: Annotated[str, Field(min_length=1, max_length=253)]
-    port: Annotated[int, Field(ge=1, le=65535)]
-    is_tls: bool
-    websocket_path: Text | None
 
 
 class Enrolment(BaseModel, frozen=True, defer_build=True):
@@ -85,9 +77,7 @@ def verify_enrolment(
     try:
         found = Enrolment.model_validate(answer)
     except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(map(str, first["loc"]))
-        raise CredentialError(f"the enrolment is malformed: {where}: {first['msg']}") from error
+        raise _malformed("the enrolment", error) from error
     authority = pinned_authority(found.authority, fingerprint)
     certificate = _issued_to(key, found.certificate, [_parse(authority)])
     if found.node != node or holder_names(certificate) != {node}:
@@ -116,6 +106,18 @@ def verify_renewal(
     return Renewal(certificate, [authority if _extends(authority, ca) else ca for ca in trusted])
 
 
+def verify_address(answer: object) -> BrokerAddress:
+    """Return a broker's address.
+
+    Raises:
+        CredentialError: it is malformed.
+    """
+    try:
+        return BrokerAddress.model_validate(answer)
+    except ValidationError as error:
+        raise _malformed("the broker's address", error) from error
+
+
 def holder_names(certificate: x509.Certificate) -> set[str]:
     """Return the hosts in a server's certificate, or the name in a node's."""
     for extension in certificate.extensions:
@@ -128,6 +130,12 @@ def holder_names(certificate: x509.Certificate) -> set[str]:
 def to_pem(*certificates: x509.Certificate) -> str:
     """Return the PEM text of exactly these certificates."""
     return "".join(each.public_bytes(Encoding.PEM).decode() for each in certificates)
+
+
+def _malformed(what: str, error: ValidationError) -> CredentialError:
+    first = error.errors()[0]
+    where = ".".join(map(str, first["loc"]))
+    return CredentialError(f"{what} is malformed: {where}: {first['msg']}")
 
 
 def _parse(pem: object) -> x509.Certificate:

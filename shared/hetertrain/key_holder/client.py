@@ -39,6 +39,7 @@ from hetertrain.privacy.reports import (
     read_answer,
 )
 from hetertrain.text import printable
+from hetertrain.transport.http_proxy import is_loopback
 from hetertrain.url_paths import url_path
 
 TIMEOUT_SECONDS = 20.0
@@ -179,7 +180,8 @@ class KeyHolderClient:
         timeout = httpx2.Timeout(self._timeout_seconds, read=seconds)
         request.extensions["timeout"] = timeout.as_dict()
         try:
-            with httpx2.Client(verify=context) as http:
+            may_proxy = not is_loopback(request.url.host)
+            with httpx2.Client(verify=context, trust_env=may_proxy) as http:
                 response = http.send(request, stream=True)
                 for chunk in response.iter_raw():
                     content += chunk

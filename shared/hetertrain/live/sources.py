@@ -177,6 +177,7 @@ class MqttSource:
             port=parts.port or 1883,
             client_id=f"hetertrain-signals-{secrets.token_hex(8)}",
             ca_file=ca_file,
+            is_local=True,
         )
         self._connection: _WatchedConnection | None = None
 

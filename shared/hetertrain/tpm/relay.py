@@ -40,7 +40,7 @@ class Relay:
     def shake_hands(self) -> ssl.SSLSocket:
         """Verify the server, and prove that this machine has the key."""
         order = self._order
-        context = ssl.create_default_context(cafile=order["ca_file"])
+        context = ssl.create_default_context(cafile=order["ca_file"], cadata=order.get("ca_pem"))
         context.check_hostname = order["checks_host"]
         self.is_using_tpm = True
         self._load_provider()

@@ -20,7 +20,7 @@ from hetertrain.tpm.key import sign
 
 SYSTEM_PYTHON = "/usr/bin/python3"
 """It uses the OpenSSL for which the provider was installed. Other builds often bring their own."""
-NETWORK_SECONDS = 10.0
+NETWORK_SECONDS = 30.0
 """For the handshake of a socket that has no timeout."""
 END_SECONDS = 2.0
 UNREAD_BYTES = 1 << 13
@@ -35,13 +35,17 @@ class TpmContext(ssl.SSLContext):
     """A client's context for paho. It uses the TPM only once a socket shakes hands."""
 
     files: dict[str, str]
+    ca_pem: str | None
 
     @classmethod
-    def of(cls, ca_file: str, certificate_file: str, key_file: str) -> TpmContext:
+    def of(
+        cls, ca_file: str, certificate_file: str, key_file: str, ca_pem: str | None = None
+    ) -> TpmContext:
         """Return a context that trusts a CA, and presents a certificate whose key is in the TPM."""
         context = cls(ssl.PROTOCOL_TLS_CLIENT)
         files = {"ca_file": ca_file, "certificate_file": certificate_file, "key_file": key_file}
         context.files = {name: str(Path(file).absolute()) for name, file in files.items()}
+        context.ca_pem = ca_pem
         return context
 
     def wrap_socket(  # type: ignore[override]  # paho and httpx use no more of an SSLSocket
@@ -49,7 +53,7 @@ class TpmContext(ssl.SSLContext):
     ) -> RelayedSocket:
         """Hand a connected socket over to a new relay, and return the socket to use instead."""
         order = {"host": server_hostname, "checks_host": self.check_hostname, **self.files}
-        relayed = RelayedSocket(sock, order)
+        relayed = RelayedSocket(sock, order | {"ca_pem": self.ca_pem})
         if do_handshake_on_connect:
             relayed.do_handshake()
         return relayed

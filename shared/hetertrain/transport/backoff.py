@@ -40,6 +40,10 @@ class Backoff:
         """Our credential is not good for anything there."""
         self._num_refused += 1
 
+    def forget_refusals(self) -> None:
+        """Another broker is worth trying, which has not refused us."""
+        self._num_refused = 0
+
     def stands(self) -> None:
         """All that we need of the broker is there."""
         self._num_refused, self._stood = 0, True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 SESSION_EXPIRY_SECONDS = 0
@@ -24,6 +24,8 @@ class Endpoint:
     password: str | None = None
     ca_file: str | None = None
     """PEM file of the CA; set: TLS."""
+    ca_pem: str | None = field(default=None, repr=False)
+    """The certificates of the broker's own CA, which are trusted besides ``ca_file``."""
     certificate_file: str | None = None
     key_file: str | None = None
     session_seconds: int = SESSION_EXPIRY_SECONDS
@@ -36,6 +38,8 @@ class Endpoint:
     """False: any certificate of the CA will do, as for a broker that we run on this machine."""
     is_prompt: bool = False
     """A whole job waits for this connection: try often while the broker is away."""
+    is_local: bool = False
+    """The broker is inside the vehicle, so no proxy is tried."""
 
 
 def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:
@@ -48,7 +52,7 @@ def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:
     if ca and certificate and key and is_in_tpm(key):
         from hetertrain.tpm.tls import TpmContext
 
-        relayed = TpmContext.of(ca, certificate, key)
+        relayed = TpmContext.of(ca, certificate, key, endpoint.ca_pem)
         relayed.check_hostname = endpoint.checks_host
         return relayed
     context = trust_of(endpoint)
@@ -69,6 +73,6 @@ def trust_of(endpoint: Endpoint) -> ssl.SSLContext | None:
     """Return whom a connection trusts, and no certificate of ours; None: it is without TLS."""
     if endpoint.ca_file is None:
         return None
-    context = ssl.create_default_context(cafile=endpoint.ca_file)
+    context = ssl.create_default_context(cafile=endpoint.ca_file, cadata=endpoint.ca_pem)
     context.check_hostname = endpoint.checks_host
     return context

@@ -54,8 +54,8 @@ def link_error(error: Exception, endpoint: Endpoint) -> LinkError:
             return LinkError("tls", text, f"is {where} the broker's TLS port?")
         case TimeoutError():
             advice = (
-                "is the broker's machine up? Look for a firewall; port 443 with "
-                "broker_websocket_path passes most of them"
+                "is the broker's machine up? Look for a firewall; MQTT can pass one through "
+                "HTTPS_PROXY, or on port 443 (docs/how-to/network.md)"
             )
             return LinkError("tcp", f"{where} does not answer", advice)
     return LinkError("tcp", f"{where}: {text}", "check broker_port, and that the broker runs")
@@ -95,5 +95,8 @@ def _verify_advice(code: int, endpoint: Endpoint) -> str:
     if code in _OTHER_NAME:
         return f"the broker's certificate is not for {endpoint.host}: check broker_host"
     if code in _UNKNOWN:
-        return f"{endpoint.ca_file} is not of the broker's authority: check tls_ca_file"
+        return (
+            f"{endpoint.ca_file} is not of the broker's authority: check tls_ca_file, or the "
+            "cloud's broker_ca_file if the broker has its own CA"
+        )
     return "check tls_ca_file, and whether this is the right broker"

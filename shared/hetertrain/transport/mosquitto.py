@@ -18,6 +18,7 @@ from pathlib import Path
 from hetertrain.child_process import ChildProcess, Program
 from hetertrain.errors import HetertrainError, SettingsError, StoreError, TransportError
 from hetertrain.logging import get_logger
+from hetertrain.transport import apparmor
 from hetertrain.transport.endpoint import Endpoint
 from hetertrain.transport.offline_sessions import OfflineSessions
 from hetertrain.transport.reload import Reload
@@ -195,13 +196,15 @@ class Mosquitto(ChildProcess[Program]):
             start_new_session=True,  # After Ctrl-C it must outlast its clients.
             preexec_fn=lambda: prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM, 0, 0, 0),
         )
-        said, is_decided = deque[str](maxlen=3), threading.Event()
+        said, is_decided = deque[str](maxlen=8), threading.Event()
         arguments = (process, self._sessions, said, is_decided)
         threading.Thread(target=self._relay, args=arguments, name="broker-log", daemon=True).start()
         is_decided.wait(START_SECONDS)
         if not any(map(_says_running, tuple(said))):
             process.kill()
             process.wait()
+            if advice := apparmor.remedy(text := " ".join(said), self._folder, options):
+                raise TransportError(f"Mosquitto cannot read its files: {text} {advice}")
             raise TransportError(
                 f"Mosquitto did not start on {self._host}:{self._port} (see --listen-host and "
                 f"{self._port_flag}): {' '.join(said) or 'it said nothing'}"

@@ -36,6 +36,7 @@ from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import LinkError
 from hetertrain.transport.backoff import SETTLED_SECONDS, Backoff
 from hetertrain.transport.dialect import STANDARD, dialect_of
+from hetertrain.transport.dialer import HANDSHAKE_SECONDS, Dialer, Open
 from hetertrain.transport.endpoint import KEEPALIVE_SECONDS, tls_context, trust_of
 from hetertrain.transport.endpoint import Endpoint as Endpoint
 from hetertrain.transport.frame_queue import FrameQueue
@@ -48,6 +49,7 @@ from hetertrain.transport.link_error import (
     revoked,
     unanswered,
 )
+from hetertrain.transport.search import Failure, Search
 from hetertrain.transport.suspects import Suspects
 from hetertrain.wire.events import Outgoing
 
@@ -136,7 +138,7 @@ Event = Connected | Disconnected | Received | Delivered | Denied
 class Guard(Protocol):
     """Tells whether another process uses our client id, as ``transport.single_instance`` does."""
 
-    def has_owner(self, stopping: threading.Event) -> bool:
+    def has_owner(self, endpoint: Endpoint, dialer: Dialer, stopping: threading.Event) -> bool:
         """Return it, before long or when ``stopping``; raise LinkError where it cannot be known."""
 
 
@@ -156,7 +158,13 @@ class Connection(threading.Thread):
         self.bytes_down = 0
         self.return_seconds = 0.0
         """A session that broke is made again at random within this time: its owner sets it."""
-        self._endpoint = endpoint
+        self.dialer = Dialer()
+        self.search: Search | None = None
+        """Chooses the broker for each attempt. The owner may set it and ``dialer`` before the
+        start, so that they outlive this connection."""
+        self._endpoint = self._wanted = endpoint
+        self._error: LinkError | None = None
+        """Why the last attempt failed, where that is known."""
         self._claim = claim
         self.packet_bytes_max: int | None = None
         """The largest packet that the broker takes; None: it does not say, or was not reached."""
@@ -201,6 +209,20 @@ class Connection(threading.Thread):
     def window(self) -> int:
         """How many frames may be unacknowledged at the broker that answered last."""
         return self._window
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The broker of the last attempt."""
+        return self._endpoint
+
+    @property
+    def _is_moving(self) -> bool:
+        return self._wanted is not self._endpoint and self._wanted != self._endpoint
+
+    def move_to(self, endpoint: Endpoint) -> None:
+        """Use this broker from now on, and leave any other; any thread may call it."""
+        self._wanted = endpoint
+        self._wake()
 
     def publish(self, outgoing: tuple[Outgoing, ...]) -> None:
         """Queue frames; any thread may call it. Never blocks."""
@@ -252,6 +274,9 @@ class Connection(threading.Thread):
                     self._serve()
                     if self._is_ready:  # Its certificate was not why it ended.
                         certificate = self._certificate_stamp()
+                if not (self._stopping.is_set() or self._is_taken_over):
+                    self.dialer.hang_up()
+                    self._search_on()
                 self._back_off(certificate)
             if self._is_aborted:
                 if (raw := self._client.socket()) is not None:
@@ -285,6 +310,8 @@ class Connection(threading.Thread):
         client.max_inflight_messages_set(INFLIGHT_MAX)
         if will is not None:
             client.will_set(self.dialect.to_broker(will.topic), will.frame, 1, will.retain)
+        client.connect_timeout = HANDSHAKE_SECONDS
+        client.on_socket_open = self._opened
         client.on_connect = self._connected
         client.on_subscribe = self._subscribed
         client.on_unsubscribe = self._unsubscribed
@@ -299,21 +326,21 @@ class Connection(threading.Thread):
         return tls_context(self._endpoint)
 
     def _connect(self) -> bool:
+        is_repeated = self._respells_will
         self._is_revoked = self._is_answered = self._respells_will = False
+        if self.search is not None and not is_repeated:
+            self._wanted = self.search.choose()
+        self._endpoint, self._error, claim = self._wanted, None, self._claim
         try:
             # A new client each time: certificates may have been renewed, and an old one would
             # repeat its frames regardless of the limits that the broker has now.
             self._client = self._build_client(self._tls_context())
-            if self._claim is not None and self._claim.has_owner(self._stopping):
+            if claim is not None and claim.has_owner(self._endpoint, self.dialer, self._stopping):
                 self._refuse()
                 return False
-            self._client.connect(
-                self._endpoint.host,
-                self._endpoint.port,
-                keepalive=KEEPALIVE_SECONDS + bool(self._endpoint.session_seconds),
-                clean_start=not self._endpoint.keeps_session,
-                properties=_expiry(self._endpoint.session_seconds),
-            )
+            if self._stopping.is_set():
+                return False
+            self.dialer.connect(self._endpoint, self._shake_hands, self._stopping)
         except (LinkError, OSError, ValueError) as error:
             self._fail(link_error(error, self._endpoint))
             return False
@@ -323,8 +350,40 @@ class Connection(threading.Thread):
             _tcp(raw).setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return True
 
+    def _shake_hands(self, open_socket: Open) -> None:
+        # paho has no public way to take a socket.
+        self._client._create_socket_connection = open_socket  # type: ignore[method-assign]
+        self._client.connect(
+            self._endpoint.host,
+            self._endpoint.port,
+            keepalive=KEEPALIVE_SECONDS + bool(self._endpoint.session_seconds),
+            clean_start=not self._endpoint.keeps_session,
+            properties=_expiry(self._endpoint.session_seconds),
+        )
+
+    def _opened(self, _client: Any, _data: Any, raw: Any) -> None:
+        """Send no CONNECT after a handshake that outlasted ``stop``: it would end the session of
+        the connection that has replaced this one.
+        """
+        if self._stopping.is_set():
+            raw.close()
+            self._client = self._build_client(None)
+            raise ConnectionAbortedError("stopped")
+
+    def _search_on(self) -> None:
+        """Report a failed attempt to the search, which may find another broker."""
+        if self.search is None or self._is_ready or self._respells_will:
+            return
+        found = self.search.failed(Failure(self._endpoint, self._error, self.return_seconds))
+        self.bytes_down += found.num_bytes
+        if found.has_news:
+            self._backoff = Backoff(is_prompt=self._endpoint.is_prompt)
+        elif not found.do_all_refuse:
+            self._backoff.forget_refusals()
+
     def _fail(self, error: LinkError) -> None:
         """Say why there is no connection."""
+        self._error = error
         if error.is_refusal:
             self._backoff.refused()
         self._on_event(Disconnected(error.reason, error=error))
@@ -344,18 +403,23 @@ class Connection(threading.Thread):
 
     def _serve(self) -> None:
         """Read, write and keep alive until the connection ends or we stop."""
+        # paho would count the handshakes against the time for the CONNACK.
+        answer_by = time.monotonic() + KEEPALIVE_SECONDS
         with selectors.DefaultSelector() as selector:
             selector.register(self._wake_read, selectors.EVENT_READ)
             while not self._stopping.is_set():
                 self._is_handing_over = True
                 self._hand_over()
                 self._is_handing_over = False
+                if self._is_moving:
+                    self._client.disconnect()
                 # Handing over may write, and find the connection broken.
                 raw = self._client.socket()
                 if raw is None:
                     return
                 self._wait(selector, raw)
-                if self._client.loop_misc() != paho.MQTT_ERR_SUCCESS:
+                is_timed = self._is_answered or time.monotonic() >= answer_by
+                if is_timed and self._client.loop_misc() != paho.MQTT_ERR_SUCCESS:
                     return
 
     def _wait(self, selector: selectors.BaseSelector, raw: Any) -> None:
@@ -440,7 +504,7 @@ class Connection(threading.Thread):
         """Wait before the next try, unless the ``certificate`` of the last one is replaced."""
         until = self._note_break()
         while (left := until - time.monotonic()) > 0 and certificate == self._certificate_stamp():
-            if self._stopping.wait(min(left, RENEWED_POLL_SECONDS)):
+            if self._stopping.wait(min(left, RENEWED_POLL_SECONDS)) or self._is_moving:
                 return
 
     def _logged(self, _client: Any, _data: Any, _level: int, text: str) -> None:
@@ -538,6 +602,8 @@ class Connection(threading.Thread):
         self._is_ready = True
         self._ready_at = time.monotonic()
         self._backoff.stands()
+        if self.search is not None:
+            self.search.connected(self._endpoint)
         self._on_event(Connected(self.packet_bytes_max))
 
     def _disconnected(

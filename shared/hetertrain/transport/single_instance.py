@@ -16,13 +16,12 @@ from dataclasses import dataclass, field, replace
 
 from hetertrain.errors import LinkError
 from hetertrain.transport import mqtt
-from hetertrain.transport.endpoint import is_in_tpm
+from hetertrain.transport.dialer import Dialer
 from hetertrain.transport.link_error import RIGHTS_ADVICE
 from hetertrain.wire.events import Outgoing
 
-CONNECT_SECONDS = 10.0
-TPM_SECONDS = 30.0
-"""More for a key in a TPM, so that the connection itself can say that the TPM hangs."""
+CONNECT_SECONDS = 180.0
+"""Each step before the SUBACK has a shorter deadline of its own, whose error says more."""
 SETTLE_SECONDS = 0.3
 """A broker sends what is retained at once; where nothing came in this time, there is nothing."""
 POLL_SECONDS = 0.1
@@ -30,9 +29,10 @@ POLL_SECONDS = 0.1
 
 @dataclass(slots=True, kw_only=True)
 class SingleInstance:
-    """Where another process with the endpoint's client id would show that it lives."""
+    """Where another process with our client id would show that it lives."""
 
-    endpoint: mqtt.Endpoint
+    endpoint: mqtt.Endpoint | None = None
+    """Where to listen; None: at the broker that the connection is about to try."""
     topic: str
     seconds: float
     """How long its next sign of life may take."""
@@ -45,7 +45,7 @@ class SingleInstance:
     """Listen before each connection, not only before the first."""
     _is_granted: bool = field(default=False, init=False)
 
-    def has_owner(self, stopping: threading.Event) -> bool:
+    def has_owner(self, endpoint: mqtt.Endpoint, dialer: Dialer, stopping: threading.Event) -> bool:
         """Listen, until ``stopping``; return whether another process shows signs of life.
 
         Raises:
@@ -54,9 +54,11 @@ class SingleInstance:
         if self._is_granted and not self.is_repeated:
             return False
         events: queue.SimpleQueue[mqtt.Event] = queue.SimpleQueue()
-        client_id = f"{self.endpoint.client_id}-claim-{secrets.token_hex(4)}"
-        endpoint = replace(self.endpoint, client_id=client_id)
+        endpoint = self.endpoint or endpoint
+        client_id = f"{endpoint.client_id}-claim-{secrets.token_hex(4)}"
+        endpoint = replace(endpoint, client_id=client_id)
         listener = mqtt.Connection(endpoint, (self.topic,), events.put)
+        listener.dialer = dialer
         listener.start()
         try:
             is_owned = self._hears(listener, events, stopping)
@@ -76,8 +78,7 @@ class SingleInstance:
         stopping: threading.Event,
     ) -> bool:
         began = time.monotonic()
-        patience = CONNECT_SECONDS + TPM_SECONDS * is_in_tpm(self.endpoint.key_file)
-        ends_at, is_connected = began + patience, False
+        ends_at, is_connected = began + CONNECT_SECONDS, False
         probes = (Outgoing(self.probe, b""),) if self.probe else ()
         while not stopping.is_set() and (left := ends_at - time.monotonic()) > 0:
             try:
@@ -96,7 +97,7 @@ class SingleInstance:
                 case mqtt.Received(frame=frame, is_retained=is_retained) if self._is_sign(frame):
                     if not is_retained:
                         return True
-                    ends_at = began + self.seconds
+                    ends_at = began + max(self.seconds, 3 * listener.dialer.round_trip_seconds)
                     listener.publish(probes)
                 case mqtt.Denied(what, reason, is_fault=False):
                     reason = f"we must read {what} to see whether another process lives: {reason}"

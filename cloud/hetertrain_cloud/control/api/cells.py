@@ -85,6 +85,7 @@ def check_in(body: SignedCheckIn, plane: Plane) -> Instructions:
         broker_host=plane.advertised.host,
         broker_port=plane.advertised.port,
         broker_websocket_path=plane.advertised.websocket_path,
+        broker_ca=plane.advertised.ca,
         certificate=cells.broker_certificate(
             plane.authority, node, cell.host, said.broker_certificate, plane.now()
         ),

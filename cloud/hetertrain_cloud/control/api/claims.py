@@ -94,6 +94,7 @@ class BrokerShown(Body):
     port: int
     is_tls: bool
     websocket_path: str | None
+    ca: str | None = Field(None, description="PEM of the broker's own CA; trust it for MQTT only")
 
 
 class Enrolment(Body):
@@ -133,6 +134,14 @@ def show_authority(plane: Plane) -> Authority:
 def show_revocations(plane: Plane) -> Response:
     """Return the signed list of revoked certificates (RFC 5280)."""
     return Response(plane.revocations(), media_type="application/x-pem-file")
+
+
+@router.get("/broker")
+async def show_broker(plane: Plane) -> BrokerShown:
+    """Return the broker's address, for a node that has lost it. The answer needs no database, and
+    counts against no rate limit.
+    """
+    return BrokerShown.of(plane.advertised)
 
 
 @router.get("/claims", dependencies=[needs("claims:read")])

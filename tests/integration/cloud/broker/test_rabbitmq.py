@@ -21,6 +21,7 @@ from hetertrain.identity.security import load_or_make_key, utc_now
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain.service import first_state, node_claim
 from hetertrain.transport import mqtt, suspects
+from hetertrain.transport.dialer import Dialer
 from hetertrain.transport.endpoint import tls_context
 from hetertrain.transport.trial_client import TrialClient
 from hetertrain.wire import topics
@@ -129,7 +130,7 @@ def test_a_subscriber_that_leaves_fails_nobodys_publish(site: Site) -> None:
 
 def test_a_resting_node_is_noticed_without_retained_messages(site: Site) -> None:
     state = first_state(node="van.1", job="none", cell="cloud", tier="t1", role="vehicle")
-    claim = node_claim(Uplink(state, TIERS["t1"]), site.endpoint("van.1"))
+    claim = node_claim(Uplink(state, TIERS["t1"]))
     beat = Outgoing(topics.state("van.1", "none", "cloud"), pack(state), retain=True)
     is_ready = threading.Event()
 
@@ -141,7 +142,9 @@ def test_a_resting_node_is_noticed_without_retained_messages(site: Site) -> None
     resting.start()
     try:
         assert is_ready.wait(WAIT_SECONDS)
-        assert replace(claim, seconds=WAIT_SECONDS).has_owner(threading.Event())
+        assert replace(claim, seconds=WAIT_SECONDS).has_owner(
+            site.endpoint("van.1"), Dialer(), threading.Event()
+        )
     finally:
         resting.stop()
 

@@ -189,6 +189,7 @@ PUBLIC = {
     *("/healthz", "/readyz", "/api/v1/authority", "/api/v1/authority/revocations"),
     *(
         "/api/v1/bootstrap",
+        "/api/v1/broker",
         "/api/v1/sessions",
         "/api/v1/sso",
         "/api/v1/sso/sessions",

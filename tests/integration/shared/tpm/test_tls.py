@@ -24,6 +24,7 @@ from hetertrain_cloud.control.pki.authority import Authority, write_server
 from tests.support.processes.sandbox import run
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.ports import reserve_port
+from tests.support.servers.relays import HttpProxy, use_proxy
 from tests.support.servers.tpm import tpm, tpm_in_use
 from tests.support.servers.websocket_proxy import WebSocketProxy
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -103,6 +104,14 @@ def test_threads_shake_hands_at_the_same_time_and_exchange_large_frames(endpoint
         assert all(pool.map(lambda each: echoes(each, 1 << 20), endpoints))
 
 
+def test_a_broker_of_another_ca_is_reached_through_a_proxy(endpoint, tmp_path, monkeypatch):
+    other = Authority(tmp_path / "other", utc_now())
+    write_server(other, tmp_path, "broker", ("mqtt.invalid",), utc_now())
+    with broker(endpoint) as endpoint, HttpProxy(endpoint.port) as proxy:
+        use_proxy(monkeypatch, proxy.url)
+        assert echoes(replace(endpoint, host="mqtt.invalid", ca_pem=other.pem))
+
+
 @pytest.mark.parametrize("newest", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_mqtt_passes_over_websocket(endpoint, tmp_path, newest):
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=endpoint.ca_file)
@@ -163,7 +172,7 @@ def test_a_connection_outlasts_a_hanging_tpm_and_leaves_no_relay(tpm, endpoint, 
     with broker(endpoint) as endpoint:
         monkeypatch.setattr(tls.subprocess, "Popen", spy)
         with monkeypatch.context() as patch, tpm.hanging():
-            patch.setattr(commands, "COMMAND_SECONDS", -4.0)  # Of paho's five for a handshake.
+            patch.setattr(commands, "COMMAND_SECONDS", -29.0)  # Of the 30 for a handshake.
             assert "the TPM did not answer" in refusal(endpoint)[1]
         assert echoes(endpoint)
         wait_until(lambda: all(each.poll() is not None for each in relays), "the relays' end")

@@ -72,7 +72,7 @@ def test_a_check_that_breaks_is_a_finding() -> None:
     assert "ZeroDivisionError" in findings["disk"].found
 
 
-def test_a_doctor_waits_minutes_for_code_and_half_a_minute_for_the_rest() -> None:
+def test_a_doctor_waits_minutes_for_code_or_a_slow_link_and_half_a_minute_for_the_rest() -> None:
     common = {"job": "job", "node": "n0"}
     vehicle = vehicle_checks(VehicleSettings(task="a:B", **common))
     edge = edge_checks(EdgeSettings(south_port=9, **common))
@@ -80,7 +80,9 @@ def test_a_doctor_waits_minutes_for_code_and_half_a_minute_for_the_rest() -> Non
     for checks in (vehicle, edge):
         loading = [each for each in checks if each.layers[0] in ("task", "sandbox", "gpu")]
         assert all(600 <= each.seconds < 1800 for each in loading)
-        assert max(each.seconds for each in checks if each not in loading) + START_SECONDS < 30.0
+        local = [each for each in checks if each.layers[0] in ("disk", "certificate")]
+        assert max(each.seconds for each in local) + START_SECONDS < 30.0
+        assert all(60 < each.seconds < 180 for each in checks if each not in loading + local)
         assert all(each.seconds > TIMEOUT_SECONDS for each in checks), "as long as enrolment has"
         assert all("overloaded" in each.silence for each in checks if each not in loading)
         layers = {layer.removeprefix("south ") for each in checks for layer in each.layers}

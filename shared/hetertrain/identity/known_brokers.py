@@ -1,0 +1,139 @@
+"""What a node has been told about the cloud's broker, in one file beside its certificate.
+
+The settings file is the owner's, so only enrolment writes an address there. An address is stored
+together with its CA, and the file is replaced whole, so a power cut cannot separate them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Self
+
+from pydantic import AfterValidator, BaseModel, Field
+
+from hetertrain.config import read_text
+from hetertrain.core.messages import Text
+from hetertrain.errors import SettingsError
+from hetertrain.transport.endpoint import Endpoint
+
+CA_CHARACTERS_MAX = 16 << 10
+"""About ten certificates. Vehicles pay for them with each renewal."""
+Place = tuple[str, int, str | None]
+"""Host, port and WebSocket path."""
+
+
+def _certificates(pem: str) -> str:
+    """Return only the certificates of a PEM text, which may also hold a private key."""
+    from cryptography import x509  # A node without TLS never loads it.
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    try:
+        found = x509.load_pem_x509_certificates(pem.encode())
+    except (ValueError, x509.InvalidVersion):
+        raise ValueError("it must hold certificates in PEM") from None
+    text = "".join(each.public_bytes(Encoding.PEM).decode() for each in found)
+    if len(text) > CA_CHARACTERS_MAX:
+        raise ValueError(f"it has over {CA_CHARACTERS_MAX} bytes: keep only the broker's root CAs")
+    return text
+
+
+def _one_word(text: str) -> str:
+    """Keep a host or path from adding anything to the request for a tunnel or a WebSocket."""
+    if " " in text or not text.isprintable():
+        raise ValueError("it must have no spaces or control characters")
+    return text
+
+
+BrokerCa = Annotated[str, AfterValidator(_certificates)]
+
+
+class BrokerAddress(BaseModel, frozen=True, defer_build=True):
+    """Where a node finds its broker. The cloud chooses this."""
+
+    host: Annotated[str, Field(min_length=1, max_length=253), AfterValidator(_one_word)]
+    port: Annotated[int, Field(ge=1, le=65535)]
+    is_tls: bool
+    websocket_path: Annotated[Text, AfterValidator(_one_word)] | None
+    ca: BrokerCa | None = None
+    """The broker's own CA, which is trusted for MQTT only."""
+
+    @classmethod
+    def of(cls, endpoint: Endpoint) -> Self:
+        """Return an endpoint's address."""
+        return cls.model_construct(
+            host=endpoint.host,
+            port=endpoint.port,
+            is_tls=endpoint.ca_file is not None,
+            websocket_path=endpoint.websocket_path,
+            ca=endpoint.ca_pem,
+        )
+
+    @property
+    def place(self) -> Place:
+        """The address without its CA."""
+        return self.host, self.port, self.websocket_path
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.port}{self.websocket_path or ''}"
+
+
+class KnownBrokers(BaseModel, frozen=True, defer_build=True):
+    """The file's content. A node that an earlier version enrolled begins without any."""
+
+    enrolled: Place | None = None
+    """What the settings say unless their owner has changed them."""
+    advertised: BrokerAddress | None = None
+    working: BrokerAddress | None = None
+    """Where the node was last connected."""
+    has_moved: bool = False
+    """Whether ``advertised`` has changed since then."""
+
+    @classmethod
+    def read(cls, file: Path) -> Self:
+        """Return a file's content. If it is missing or damaged, the settings still apply."""
+        try:
+            return cls.model_validate_json(file.read_bytes())
+        except (OSError, ValueError):
+            return cls()
+
+    def told(self, address: BrokerAddress) -> Self:
+        """Add what the API advertises now. A node never gives up TLS at the cloud's word."""
+        if address == self.advertised or not address.is_tls:
+            return self
+        has_moved = self.advertised is not None
+        return self.model_copy(update={"advertised": address, "has_moved": has_moved})
+
+    def endpoints(self, configured: Endpoint, *, follows: bool) -> list[Endpoint]:
+        """Return what to try, the most promising first. Unless the node ``follows`` the cloud, only
+        their CAs differ. A CA in the settings always stays.
+        """
+        own = BrokerAddress.of(configured)
+        if self.advertised is not None:
+            own = own.model_copy(update={"ca": self.advertised.ca})
+        order = (self.advertised if self.has_moved else None, self.working or own, self.advertised)
+        found = []
+        for address in filter(None, (*order, own)):
+            host, port, path = address.place if follows else own.place
+            pem = configured.ca_pem or address.ca
+            found.append(replace(configured, host=host, port=port, websocket_path=path, ca_pem=pem))
+        return list(dict.fromkeys(found))
+
+
+def brokers_file(certificate_file: str | Path) -> Path:
+    """Return the file of the node with this certificate."""
+    path = Path(certificate_file)
+    return path.parent / f"{path.stem}.brokers.json"
+
+
+def read_broker_ca(file: str, setting: str = "broker_ca_file") -> str:
+    """Return the certificates in a broker's CA file.
+
+    Raises:
+        SettingsError: it cannot be read, or has none or too many.
+    """
+    text = read_text(Path(file), setting)
+    try:
+        return _certificates(text)
+    except ValueError as error:
+        raise SettingsError(f"cannot use {setting} {file}: {error}") from error

@@ -1,0 +1,111 @@
+"""Opens connections to a broker, directly or through an HTTP proxy, and times their handshakes.
+
+The direct way comes first, because many machines have ``HTTPS_PROXY`` only for the web. Whichever
+way has worked comes first the next time. All deadlines allow for a round trip of ten seconds.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import TypeVar
+
+from hetertrain.errors import LinkError
+from hetertrain.transport.endpoint import Endpoint
+from hetertrain.transport.http_proxy import open_tunnel, proxy_for
+from hetertrain.transport.link_error import link_error
+
+TCP_SECONDS = 15.0
+HANDSHAKE_SECONDS = 30.0
+"""For each of tunnel, TLS and WebSocket. TLS 1.2 takes two round trips."""
+ROUND_TRIPS = 8
+"""After a handshake, so many cover CONNECT, SUBSCRIBE, the guard's wait and the next handshake."""
+
+T = TypeVar("T")
+Open = Callable[[], socket.socket]
+
+
+class Dialer:
+    """Serves one link's connections, one after the other. Any thread may read its attributes."""
+
+    def __init__(self) -> None:
+        self.uses_proxy = False
+        """Whether the last connection went through the proxy."""
+        self.round_trip_seconds = 0.0
+        """An upper estimate: the longest step of the last handshake."""
+        self.connected_at = inf
+        """When the last handshake was complete, in monotonic seconds."""
+        self._answered_at = self._step_at = -inf
+
+    def is_under_way(self, now: float) -> bool:
+        """Tell whether a broker has just answered, and a link this slow may still be connecting."""
+        return now < self._answered_at + ROUND_TRIPS * self.round_trip_seconds
+
+    def hang_up(self) -> None:
+        """Note that the connection has failed or ended."""
+        self._answered_at = -inf
+
+    def connect(
+        self,
+        endpoint: Endpoint,
+        shake_hands: Callable[[Open], T],
+        stopping: threading.Event | None = None,
+    ) -> T:
+        """Return what ``shake_hands`` makes of a socket, which it opens with its argument.
+
+        Raises:
+            LinkError: that failed on every way, or ``stopping`` was set.
+        """
+        may_proxy = endpoint.checks_host and not endpoint.is_local
+        proxy = proxy_for(endpoint.host, endpoint.port) if may_proxy else None
+        ways = [None] if proxy is None else [proxy, None] if self.uses_proxy else [None, proxy]
+        errors: dict[str | None, LinkError] = {}
+        for way in ways:
+            try:
+                result = shake_hands(partial(self._open, endpoint, way, stopping))
+            except (LinkError, OSError, ValueError) as error:
+                errors[way] = link_error(error, endpoint)
+                if errors[way].is_refusal or proxy is None:
+                    raise errors[way] from None
+                if stopping is not None and stopping.is_set():
+                    self.uses_proxy = way is None  # The next connection begins with the other way.
+                    raise errors[way] from None
+            else:
+                self.uses_proxy, self.connected_at = way is not None, self._note_answer()
+                return result
+        raise _combined(errors[None], errors[proxy])
+
+    def _open(
+        self, endpoint: Endpoint, proxy: str | None, stopping: threading.Event | None
+    ) -> socket.socket:
+        self._step_at = began = time.monotonic()
+        if proxy is None:
+            raw = socket.create_connection((endpoint.host, endpoint.port), TCP_SECONDS)
+        else:
+            raw = open_tunnel(proxy, endpoint.host, endpoint.port, HANDSHAKE_SECONDS)
+        if stopping is not None and stopping.is_set():  # The link may be forbidden by now.
+            raw.close()
+            raise ConnectionAbortedError("stopped")
+        raw.settimeout(HANDSHAKE_SECONDS)
+        if not self.is_under_way(began):
+            self.round_trip_seconds = 0.0
+        self._note_answer()
+        return raw
+
+    def _note_answer(self) -> float:
+        now = time.monotonic()
+        seconds = min(now - self._step_at, TCP_SECONDS)
+        self.round_trip_seconds = max(self.round_trip_seconds, seconds)
+        self._answered_at = self._step_at = now
+        return now
+
+
+def _combined(direct: LinkError, proxied: LinkError) -> LinkError:
+    """Name both failures, with the layer and advice of the way that got further."""
+    further = direct if proxied.layer == "tcp" and direct.layer not in ("dns", "tcp") else proxied
+    reason = f"{proxied.reason}; without the proxy: {direct.reason}"
+    return LinkError(further.layer, reason, further.advice)

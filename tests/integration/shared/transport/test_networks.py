@@ -1,0 +1,135 @@
+"""Connections pass proxies and slow links, and trust a broker's own CA for MQTT only."""
+
+import base64
+import queue
+from dataclasses import replace
+
+import pytest
+
+from hetertrain.doctor import checks_link
+from hetertrain.doctor.run import Status
+from hetertrain.errors import ControlError, LinkError, SettingsError
+from hetertrain.identity.certificate_watch import presented_expiry
+from hetertrain.identity.control import TIMEOUT_SECONDS, ControlClient
+from hetertrain.identity.security import utc_now
+from hetertrain.transport import dialer, mqtt, single_instance
+from hetertrain.transport.endpoint import KEEPALIVE_SECONDS, Endpoint
+from hetertrain.transport.trial_client import TrialClient
+from hetertrain_cloud.control.pki.authority import Authority, write_server
+from tests.support.servers.mosquitto import Mosquitto
+from tests.support.servers.ports import reserve_port
+from tests.support.servers.relays import HttpProxy, Relay, use_proxy
+from tests.support.waiting import WAIT_SECONDS
+
+pytestmark = pytest.mark.broker
+HOST = "mqtt.invalid"
+
+
+@pytest.fixture(scope="module")
+def hosted(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("hosted")
+    Authority(folder / "fleet", utc_now())
+    own = Authority(folder / "own", utc_now())
+    write_server(own, folder, "broker", (HOST, "localhost"), utc_now())
+    files = f"certfile {folder}/broker.crt\nkeyfile {folder}/broker.key\n"
+    broker = Mosquitto(folder, f"{files}allow_anonymous true\n")
+    broker.start()
+    ca = f"{folder}/fleet/authority.crt"
+    yield Endpoint(host=HOST, port=broker.port, client_id="car", ca_file=ca, ca_pem=own.pem)
+    broker.stop()
+
+
+def failure(endpoint) -> str:
+    try:
+        with TrialClient(endpoint, ("a",), lambda: WAIT_SECONDS):
+            return ""
+    except LinkError as error:
+        return f"{error.reason}: {error.advice}"
+
+
+def test_every_client_passes_a_proxy_without_a_name_server(hosted, monkeypatch):
+    with HttpProxy(hosted.port) as proxy:
+        use_proxy(monkeypatch, proxy.url)
+        assert not failure(hosted)
+        assert presented_expiry(hosted) > utc_now()
+        findings = checks_link.check_link(hosted, ("a",), ("a",))
+        assert "broker_ca_file" in failure(replace(hosted, ca_pem=None))
+    assert findings[-1].status is Status.OK
+    assert "through the proxy" in findings[1].found
+    assert proxy.requests[0].startswith(f"CONNECT {HOST}:{hosted.port} ")
+    assert f"Basic {base64.b64encode(b'car:s3cret@').decode()}\r\n" in proxy.requests[0]
+
+
+@pytest.mark.parametrize(
+    ("answer", "words"),
+    [
+        ("HTTP/1.1 403 s3cret", "403 Forbidden"),
+        ("HTTP/1.1 407 s3cret", "credentials in HTTPS_PROXY"),
+        ("s3cret", "does not answer in HTTP"),
+    ],
+)
+def test_a_proxys_refusal_is_explained_without_the_password(hosted, monkeypatch, answer, words):
+    with HttpProxy(hosted.port, answer) as proxy:
+        use_proxy(monkeypatch, proxy.url)
+        text = failure(hosted)
+    assert words in text
+    assert "s3cret" not in text
+
+
+@pytest.mark.parametrize("url", ["http://car:s3cret/x@p.invalid", "ftp://car:s3cret@p.invalid"])
+def test_a_malformed_proxy_is_named_without_its_password(hosted, monkeypatch, url):
+    use_proxy(monkeypatch, url)
+    with pytest.raises(SettingsError) as caught:
+        ControlClient("https://api.invalid")
+    for text in (failure(hosted), str(caught.value)):
+        assert "HTTPS_PROXY" in text
+        assert "s3cret" not in text
+
+
+def test_what_is_reachable_exempt_or_local_is_not_proxied(hosted, monkeypatch):
+    with HttpProxy(hosted.port) as proxy:
+        use_proxy(monkeypatch, proxy.url, known=(HOST,))
+        monkeypatch.setenv("NO_PROXY", "a.invalid, .depot.invalid")
+        closed = replace(hosted, port=reserve_port())
+        assert not failure(hosted)
+        assert failure(replace(closed, is_local=True))
+        for host in ("localhost", "127.0.0.1", "mqtt.depot.invalid"):
+            assert failure(replace(closed, host=host))
+        with pytest.raises(ControlError), ControlClient(f"https://localhost:{closed.port}") as api:
+            api.ready()
+    assert not proxy.requests
+
+
+def test_a_firewall_that_accepts_and_breaks_connections_leads_to_the_proxy(hosted, monkeypatch):
+    with HttpProxy(hosted.port) as proxy, Relay(reserve_port()) as firewall:
+        use_proxy(monkeypatch, proxy.url, known=(HOST,))
+        assert not failure(replace(hosted, port=firewall.port))
+
+
+def test_each_deadline_allows_a_round_trip_of_ten_seconds(hosted):
+    client = mqtt.Connection(hosted, (), print)._client
+    assert min(dialer.TCP_SECONDS, TIMEOUT_SECONDS, KEEPALIVE_SECONDS / 2) > 10
+    assert client.connect_timeout > 20
+    assert min(single_instance.CONNECT_SECONDS, checks_link.NETWORK_SECONDS_MAX) > 100
+
+
+def test_slow_handshakes_leave_the_time_for_the_answers(hosted, monkeypatch):
+    # The handshakes take 1.2 s. paho's clock is so fast that this exceeds its keep-alive.
+    began = mqtt.paho.time_func()
+    clock = mqtt.paho.time_func
+    monkeypatch.setattr(mqtt.paho, "time_func", lambda: min(30 * (clock() - began), 40.0))
+    monkeypatch.setattr(checks_link, "LINK_SECONDS", 0.0)
+    with Relay(hosted.port, 0.6) as link:
+        slow = replace(hosted, host="localhost", port=link.port)
+        assert checks_link.check_link(slow, ("a",), ("a",))[-1].status is Status.OK
+
+
+def test_a_handshake_that_outlasts_its_connection_starts_no_session(hosted, monkeypatch):
+    events, wrap = queue.SimpleQueue(), mqtt.paho.Client._ssl_wrap_socket
+    connection = mqtt.Connection(replace(hosted, host="localhost"), (), events.put)
+    monkeypatch.setattr(
+        mqtt.paho.Client, "_ssl_wrap_socket", lambda *given: connection.abort() or wrap(*given)
+    )
+    monkeypatch.setattr(mqtt.paho.Client, "_send_connect", lambda *_: pytest.fail("CONNECT"))
+    connection.run()
+    assert "stopped" in events.get_nowait().reason

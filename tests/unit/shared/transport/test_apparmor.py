@@ -1,0 +1,33 @@
+"""A Mosquitto that cannot read its files leads to the rules for AppArmor."""
+
+from pathlib import Path
+
+import pytest
+
+from hetertrain.errors import TransportError
+from hetertrain.transport import apparmor
+from hetertrain.transport.mosquitto import Mosquitto
+from hetertrain_edge.cell.service import OPTIONS
+
+
+def test_the_error_has_the_rules_for_the_real_folder(tmp_path, monkeypatch):
+    program, folder = tmp_path / "mosquitto", tmp_path / "state [1]"
+    program.write_text("#!/bin/sh\necho 'Error: Unable to open config file mosquitto.conf.'\n")
+    program.chmod(0o700)
+    folder.mkdir()
+    (tmp_path / "link").symlink_to(folder)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    broker = Mosquitto(tmp_path / "link", "127.0.0.1", 1, lambda _: OPTIONS, "--port", dict)
+    with pytest.raises(TransportError, match=r"/etc/apparmor\.d/local/mosquitto") as caught:
+        broker.start(0.0)
+    assert rf'"{tmp_path}/state \1331\135/{{,**}}" r,' in str(caught.value)
+    assert f'"{tmp_path}/node.key" r,' in str(caught.value)
+    assert not apparmor.remedy("Error: Address already in use", folder, "")
+
+
+@pytest.mark.parametrize(
+    "folder", ["/etc/mosquitto/hetertrain", "/var/lib/hetertrain/managed-broker"]
+)
+def test_the_shipped_rules_cover_the_manuals_folders(folder):
+    shipped = apparmor.SHIPPED_RULES.read_text().splitlines()
+    assert set(apparmor.rules_for(Path(folder), "")) <= set(shipped)
