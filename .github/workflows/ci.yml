@@ -15,7 +15,12 @@ concurrency:
 jobs:
   test:
     # The sandbox's tests need Linux 6.12. On an older kernel they fail; they are not skipped.
-    runs-on: ubuntu-latest
+    # The runner is pinned, because Ubuntu 26.04 confines Mosquitto with AppArmor.
+    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -24,7 +29,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
       - uses: mamba-org/setup-micromamba@v2

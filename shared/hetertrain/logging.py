@@ -9,8 +9,11 @@ import re
 import sys
 import warnings
 from collections import deque
-from collections.abc import MutableMapping
+from collections.abc import Callable, MutableMapping
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
 from typing import Any, TextIO, cast
 
 from hetertrain.config import SECRET_WORDS
@@ -25,9 +28,24 @@ Logger = structlog.typing.FilteringBoundLogger
 LINES_KEPT = 200
 LINE_CHARACTERS_KEPT = 500
 """So that what is kept takes some ten KiB, a few hundred at most."""
+CHILD_LINES_KEPT = 50
+"""Half of what an operator gets, so that neither a task nor its agent crowds the other out."""
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
-_lines: deque[str] = deque(maxlen=LINES_KEPT)
 _options: dict[str, Any] = {"level": "info", "json": False}
+_numbers = count()
+_Lines = deque[tuple[int, str]]
+
+
+@dataclass(slots=True)
+class _Kept:
+    """The last lines, with numbers that give their order."""
+
+    own: _Lines = field(default_factory=lambda: deque(maxlen=LINES_KEPT))
+    of_children: _Lines | None = field(default_factory=lambda: deque(maxlen=CHILD_LINES_KEPT))
+    """None: no lines of either kind are kept now."""
+
+
+_kept = _Kept()
 
 
 def configure(level: str = "info", *, json: bool = False) -> None:
@@ -87,15 +105,37 @@ class _LibraryHandler(standard_logging.Handler):
 
 
 def last_lines() -> tuple[str, ...]:
-    """Return the last lines that this process has logged, the newest last; any thread may ask."""
-    return tuple(_lines)
+    """Return the last lines of this process and its task, the newest last; any thread may ask."""
+    own, others = list(_kept.own), list(_kept.of_children or ())
+    if others:
+        own = own[len(others) - 2 * CHILD_LINES_KEPT :]
+    return tuple(line for _, line in sorted(own + others))
+
+
+def withhold_lines(*, is_private: bool) -> None:
+    """Forget the last lines and keep none during a private job, or a later job would share them."""
+    if is_private:
+        _kept.of_children = None
+        _kept.own.clear()
+    elif _kept.of_children is None:
+        _kept.of_children = deque(maxlen=CHILD_LINES_KEPT)
+
+
+def child_line_keeper() -> Callable[[str], None] | None:
+    """Return what keeps a child's lines until they are next withheld; None: they are now."""
+    return None if _kept.of_children is None else partial(_keep, _kept.of_children)
+
+
+def _keep(lines: _Lines, line: str) -> None:
+    lines.append((next(_numbers), _COLOUR.sub("", line)[:LINE_CHARACTERS_KEPT]))
 
 
 def _keep_lines(_logger: Any, _method: str, text: Any) -> Any:
     """Keep the lines of a rendered event, and pass it on unchanged."""
     # Of a traceback longer than all that is kept, the end says what happened.
-    for line in _COLOUR.sub("", text).splitlines()[-LINES_KEPT:]:
-        _lines.append(line[:LINE_CHARACTERS_KEPT])
+    if _kept.of_children is not None:
+        for line in text.splitlines()[-LINES_KEPT:]:
+            _keep(_kept.own, line)
     return text
 
 

@@ -37,6 +37,21 @@ def preload(*names: str) -> None:
             import_module(name)
 
 
+def fork_by_default() -> None:
+    """Let ``DataLoader`` workers be forked on Linux, as they were before Python 3.14.
+
+    Its fork server needs a data set that can be pickled, and imports PyTorch again in each epoch.
+    ``set_start_method`` would make a task's own call of it fail, so only the default changes.
+    """
+    if sys.platform == "linux":
+        from multiprocessing import context, get_context
+
+        chooser = vars(context._default_context)
+        if chooser["_actual_context"] is chooser["_default_context"]:  # A mere query sets it.
+            chooser["_actual_context"] = None
+        chooser["_default_context"] = get_context("fork")
+
+
 if __name__ == "__main__":
     preload("torch")
     runpy.run_module(sys.argv.pop(1), run_name="__main__")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import tempfile
 import time
+from math import isfinite
 from pathlib import Path
 
 from hetertrain import hardware
@@ -11,15 +13,18 @@ from hetertrain.core.tiers import TIERS
 from hetertrain.doctor import obstacles
 from hetertrain.doctor.checks_link import link_check
 from hetertrain.doctor.checks_node import node_checks
-from hetertrain.doctor.run import BUSY, Check, Finding, failed, ok, skipped, warning
-from hetertrain.errors import PrivacyError
-from hetertrain.logging import silent_logger
+from hetertrain.doctor.run import BUSY, Check, Finding, Status, failed, ok, skipped, warning
+from hetertrain.errors import PrivacyError, TaskError
 from hetertrain.ota.sandbox import Sandbox, weaknesses
+from hetertrain.ota.stages import GRACE_SECONDS
+from hetertrain.task.failures import without_remedy
+from hetertrain.text import printable
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain_vehicle.ota.assignment import Choice, against_sandbox
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.probes import END_SECONDS, WITHOUT_CUDA, Outcome, run_probe
 from hetertrain_vehicle.settings import VehicleSettings
+from hetertrain_vehicle.task_trial import try_on_vehicle
 
 LOAD_SECONDS_MAX = 600.0
 """A busy vehicle with slow flash needs minutes to import torch."""
@@ -31,6 +36,8 @@ SLOW = (
 UNIT = "hetertrain-vehicle.service"
 OR_INSTALL = "or install the task on the vehicle and set task, which needs no sandbox"
 OR_CPU = "or set trainer_device to cpu"
+INTENDED = ("its owner", "its nodes train in loops")
+"""How the reasons begin for which a sound vehicle declines a job."""
 ADVICE = {
     Outcome.FAILED: "fix the reported error",
     Outcome.NOT_INSTALLED: "check task and PYTHONPATH, and that what the task imports is installed",
@@ -47,10 +54,10 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
     """
     is_assigned = not settings.job or settings.fleet_key is not None
     takes_code = settings.fleet_key is not None and not settings.job and not settings.task
-    code = None
+    choice = None
     if not settings.job:
-        choice = Choice(settings, silent_logger())
-        settings, code = choice.settings(), choice.code
+        choice = Choice.of_agent(settings)
+        settings = choice.settings()
     sandbox = settings.sandbox(None) if takes_code or settings.needs_sandbox else None
     state = settings.state()
     uplink = Uplink(state, TIERS[state.tier], is_assigned=is_assigned)
@@ -63,8 +70,9 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
     *node, control = node_checks(settings, settings.node, settings.directory)
     seconds = min(settings.trainer_load_seconds, LOAD_SECONDS_MAX)
     limit = seconds + SPARE_SECONDS
+    trial_limit = 3 * (seconds + GRACE_SECONDS) + SPARE_SECONDS  # Its process is ended before.
     return [
-        Check(("task",), lambda: [_check_task(settings, code, seconds)], limit, SLOW),
+        Check(("task",), lambda: [_check_task(settings, choice, seconds)], trial_limit, SLOW),
         *node,
         link,
         control,
@@ -114,22 +122,57 @@ def _default_checks(settings: VehicleSettings) -> list[Check]:
     return [Check(("defaults",), lambda: [warning(found, advice)], SPARE_SECONDS, SLOW)]
 
 
-def _check_task(settings: VehicleSettings, code: Path | None, seconds: float) -> Finding:
-    """Import the task and build it as a trainer does; ``code``: the folder of its package."""
-    task, sandbox = settings.task, settings.sandbox(code) if settings.needs_sandbox else None
+def _check_task(settings: VehicleSettings, choice: Choice | None, seconds: float) -> Finding:
+    """Train one step as a trainer does, or say why the vehicle has nothing to train."""
+    task, declined = settings.task, _declined(choice)
+    if declined and choice is not None and choice.job is None:
+        return declined
     if task is None:
-        return ok("it comes with the job, or is a loop of your own")
-    if code is not None:
-        installed = InstalledPackage(code)
-        if not installed.has_checksums:
-            return skipped(f"the agent has yet to fetch the package of {task}")
-        if damage := installed.damage():
+        advice = "run the doctor again once it has a job; a loop of your own cannot be tested"
+        return warning("not tested: the vehicle has no task yet", advice)
+    if choice is not None and choice.code is not None and choice.lacks:
+        installed = InstalledPackage(choice.code)
+        if installed.has_checksums and (damage := installed.damage()):
             advice = "restart the agent, which fetches it again; check the disk"
             return failed(f"the package of {task} is damaged: {damage}", advice)
-    probed = run_probe("task", task, sandbox, seconds)
-    if probed.outcome is Outcome.WORKS:
-        return ok(f"{task} can be imported{' in the sandbox' if sandbox else ''}")
-    return failed(probed.cause, ADVICE[probed.outcome])
+        advice = "let the agent run, and try again; hetertrain node show says what it waits for"
+        return failed(f"not tested: the agent has yet to fetch the package of {task}", advice)
+    found = _check_step(settings, None if choice is None else choice.code, seconds)
+    if declined and declined.status is Status.FAILED and found.status is Status.OK:
+        return warning(f"{found.found}; {declined.found}", declined.advice)
+    return found
+
+
+def _declined(choice: Choice | None) -> Finding | None:
+    if choice is None or not choice.refused:
+        return None
+    text = printable("; ".join(f"it declines {j}: {why}" for j, why in choice.refused.items()))
+    if all(why.startswith(INTENDED) for why in choice.refused.values()):
+        return warning(f"not tested: {text}", "nothing, if that is intended")
+    remedy = f"install it for {sys.executable}" if " missing" in text else "remove that cause"
+    return failed(text, f"{remedy}, unless the vehicle is not meant to train")
+
+
+def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) -> Finding:
+    sys.stderr.write(f"training one step, for up to {seconds:g} s …\n")
+    try:
+        trial = try_on_vehicle(settings, code, steps=1, seconds=seconds, is_brief=True)
+    except TaskError as error:
+        cause = without_remedy(str(error))
+        if cause.startswith(("task_unsupported", "ModuleNotFoundError")):
+            return failed(cause, ADVICE[Outcome.NOT_INSTALLED])
+        is_late = cause.startswith("it took longer")
+        return failed(str(error), SLOW if is_late else "correct the task, or this vehicle's data")
+    found = f"{settings.task} trained one step{' in the sandbox' * settings.needs_sandbox}"
+    if trial.trained.skipped_batches:
+        cause = printable(trial.trained.skip_cause)
+        return warning(f"{found}, after skipping a bad batch: {cause}", "check the training data")
+    bad = (
+        f"{n} is {value}" for n, value in trial.evaluation.metrics.items() if not isfinite(value)
+    )
+    if cause := printable(trial.evaluation.failure or next(bad, "")):
+        return warning(f"{found}, but has no evaluation: {cause}", "check the held-out data")
+    return ok(found)
 
 
 def _check_sandbox(settings: VehicleSettings, sandbox: Sandbox | None, seconds: float) -> Finding:

@@ -84,6 +84,13 @@ class _Stopping:
         signal.signal(signal.SIGTERM, self._stop)
         signal.signal(signal.SIGINT, self._stop)
 
+    def adopt(self, agent: Agent) -> None:
+        """Make an agent the present one, before it runs."""
+        from hetertrain.logging import withhold_lines
+
+        self.agent = agent
+        withhold_lines(is_private=agent.is_private)
+
     def _stop(self, _number: int, _frame: FrameType | None) -> None:
         self.is_set = True
         if self.agent is not None:
@@ -97,7 +104,7 @@ def _work_on_own_job(settings: VehicleSettings) -> int:
     stopping, is_private = _Stopping(), None
     while True:
         agent = Agent(settings, _trainers(settings), is_private=is_private, takes_signals=False)
-        stopping.agent = agent
+        stopping.adopt(agent)
         if not stopping.is_set:
             agent.run()
         if not agent.needs_driver_switch:
@@ -117,7 +124,8 @@ def _work_as_assigned(settings: VehicleSettings) -> int:
     stopping = _Stopping()
     while True:
         chosen = choice.settings()
-        agent = stopping.agent = Agent(chosen, _trainers(chosen, choice.code), choice)
+        agent = Agent(chosen, _trainers(chosen, choice.code), choice)
+        stopping.adopt(agent)
         if stopping.is_set:
             return 0
         try:
@@ -171,7 +179,6 @@ def add_inspect_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_inspect(arguments: argparse.Namespace) -> int:
     """Show what would leave the vehicle; send nothing."""
-    from hetertrain.logging import silent_logger
     from hetertrain_vehicle.ota.assignment import Choice
     from hetertrain_vehicle.private.kind import works_privately
     from hetertrain_vehicle.statistics import disclosure
@@ -183,7 +190,7 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     statistics = disclosure.describe(arguments.settings)
     if arguments.statistics:
         return _inspect_statistics(arguments, privacy, statistics)
-    choice = None if arguments.settings.job else Choice(arguments.settings, silent_logger())
+    choice = None if arguments.settings.job else Choice.of_agent(arguments.settings)
     settings = arguments.settings if choice is None else choice.settings()
     if not arguments.json and settings.may_have_recordings:
         _show_recordings(arguments)  # First: a task that still waits for them fails below.
@@ -196,7 +203,9 @@ def run_inspect(arguments: argparse.Namespace) -> int:
         raise SettingsError("--steps must be 1 or more, and --values 0 or more")
     if arguments.content is not None:
         check_file(arguments.content, inspection.is_update_file)
-    leaving = inspection.inspect(settings, steps=arguments.steps, is_dry_run=arguments.dry_run)
+    leaving = inspection.inspect(
+        settings, steps=arguments.steps, is_dry_run=arguments.dry_run, choice=choice
+    )
     if arguments.content is not None:
         arguments.content.write_bytes(leaving.content)
     report = inspection.describe(leaving, num_values=arguments.values)

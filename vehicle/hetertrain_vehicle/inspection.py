@@ -16,7 +16,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from math import isfinite
 from pathlib import Path
 from typing import Any
@@ -25,8 +25,8 @@ import numpy as np
 import torch
 
 from hetertrain import codec
-from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import header_of, pack, unpack, unpack_as
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.core.messages import (
@@ -58,20 +58,23 @@ from hetertrain.logging import silent_logger
 from hetertrain.service import first_number, resident_mib
 from hetertrain.storage.outbox import Outbox, Pending, read_pending
 from hetertrain.storage.store import FILE, Store
-from hetertrain.task import job_layout_of, load_task
+from hetertrain.task.failures import code_of, summarise
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain_vehicle.driver import VehicleDriver
+from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.permission import Circumstances
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.task_trial import TaskTrial, try_on_vehicle
+from hetertrain_vehicle.training import trial_steps
 from hetertrain_vehicle.training.trainer_process import node_of
 
 POLICY = "sap"
 """A dry run has no job to follow, so it keeps to the preset."""
+TRIAL_SECONDS_MAX = 86_400.0
 SIGNALS_SECONDS = 3.0
 """How long the source of signals may take to say where the vehicle is."""
 
@@ -110,7 +113,7 @@ class Nowhere:
         """Hear nothing."""
 
     def order(self, command: TrainCommand, vector: Memory) -> None:
-        """Leave it to ``_train``."""
+        """Leave it to ``_try``."""
 
     def interrupt(self) -> None:
         """Do nothing: an order is carried out when it is looked at."""
@@ -122,9 +125,11 @@ class Nowhere:
         """Do nothing."""
 
 
-def inspect(settings: VehicleSettings, *, steps: int, is_dry_run: bool) -> Leaving:
+def inspect(
+    settings: VehicleSettings, *, steps: int, is_dry_run: bool, choice: Choice | None = None
+) -> Leaving:
     """Find out what would leave the vehicle: the update in the outbox if there is one, and no dry
-    run is wanted; else what ``steps`` steps of training make.
+    run is wanted; else what ``steps`` steps of training make. ``choice`` has the job's package.
 
     Raises:
         StoreError: the outbox cannot be read.
@@ -134,17 +139,23 @@ def inspect(settings: VehicleSettings, *, steps: int, is_dry_run: bool) -> Leavi
     pending = None if is_dry_run or not file.exists() else read_pending(file)
     # What the user's code prints is not ours to print.
     with redirect_stdout(sys.stderr):
-        trainer, reason = (_load(settings), "") if pending is None else _try_load(settings)
+        try:
+            trial, reason = _try(settings, choice, steps if pending is None else 0), ""
+        except HetertrainError as error:
+            if pending is None:
+                raise
+            trial, reason = None, str(error)
         with _driver(settings) as (driver, outbox, nowhere):
             if pending is None:
-                assert trainer is not None, "else loading has raised"
-                _train(driver, trainer, steps)
+                assert trial is not None, "else loading has raised"
+                _encode(driver, trial)
             else:
                 _offer(driver, outbox, pending)
             update = outbox.pending()
             assert update is not None, "an update was put there"
             frames = _publish_all(driver, nowhere)
-        layout, evaluation = (trainer.layout, _evaluate(trainer)) if trainer else (None, None)
+    layout = ModelDescription.from_bytes(trial.ready.description).layout if trial else None
+    evaluation = trial.evaluation if trial else None
     heartbeat = unpack(frames[-1].frame)
     assert isinstance(heartbeat, NodeState), "it was asked for last"
     source = f"the outbox {file}" if pending is not None else f"a dry run of {steps} steps"
@@ -153,16 +164,6 @@ def inspect(settings: VehicleSettings, *, steps: int, is_dry_run: bool) -> Leavi
     return Leaving(
         source, update.content, heartbeat, frames, data_directory, layout, reason, evaluation
     )
-
-
-def _evaluate(trainer: Trainer) -> Trained:
-    """Evaluate the trainer's own model as it would a version."""
-    vector, integers = trainer.vector()
-    trainer.asks_agreement = True
-    command = TrainCommand(
-        steps=0, is_fresh=False, measures=True, integers=plain_integers(integers)
-    )
-    return trainer.evaluate(command, vector)
 
 
 @contextmanager
@@ -224,70 +225,52 @@ def _offer(driver: VehicleDriver, outbox: Outbox, pending: Pending) -> None:
     driver.recover(0.0)
 
 
-def _load(settings: VehicleSettings) -> Trainer:
+def _try(settings: VehicleSettings, choice: Choice | None, steps: int) -> TaskTrial:
+    """Train and evaluate: here, or in the sandbox if the task needs that."""
     if settings.task is None:
+        if choice is not None and choice.refused:
+            raise TaskError("the vehicle declines its jobs: hetertrain vehicle doctor says why")
         raise TaskError("there is no task to load: a training loop of your own has the model")
+    if choice is not None and choice.lacks:
+        raise TaskError("the job's package is not installed: hetertrain vehicle doctor says why")
     if settings.needs_sandbox:
-        raise TaskError(
-            f"the job's task {settings.task} runs only in the sandbox, and inspect has none: if "
-            "you trust its code, name it with --task"
-        )
+        seconds = settings.trainer_load_seconds + steps * settings.trainer_patience_seconds
+        code = None if choice is None else choice.code
+        return try_on_vehicle(settings, code, steps=steps, seconds=min(seconds, TRIAL_SECONDS_MAX))
     torch.set_num_threads(settings.trainer_threads)
     try:
-        task = load_task(settings.task)
-        return Trainer(task, node_of(settings), job_layout=job_layout_of(type(task)))
+        trainer = trial_steps.load(settings.task, node_of(settings))
+        ready, initial = trainer.ready(), trial_steps.train(trainer, 0)
+        trained = trial_steps.train(trainer, steps)
     except HetertrainError:
         raise
     except Exception as error:  # the user's code may raise anything
-        raise TaskError(f"{settings.task}: {type(error).__name__}: {error}") from error
+        raise TaskError(f"{settings.task}: {summarise(error, code_of(settings.task))}") from error
+    return TaskTrial(ready, initial, trained, trial_steps.evaluate(trainer))
 
 
-def _try_load(settings: VehicleSettings) -> tuple[Trainer | None, str]:
-    try:
-        return _load(settings), ""
-    except HetertrainError as error:
-        return None, str(error)
-
-
-def _train(driver: VehicleDriver, trainer: Trainer, steps: int) -> None:
-    """Let the vehicle hold the initial model, train, and encode what it learnt as it always does.
+def _encode(driver: VehicleDriver, trial: TaskTrial) -> None:
+    """Let the vehicle hold the initial model, and encode what was learnt as it always does.
 
     Its aggregator pulls, so that it does not wait for its pace; the budget is that of one period.
     """
-    uplink, layout = driver.uplink, trainer.layout
-    try:
-        driver.introduce(trainer.ready())
-        config = JobConfig(
-            layout=layout.digest,
-            policy=SYNC_PRESETS[POLICY],
-            weights=WEIGHT_PRESETS[POLICY],
-            statistics={},
-        )
-        vector, integers = trainer.vector()
-        driver.hold(Model(Checkpoint(0, vector, integers), config), 0.0)
-        # Only a job with adaptive pacing, which is the default, gets ``Update.progress``.
-        uplink.invitation = Invitation(number=1, mode=Mode.CONTINUOUS, steps=steps)
-        driver.handle(mqtt.Received(topics.inbox(uplink.state.node), pack(Pull())), 0.0)
-        local = driver.worker.local.vector
-        trainer.load(local[:], integers)
-        trainer.moment.follow(b"", 1.0)
-        began = time.monotonic()
-        loss = sum(trainer.step() for _ in range(steps))
-        seconds = time.monotonic() - began
-    except HetertrainError:
-        raise
-    except Exception as error:  # the user's code may raise anything
-        raise TaskError(f"training failed: {type(error).__name__}: {error}") from error
-    local[:], integers = trainer.vector()
-    report = Trained(
-        steps=steps,
-        seconds=seconds,
-        loss=loss / steps if steps else None,
-        integers=plain_integers(integers),
-        covers=trainer.covers,
-        moments=trainer.moment.pop_summary(),
+    uplink, initial, report = driver.uplink, trial.initial, trial.trained
+    if not len(initial.payload) == len(report.payload) == 4 * trial.ready.size:
+        raise TaskError("the task's process returned a model of another size")
+    driver.introduce(trial.ready)
+    config = JobConfig(
+        layout=trial.ready.layout,
+        policy=SYNC_PRESETS[POLICY],
+        weights=WEIGHT_PRESETS[POLICY],
+        statistics={},
     )
-    driver.trained(report, 0.0)
+    vector = np.frombuffer(initial.payload, np.float32).copy()
+    driver.hold(Model(Checkpoint(0, vector, np.array(initial.integers, np.int64)), config), 0.0)
+    # Only a job with adaptive pacing, which is the default, gets ``Update.progress``.
+    uplink.invitation = Invitation(number=1, mode=Mode.CONTINUOUS, steps=report.steps)
+    driver.handle(mqtt.Received(topics.inbox(uplink.state.node), pack(Pull())), 0.0)
+    driver.worker.local.vector[:] = np.frombuffer(report.payload, np.float32)
+    driver.trained(replace(report, payload=b""), 0.0)
     driver.store.commit(0.0)
 
 

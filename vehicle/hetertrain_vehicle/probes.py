@@ -45,7 +45,7 @@ class Probed:
 
 
 def run_probe(name: str, subject: str, sandbox: Sandbox | None, seconds: float) -> Probed:
-    """Try the ``task`` or the ``gpu`` that ``subject`` names, or only the ``sandbox``."""
+    """Try the ``gpu`` that ``subject`` names, or only the ``sandbox``."""
     with tempfile.TemporaryDirectory(prefix="hetertrain-doctor-") as folder:
         if sandbox is not None:  # A running trainer keeps its scratch folder to itself.
             sandbox = replace(sandbox, scratch=Path(folder, "scratch"))
@@ -93,12 +93,6 @@ def _end_late(process: subprocess.Popen[bytes], log: Path, seconds: float) -> Pr
     return Probed(Outcome.LATE, cause)
 
 
-def _load_task(reference: str) -> None:
-    from hetertrain.task import load_task
-
-    load_task(reference)
-
-
 def _train_on(device: str) -> None:
     """Take a step that needs the driver, cuDNN and cuBLAS."""
     import torch
@@ -116,11 +110,9 @@ def main(name: str, subject: str) -> Outcome:
     """Be a probe; the last line on standard error says why it failed."""
     faulthandler.register(signal.SIGTERM, all_threads=False, chain=True)
     try:
-        if name == "task":
-            _load_task(subject)
-        elif name == "gpu":
+        if name == "gpu":
             _train_on(subject)
-    except Exception as error:  # the user's code may raise anything
+    except Exception as error:  # a driver may raise anything
         kind = "" if isinstance(error, HetertrainError) else f"{type(error).__name__}: "
         sys.stderr.write(f"\n{kind}{' '.join(str(error).split())}\n")
         is_missing = isinstance(error.__cause__ or error, ModuleNotFoundError)

@@ -14,7 +14,7 @@ from typing import Any
 from hetertrain.errors import TaskError
 from hetertrain.ota.hub_files import FLAG
 from hetertrain.ota.packages import files_of, import_root, locate, unpack_archive, write_archive
-from hetertrain.ota.rehearsal import Rehearsal, Rehearsed, fetch_hub_files, rehearse
+from hetertrain.ota.rehearsal import PASS_FOLDER, Rehearsal, Rehearsed, fetch_hub_files, rehearse
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain.task import Node
 from hetertrain.text import printable
@@ -50,7 +50,7 @@ def rehearsal_warnings(
         elif not (found := _in_sandbox(plain, folder, original)).trains:
             sys.stderr.write("rehearsal: again, without the sandbox\n")
             if (outside := rehearse(plain)).trains:
-                warnings.append(f"{REFUSED}, which works only outside a sandbox: {found.failure}")
+                warnings.append(_refusal(reference, found.failure))
                 found = outside
     if found.failure:
         warnings.append(f"{REFUSED}: {found.failure}")
@@ -58,6 +58,15 @@ def rehearsal_warnings(
     # The report repeats them, but takes minutes.
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in warnings)
     return warnings
+
+
+def _refusal(reference: str, failure: str) -> str:
+    """Explain why a task works where it lies, and not as a package in the sandbox."""
+    if PASS_FOLDER in failure:
+        return f"{REFUSED}: {failure}"
+    text = f"{REFUSED}, which works only outside a sandbox: {failure}"
+    is_file = reference.partition(":")[0].endswith(".py")
+    return text + f". If it needs files that lie beside it, {PASS_FOLDER}" * is_file
 
 
 def _in_sandbox(plan: Rehearsal, folder: Path, original: Path | None) -> Rehearsed:
@@ -83,4 +92,6 @@ def _packaged(plan: Rehearsal, folder: Path, hub_files: dict[str, Path]) -> Rehe
         file.flush()
         unpack_archive(Path(file.name), folder / "code")
     task = f"{module}:{class_name}"
-    return rehearse(replace(plan, task=task, code=folder / "code", scratch=folder / "scratch"))
+    return rehearse(
+        replace(plan, task=task, code=folder / "code", scratch=folder / "scratch", source=source)
+    )

@@ -51,10 +51,8 @@ def dbc_paths(dbc: Paths) -> tuple[Path, ...]:
     paths = tuple(map(Path, [dbc] if isinstance(dbc, Path | str) else dbc or ()))
     for path in paths:
         if not path.is_file():
-            raise SettingsError(
-                f"there is no DBC file {path}; a task finds one in its package folder under "
-                "Path(__file__).parent"
-            )
+            advice = "; a task finds one in its package folder under Path(__file__).parent"
+            raise SettingsError(f"there is no DBC file {path}{advice * (not path.is_absolute())}")
     return paths
 
 

@@ -6,8 +6,10 @@ the caller's side, which imports neither that nor torch.
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -17,13 +19,15 @@ from hetertrain.errors import TaskError
 from hetertrain.ota import hub_files, stages
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.task import Node
-from hetertrain.task.failures import NO_NETWORK
+from hetertrain.task.failures import NO_NETWORK, without_remedy
+from hetertrain.task.folders import TASK_FILE
 from hetertrain.text import printable
 
 PROGRAM = "hetertrain_vehicle.training.rehearsal"
 FAILURE_CHARACTERS_MAX = 1500
 FETCH_SECONDS = 3600.0
 """Of each stage that may download: a full package at 2.5 Mbit/s."""
+PASS_FOLDER = "pass the folder"  # noqa: S105  # advice
 _NO_HUB = "Check the model's name, this machine's network and, for a gated model, HF_TOKEN"
 
 
@@ -62,6 +66,8 @@ class Rehearsal:
     stage_seconds: float = stages.SECONDS
     is_own_code: bool = False
     """This user made the package, so it may run on a system that has no sandbox."""
+    source: Path | None = None
+    """The file or folder that the package was made from."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,10 +112,32 @@ def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) ->
         found = Rehearsed(task=answer["task"], warnings=tuple(answer["warnings"]), metrics=metrics)
     if not cause:
         return found
+    if advice := _left_out(plan, cause):
+        cause = f"{without_remedy(cause)}. {advice}"
     if found.trains and not (outcome.is_certain and outcome.stage == Stage.EXPORT):
         warning = f"a release may fail: the rehearsal could not {outcome.stage} here: {cause}"
         return replace(found, warnings=(*found.warnings, warning))
     return replace(found, failure=f"the rehearsal failed to {outcome.stage or 'start'}: {cause}")
+
+
+def _left_out(plan: Rehearsal, cause: str) -> str:
+    """Advise on a failure that names an unpacked neighbour of the task's file; else return ""."""
+    if plan.code is None or plan.source is None or not plan.source.is_file():
+        return ""
+    folder, code = plan.source.parent, re.escape(plan.code.name)
+    files = re.findall(rf"""(?:/{code}/|directory: '|DBC file )([^/'";:][^'";:]*)""", cause)
+    files += [each.partition(" ")[0] for each in files]
+    modules = re.findall(r"(?:task_unsupported: |No module named ')([\w.]+)", cause)
+    files += [each.replace(".", "/") + end for each in modules for end in (".py", "")]
+    for name in files:
+        with suppress(OSError):
+            if (folder / name).exists() and not (plan.code / name).exists():
+                rename = f", with the task in {TASK_FILE}" * (plan.source.name != TASK_FILE)
+                return printable(
+                    f"{name} lies beside {plan.source.name}, but only the modules that a file "
+                    f"imports are sent with it: {PASS_FOLDER} {folder} instead{rename}"
+                )
+    return ""
 
 
 def fetch_hub_files(

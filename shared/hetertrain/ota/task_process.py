@@ -50,6 +50,8 @@ from hetertrain.text import first_of, printable
 INITIAL_MODEL = "initial.safetensors"
 EXPORTED = "exported"
 """In the scratch folder, afterwards."""
+TORCH_KEY = "hetertrain-torch"
+"""In an initial model's metadata: the version of PyTorch that built its frozen tensors."""
 FAILURE_CHARACTERS_MAX, RUNTIME_CHARACTERS_MAX = 800, 64
 
 
@@ -248,11 +250,14 @@ class Built:
 
     def write(self, file: Path, metadata: Mapping[str, str] | None = None) -> None:
         """Write the model as a job begins with it, with further ``metadata``."""
+        import torch
+
         task, tensors = self.task, read_tensors(self.model)
         names = [p.name for p in self.layout.places if p.role is not Role.LOCAL and not p.tied_to]
         own = {
             HEADLINE_KEY: json.dumps([task.headline_metric, task.headline_direction]),
             FROZEN_KEY: json.dumps(frozen_of(task, self.model)),
+            TORCH_KEY: str(torch.__version__),
         }
         write_initial(
             file, self.layout, {n: tensors[n] for n in names}, {**own, **(metadata or {})}

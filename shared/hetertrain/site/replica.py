@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import isfinite
 
 import torch
 import torch.distributed as dist
@@ -14,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hetertrain.errors import SettingsError, TrainError
 from hetertrain.site import batches, ranks
 from hetertrain.site.batches import Batch, Keep, Loss, Value
+from hetertrain.task.buffer_copy import BufferCopy
 
 RUNNING = ("running_mean", "running_var")
 
@@ -114,6 +116,7 @@ class Replica:
 
         Returns:
             The mean loss over all ranks' examples.
+            If it is not finite, the buffers are as before: clear the gradients, and skip the batch.
 
         Raises:
             SiteError: a rank is lost.
@@ -122,6 +125,7 @@ class Replica:
         batch, share = self._agree(inputs, targets)
         if batch is None:
             raise TrainError("step got no example on any rank")
+        buffers = BufferCopy(self.model)
         outputs = self._module(*batches.moved(batch[0], self._device))
         loss = self._loss(outputs, batch[1].to(self._device)) * share
         # DDP and FSDP2 divide the sum of gradients by the number of ranks.
@@ -134,6 +138,8 @@ class Replica:
         means = sums[1:].split_with_sizes([each.numel() for each in running])
         for each, mean in zip(running, means, strict=True):
             each.copy_(mean.view_as(each))
+        if not isfinite(sums[0]):
+            buffers.restore()
         return float(sums[0])
 
     @ranks.watched()

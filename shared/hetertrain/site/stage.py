@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, lru_cache
+from math import isfinite
 from typing import Any
 
 import torch
@@ -28,6 +29,7 @@ from hetertrain.site.batches import Batch, Keep, Loss, Value
 from hetertrain.site.devices import CPU
 from hetertrain.site.plan import Plan, overlaps
 from hetertrain.site.profile import plan_site
+from hetertrain.task.buffer_copy import BufferCopy
 
 SCHEDULES_MAX = 3
 """A full batch needs one, and a short batch up to two. Each has its own receive buffers."""
@@ -226,6 +228,7 @@ class Stage:
 
         Returns:
             The batch's mean loss, on every rank.
+            If it is not finite, the buffers are as before: clear the gradients, and skip the batch.
 
         Raises:
             SiteError: a rank is lost.
@@ -243,11 +246,14 @@ class Stage:
         examples = counts[self.first_rank]
         if not examples:
             raise TrainError(f"step got no example on rank {self.first_rank}, the first stage's")
+        buffers = BufferCopy(self._module)
         total = torch.zeros(1, dtype=torch.float64, device=CPU)
         if self._rank in self._order:
             with self._summing_ties():
                 total += self._run(inputs, self._pass_on(targets), examples, (shapes, modes))
         dist.all_reduce(total, group=ranks.group())
+        if not isfinite(total):
+            buffers.restore()
         return float(total)
 
     def _run(self, inputs: Any, targets: Any, examples: int, key: object) -> float:

@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import inspect
+import re
+import sys
 import sysconfig
 import traceback
+from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType
 
 from hetertrain.errors import HetertrainError
+from hetertrain.text import without_middle
 
 CAUSES_MAX, TEXT_CHARACTERS_MAX = 8, 300
+PLACE_CHARACTERS_MAX = 64
+_FROM_WORKER = re.compile(r"Caught (\w+) in [^\n]*\nOriginal Traceback")
+"""A ``DataLoader`` raises its worker's error anew, with the traceback as its message."""
+_FRAME = re.compile(r'^  File "(.+)", line (\d+), in .*(?:\n    .*)*', re.MULTILINE)
+_INSTALLATIONS = frozenset(("site-packages", "dist-packages"))
 _NETWORK = {"socket", "ssl", "http", "urllib3", "httpx", "httpx2", "requests", "huggingface_hub"}
 """Modules in which an ``OSError`` means a download; some fail at their certificates already."""
 NO_NETWORK = (
@@ -44,13 +55,53 @@ def describe(
     task's function to name if the error passed through none of its lines. ``remedy``: for an error
     that is not ours, and whose kind suggests none.
     """
-    text, is_ours = " ".join(str(error).split()), isinstance(error, HetertrainError)
-    if not is_ours:
-        text = f"{type(error).__name__}: {text[:TEXT_CHARACTERS_MAX]}".removesuffix(": ")
+    text, is_ours = cause_of(error), isinstance(error, HetertrainError)
     if place := place_of(error, code) or definition_of(method, code):
         text = f"{text} ({place})"
     remedy = _remedy_for(error) or ("" if is_ours else remedy)
     return f"{text}. {remedy}" if remedy else text
+
+
+def summarise(
+    error: BaseException, code: Path | None, method: object = None, *, text: str = ""
+) -> str:
+    """Describe an error for a vehicle's report: briefly, and with its place at the end, where it
+    survives ``without_middle``. ``text`` replaces the error's class and message.
+    """
+    text = without_middle(text or cause_of(error), TEXT_CHARACTERS_MAX + 100)
+    if place := place_of(error, code) or definition_of(method, code):
+        is_long = Path(place).is_absolute() or len(place) > PLACE_CHARACTERS_MAX
+        text += f" ({Path(place).name[-PLACE_CHARACTERS_MAX:] if is_long else place})"
+    return text.encode(errors="replace").decode()  # A file's name may hold half a character.
+
+
+def cause_of(error: BaseException) -> str:
+    """Return an error's message, after its class unless it is one of ours."""
+    if isinstance(error, HetertrainError):
+        return message_of(error)
+    text = without_middle(message_of(error), TEXT_CHARACTERS_MAX)
+    return f"{type(error).__name__}: {text}".removesuffix(": ")
+
+
+def message_of(error: BaseException) -> str:
+    """Return an error's message on one line, without the traceback of a loader's worker."""
+    text = str(error)
+    if _FROM_WORKER.search(text):
+        text = _FRAME.split(text)[-1].partition(": ")[2]
+    return " ".join(text.split())
+
+
+def code_of(reference: str) -> Path | None:
+    """Return where the code of a task or a module lies, without importing it; None: nowhere."""
+    name = reference.partition(":")[0]
+    with suppress(ImportError, OSError, ValueError):
+        if name.endswith(".py") or "/" in name:
+            path = Path(name).resolve()
+            return path if path.is_dir() else path.parent
+        if (spec := find_spec(name.partition(".")[0])) and spec.origin:
+            path = Path(spec.origin)
+            return path if path.parent.name in _INSTALLATIONS else path.parent
+    return None
 
 
 def causes(error: BaseException) -> list[BaseException]:
@@ -66,10 +117,23 @@ def causes(error: BaseException) -> list[BaseException]:
 def place_of(error: BaseException, code: Path | None = None) -> str:
     """Return the innermost line of a task's own code, as ``file:line``; empty: there is none."""
     for cause in reversed(causes(error)):
-        for frame, line in reversed(list(traceback.walk_tb(cause.__traceback__))):
-            if file := _own_file(frame.f_code.co_filename, _package_of(frame), code):
+        for name, line, package in reversed(list(_frames(cause))):
+            if file := _own_file(name, package, code):
                 return f"{file}:{line}"
     return ""
+
+
+def _frames(error: BaseException) -> Iterator[tuple[str, int, str]]:
+    """Yield the file, line and package of each call that led to an error, the innermost last."""
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        yield frame.f_code.co_filename, line, _package_of(frame)
+    if isinstance(error, SyntaxError) and error.lineno and str(error.filename).endswith(".py"):
+        yield str(error.filename), error.lineno, ""
+    if _FROM_WORKER.search(text := str(error)):
+        ours = [each for name, each in list(sys.modules.items()) if name.startswith("hetertrain")]
+        packages = {vars(each).get("__file__"): each.__name__.partition(".")[0] for each in ours}
+        for file, number in _FRAME.findall(text):
+            yield file, int(number), packages.get(file, "")
 
 
 def definition_of(method: object, code: Path | None = None) -> str:
@@ -90,13 +154,33 @@ def _package_of(frame: FrameType) -> str:
 def _own_file(name: str, package: str, code: Path | None) -> str:
     """Return how to call a file; empty: it is a library's, or generated."""
     path = Path(name)
+    is_python = path.is_relative_to(sysconfig.get_path("stdlib"))
+    is_installed = not _INSTALLATIONS.isdisjoint(path.parts)
+    if package in ("hetertrain", "hetertrain_vehicle") or (is_python and not is_installed):
+        return ""
     if code is not None and path.is_relative_to(code):
-        return path.relative_to(code).as_posix()
-    is_library = path.is_relative_to(sysconfig.get_path("stdlib")) or any(
-        part in ("site-packages", "dist-packages") for part in path.parts
-    )
+        parts = path.relative_to(code).parts or (path.name,)
+        is_own = _INSTALLATIONS.isdisjoint(parts) and parts[0] not in _bundled(code)
+        return "/".join(parts) if is_own else ""
     is_ours = package.partition("_")[0] == "hetertrain"
-    return "" if is_library or is_ours or not path.is_absolute() else name
+    return "" if is_installed or is_ours or not path.is_absolute() else name
+
+
+@cache
+def _bundled(code: Path) -> frozenset[str]:
+    """Name the files and folders that ``pip install --target`` has put into a package."""
+    lines: list[str] = []
+    with suppress(OSError, ValueError):
+        for record in code.glob("*.dist-info/RECORD"):
+            lines += record.read_text(encoding="utf-8").splitlines()
+    return frozenset(re.split("[/,]", line)[0] for line in lines)
+
+
+def without_remedy(text: str) -> str:
+    """Return a text of ``describe`` without the general remedy for a missing file or module."""
+    for remedy in _REMEDIES.values():
+        text = text.removesuffix(f". {remedy}")
+    return text
 
 
 def _remedy_for(error: BaseException) -> str:

@@ -13,6 +13,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.errors import TaskError
+from hetertrain.startup import fork_by_default
 from hetertrain.task.folders import TASK_FILE, TASK_MODULE, is_script_folder, is_task_folder
 from hetertrain.task.interface import Task
 
@@ -83,6 +84,7 @@ def find_task(reference: str) -> type[Task]:
     Raises:
         TaskError: the name is malformed, cannot be imported, or is not a complete Task.
     """
+    fork_by_default()
     module_name, separator, class_name = reference.partition(":")
     is_file = module_name.endswith(".py") or _is_package_folder(module_name, bool(separator))
     if not separator and not is_file:

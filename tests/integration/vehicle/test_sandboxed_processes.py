@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 
 from hetertrain.errors import TaskError
+from hetertrain.logging import last_lines
 from hetertrain.ota.task_process import export_task, try_task
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import TrainerProcess
 from tests.support.kernels import at_python_start, cap_landlock, needs_sandbox
-from tests.support.waiting import WAIT_SECONDS
+from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [
     pytest.mark.cold,
@@ -34,8 +35,12 @@ try:
 except PermissionError:
     pass
 """
+AS_IN_PYTHON_3_14 = """
+from multiprocessing import context, get_context
+context._default_context._default_context = get_context("forkserver")
+"""
 LOADER = f"""
-import torch, hetertrain
+import logging, torch, hetertrain
 
 class Loading(hetertrain.Task):
     def model(self, node):
@@ -43,7 +48,10 @@ class Loading(hetertrain.Task):
 
     def train_batches(self, node):
         rows = torch.arange(4.0)[:, None]
-        batches = list(torch.utils.data.DataLoader(rows, num_workers=1, timeout={WAIT_SECONDS / 2}))
+        options = dict(collate_fn=lambda some: logging.warning("collating") or torch.stack(some))
+        options |= dict(num_workers=1, timeout={WAIT_SECONDS / 2})
+        batches = list(torch.utils.data.DataLoader(rows, **options))
+        print("loaded", node.data_directory.parents[2].name)
         assert torch.cat(batches).equal(rows)
         return batches
 
@@ -96,7 +104,10 @@ def test_no_code_runs_beside_a_thread_that_began_earlier(
 def test_a_trainer_holds_all_threads_and_its_loader_works_under_the_longest_name(
     code: Path, monkeypatch: pytest.MonkeyPatch, abi: int, key: str
 ) -> None:
-    cap_landlock(monkeypatch, code.parent, abi)
+    if (abi, key) == (6, "EC"):
+        at_python_start(monkeypatch, code.parent, AS_IN_PYTHON_3_14)
+    else:
+        cap_landlock(monkeypatch, code.parent, abi)
     code.with_name("node.key").write_text(f"-----BEGIN {key} PRIVATE KEY-----")
     settings = VehicleSettings(
         node="n" * 64,
@@ -104,6 +115,7 @@ def test_a_trainer_holds_all_threads_and_its_loader_works_under_the_longest_name
         task="loading:",
         state_directory=code.with_name("state"),
         tls_key_file=str(code.with_name("node.key")),
+        share_log=True,
     )
     (settings.directory / "data").mkdir(parents=True)
     (settings.directory / "data" / "count").write_text("4")
@@ -118,3 +130,5 @@ def test_a_trainer_holds_all_threads_and_its_loader_works_under_the_longest_name
         trainers.stop()
     assert isinstance(said, TrainerReady), said
     assert said.examples == 4
+    lines = {"task: WARNING:root:collating", f"task: loaded {code.parent.name}"}
+    wait_until(lambda: lines <= set(last_lines()), "the task's output")

@@ -26,7 +26,7 @@ from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.core.private import PRIVATE_FACT, PRIVATE_NEED
 from hetertrain.core.rules.eligibility import Value, first_unmet, parse_rules, version_number
 from hetertrain.errors import HetertrainError
-from hetertrain.logging import Logger
+from hetertrain.logging import Logger, silent_logger
 from hetertrain.ota.downloads import is_file_name
 from hetertrain.ota.package_outline import FORMAT, FORMAT_FACT, read_outline
 from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
@@ -200,10 +200,16 @@ class Choice(StoredAssignment):
                 (self._settings.directory / DECLINED).write_text(text, encoding="utf-8")
         self._choose()
 
-    def recall_declined(self) -> None:
-        """In another process than the agent, decline the packages that it has declined under the
-        present order, unless they or their libraries have been installed since.
+    @classmethod
+    def of_agent(cls, settings: VehicleSettings) -> Choice:
+        """Return the agent's choice in another process. The packages that it has declined stay so,
+        unless they or their libraries have been installed since.
         """
+        choice = cls(settings, silent_logger())
+        choice._recall_declined()
+        return choice
+
+    def _recall_declined(self) -> None:
         with suppress(OSError, LookupError, TypeError, ValueError):
             number, jobs = json.loads((self._settings.directory / DECLINED).read_bytes())
             while number == self.order.number and self.job is not None and self.lacks:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from itertools import chain, islice
@@ -23,6 +23,7 @@ from torch.utils import data as torch_data
 from hetertrain.errors import TaskError
 from hetertrain.logging import get_logger
 from hetertrain.task import Batch, Node
+from hetertrain_vehicle.training.bad_batches.suspects import Suspects
 
 SKIP_SECONDS = 3.0
 """Reading up to a position takes no longer; then the next start begins with the first batch."""
@@ -48,11 +49,32 @@ class Position:
         return replace(self, marks=())
 
 
+@dataclass(frozen=True, slots=True)
+class Unreadable:
+    """Stands for a batch whose reading has raised, which would end each generator on its way."""
+
+    error: Exception
+    ends_pass: bool = False
+    """The task's iterator has died of it."""
+
+
 class Batches:
     """Iterates over what ``train_batches`` returned, again and again."""
 
-    def __init__(self, data: Iterable[Batch], node: Node, num_steps: int = 0) -> None:
-        """``num_steps``: made since the start, so that a reload has another order too."""
+    def __init__(
+        self,
+        data: Iterable[Batch],
+        node: Node,
+        num_steps: int = 0,
+        reopen: Callable[[int], Iterable[Batch]] | None = None,
+    ) -> None:
+        """``num_steps``: made since the start, so that a reload has another order too. ``reopen``
+        replaces a generator that has died, and is told how many have.
+        """
+        self.indices: Sequence[int] = ()
+        """The examples of the latest batch; known only in the passes after a ``blame``."""
+        self._suspects: Suspects | None = None
+        self._reopen, self._deaths, self._is_dead = reopen, 0, False
         self.position = Position()
         """May be set until the first batch is drawn. Data that shuffles leaves it alone."""
         self._data, offset = data, 0
@@ -62,7 +84,9 @@ class Batches:
             offset = seed % len(data) if isinstance(data, list | tuple) and data else 0
         self._has_position = not isinstance(data, list | tuple) and not _shuffles(data, node)
         self._loader = _with_indices(data) if self._has_position else None
-        self._first_pass: Iterator[Batch] = islice(() if self._loader else data, offset, None)
+        self._first_pass = iter(() if self._loader else data)
+        if offset:
+            self._first_pass = islice(self._first_pass, offset, None)
 
     @property
     def source(self) -> Iterable[Batch]:
@@ -75,20 +99,58 @@ class Batches:
         Raises:
             TaskError: there are no batches, or no more.
         """
-        if self._has_position:
-            return repeated(_Passes(self), self._resumed())
-        return repeated(self._data, self._first_pass)
+        for batch in self.with_failures():
+            if isinstance(batch, Unreadable):
+                raise batch.error
+            yield batch
+
+    def with_failures(self) -> Iterator[Batch]:
+        """Iterate, with an ``Unreadable`` in place of each exception of the data."""
+        first = self._resumed() if self._has_position else self._read(self._first_pass)
+        return repeated(_Passes(self), first)
 
     def next_pass(self) -> Iterator[Batch]:
         """Yield all of the data once."""
-        return self._counted(iter(self._data), 0)
+        if self._is_dead and self._reopen is not None and isinstance(self._data, Iterator):
+            self._deaths += 1
+            self._data = self._reopen(self._deaths)
+        self._is_dead, suspects = False, self._suspects
+        batches = self._read(iter(self._data if suspects is None else suspects.loader), suspects)
+        return self._counted(batches, 0) if self._has_position else batches
+
+    def blame(self, indices: Sequence[int]) -> None:
+        """Note that a batch with these ``indices`` was bad."""
+        if self._suspects is not None:
+            self._suspects.blame(indices)
+        elif (loader := _with_indices(self._data)) and getattr(loader, "in_order", True):
+            sampler = loader.batch_sampler
+            if type(sampler) is torch_data.BatchSampler:
+                self._suspects = Suspects(loader, sampler)
+
+    def clear(self, indices: Sequence[int]) -> None:
+        """Note that a batch with these ``indices`` was good."""
+        if self._suspects is not None:
+            self._suspects.clear(indices)
+
+    def _read(self, batches: Iterator[Batch], suspects: Suspects | None = None) -> Iterator[Batch]:
+        ahead: list[Batch] = []
+        while taken := ahead or _take(batches):
+            batch, ahead = taken[0], []
+            if suspects is not None:
+                self.indices = suspects.issued.popleft() if suspects.issued else ()
+            may_be_dead = isinstance(batch, Unreadable) and not _with_indices(self._data)
+            if may_be_dead and not (ahead := _take(batches)):
+                self._is_dead = True
+                yield replace(batch, ends_pass=True)
+                return
+            yield batch
 
     def _resumed(self) -> Iterator[Batch]:
         if loader := self._loader:
             skipped = self.position.batches if self.position.batches < len(loader) else 0
-            batches = iter(_from_batch(loader, skipped) if skipped else loader)
+            batches = self._read(iter(_from_batch(loader, skipped) if skipped else loader))
         else:
-            batches, skipped = self._skip(self._first_pass, self.position)
+            batches, skipped = self._skip(self._read(self._first_pass), self.position)
         yield from self._counted(batches, skipped)
         if skipped:
             yield from self.next_pass()  # The position may have been the end.
@@ -149,6 +211,14 @@ def repeated(data: Iterable[Batch], batches: Iterator[Batch]) -> Iterator[Batch]
                 "can be iterated again, as a DataLoader or a list, or yield without end"
             )
         batches = iter(data)
+
+
+def _take(batches: Iterator[Batch]) -> list[Batch]:
+    """Return the next batch or an ``Unreadable``, and nothing at the end."""
+    try:
+        return list(islice(batches, 1))
+    except Exception as error:  # the user's code may raise anything
+        return [Unreadable(error)]
 
 
 def _shuffles(data: Iterable[Batch], node: Node) -> bool:

@@ -37,6 +37,7 @@ def private_delta(
     steps: int,
     learning_rate: float,
     before_step: Callable[[], None] = lambda: None,
+    step: Callable[[], float] | None = None,
 ) -> tuple[Vector, Exception | None]:
     """Train from ``base``; return the unclipped delta, of shape ``(size,)``, and what failed.
 
@@ -45,7 +46,8 @@ def private_delta(
     After a failure all of it is, since whether a report is sent must not depend on the data; log
     the failure locally only.
     A loss that is not finite ends no turn early: the cloud could choose weights that overflow on a
-    certain record, and time the report.
+    certain record, and time the report. ``step`` replaces the trainer's, to skip bad batches. The
+    whole delta is clipped afterwards, so a skipped batch does not change the sensitivity.
     """
     failure: Exception | None = None
     try:
@@ -54,7 +56,7 @@ def private_delta(
         for _ in range(steps):
             before_step()
             try:
-                trainer.step()
+                (step or trainer.step)()
             except TrainError as error:
                 failure = failure or error
         delta = trainer.vector()[0] - base

@@ -10,6 +10,7 @@ from collections import ChainMap
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain
 from math import isfinite
 
@@ -28,7 +29,7 @@ from hetertrain.core.layout import (
     Vector,
     matches,
 )
-from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain.core.messages import DETAIL_CHARACTERS_MAX, TrainCommand, Trained
 from hetertrain.core.results.metrics import statistics_of
 from hetertrain.errors import TaskError, TrainError
 from hetertrain.logging import get_logger
@@ -54,13 +55,16 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
-from hetertrain.task.device import called_from_processor, device_of, find_device, forked_rng, move
+from hetertrain.task.device import called_from_processor, device_of, find_device, forked_rng
+from hetertrain.task.failures import code_of, message_of, summarise
 from hetertrain.task.private import private_sgd, with_frozen
 from hetertrain.task.proximal import ProximalTerm
+from hetertrain.text import without_middle
 from hetertrain.transport.pipe import (
     TrainerReady,
 )
 from hetertrain_vehicle.training.agreement import probe
+from hetertrain_vehicle.training.bad_batches.skipping import Skipping
 from hetertrain_vehicle.training.batches import Batches, Position
 from hetertrain_vehicle.training.changes import Changes
 from hetertrain_vehicle.training.master_weights import MasterWeights, optimizers_of
@@ -113,6 +117,7 @@ class Trainer:
     _changes: Changes = field(init=False)
     _data: Batches = field(init=False)
     _optimizer: torch.optim.Optimizer = field(init=False)
+    _skipping: Skipping = field(init=False)
     _batches: Iterator[Batch] = field(init=False)
     _proximal: ProximalTerm | None = field(init=False, default=None)
     _schedules: Schedules = field(init=False, default_factory=Schedules)
@@ -141,9 +146,11 @@ class Trainer:
         self._modes = Modes(self.model, fixed, self.layout.frozen)
         self._watch_tensors()
         data = self.task.train_batches(self.node) if self.batches is None else self.batches
-        target = device_of(self.model)
-        self._data = Batches(data, self.node, self.num_steps)
-        self._batches = (move(batch, target) for batch in self._data)
+        reopen = partial(_reopen, self.task, self.model, self.node)
+        self._data = Batches(
+            data, self.node, self.num_steps, reopen if self.batches is None else None
+        )
+        self._batches = self._skipping = Skipping(self.task, self.model, self._data)
 
     def _watch_tensors(self) -> None:
         self._parameters = list(self.model.parameters())
@@ -341,9 +348,10 @@ class Trainer:
                 seconds = time.monotonic() - started
                 metrics |= probe(trainer.task, trainer.model, trainer.node, metrics, seconds)
         except Exception as error:  # the user's code may raise anything
-            cause = explain(error, self.node.data_directory) or error
-            failure = f"evaluate raised {type(error).__name__}: {cause}"
-            return Trained(steps=0, seconds=0.0, failure=failure[:500])
+            cause = explain(error, self.node.data_directory) or message_of(error)
+            text, kind = f"evaluate raised {type(error).__name__}: {cause}", type(self.task)
+            failure = summarise(error, code_of(kind.__module__), kind.evaluate, text=text)
+            return Trained(steps=0, seconds=0.0, failure=failure)
         return Trained(
             steps=0,
             seconds=0.0,
@@ -374,6 +382,7 @@ class Trainer:
             size=self.layout.size,
             label=self.task.label(self.node),
             description=ModelDescription(self.layout).to_bytes(),
+            torch_version=str(torch.__version__)[:64],
         )
 
     def vector(self, into: Vector | None = None) -> tuple[Vector, Integers]:
@@ -459,8 +468,31 @@ class Trainer:
                     "'local', and each node keeps its own"
                 )
 
+    def step_skipping(self, *, is_private: bool = False) -> float:
+        """Make one step as a vehicle does, which skips rare bad batches; see ``Skipping.step``."""
+
+        def attempt() -> float:
+            before = self.num_steps, self._total_steps, self._schedules.state
+            try:
+                return self.step()
+            except Exception:
+                self.num_steps, self._total_steps, self._schedules.state = before
+                raise
+
+        started = time.monotonic()
+        try:
+            return self._skipping.step(attempt, is_private=is_private)
+        finally:
+            if is_private:  # A skipped step is padded like any other.
+                time.sleep(max(0.0, started + self.step_seconds_min - time.monotonic()))
+
+    def pop_skipped(self) -> tuple[int, str]:
+        """Return how many batches were skipped since the last call, and the latest cause."""
+        count, cause = self._skipping.pop_report()
+        return count, without_middle(cause, DETAIL_CHARACTERS_MAX)
+
     def step(self) -> float:
-        """Make one step and return its loss.
+        """Make one step and return its loss. The first bad batch fails it.
 
         Raises:
             TrainError: the loss is not finite.
@@ -486,6 +518,12 @@ class Trainer:
         if remaining > 0:
             time.sleep(remaining)
         return value
+
+
+def _reopen(task: Task, model: nn.Module, node: Node, number: int) -> Iterable[Batch]:
+    """Ask for the batches as a later start would: with the same split, and another order."""
+    with forked_rng(model, node.seed):
+        return task.train_batches(replace(node, start=node.start + number))
 
 
 def start_trainer(

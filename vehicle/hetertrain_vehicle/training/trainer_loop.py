@@ -40,6 +40,7 @@ from hetertrain.task import (
     layout_of,
 )
 from hetertrain.task.device import find_device
+from hetertrain.task.failures import code_of, message_of, summarise
 from hetertrain.transport.pipe import (
     TRACEBACK_CHARACTERS_MAX,
     DataChanged,
@@ -116,7 +117,11 @@ def serve(
         if task_class is not None and not (is_loaded or is_pinned):
             with suppress(Exception):  # The first failure is the one to report.
                 layout = _layout_without_data(task_class, node)
-        _report_failure(connection, error, node, layout, is_final=is_final)
+        text = explain(error, node.data_directory) or message_of(error) or "no message"
+        # A loss that is not finite passes through none of the task's lines.
+        method = task_class.loss if task_class and text.endswith("check the data") else None
+        message = summarise(error, code_of(task_reference), method, text=text)
+        _report_failure(connection, error, message, layout, is_final=is_final)
 
 
 def _layout_without_data(task_class: type[Task], node: Node) -> ParameterLayout:
@@ -168,12 +173,15 @@ def _train(
     while done < command.steps and not pipe.poll(
         cpu_limit.rest_seconds(time.monotonic(), time.process_time())
     ):
-        loss += trainer.step()
+        loss += trainer.step_skipping()
         done += 1
     seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
     integers = trainer.write(pipe.vector)
+    skipped, cause = trainer.pop_skipped()
     return Trained(
         steps=done,
+        skipped_batches=skipped,
+        skip_cause=cause,
         seconds=seconds,
         loss=loss / done if done else None,
         integers=plain_integers(integers),
@@ -210,6 +218,7 @@ def train_privately(
         steps=command.steps,
         learning_rate=command.learning_rate,
         before_step=rest,
+        step=lambda: trainer.step_skipping(is_private=True),
     )
     seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
     if failure is stop:
@@ -222,18 +231,19 @@ def train_privately(
 def _report_failure(
     connection: Connection,
     error: Exception,
-    node: Node,
+    message: str,
     layout: ParameterLayout | None,
     *,
     is_final: bool,
 ) -> None:
     code: Any = error.code if isinstance(error, TaskError | TrainError) else type(error).__name__
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
+    trace = "".join(traceback.format_exception(error)).encode(errors="replace").decode()
     failed = TrainFailed(
         error=str(code)[:500],
-        message=(explain(error, node.data_directory) or str(error))[:500],
+        message=message,
         # The end names the line that failed.
-        traceback="".join(traceback.format_exception(error))[-TRACEBACK_CHARACTERS_MAX:],
+        traceback=trace[-TRACEBACK_CHARACTERS_MAX:],
         peak_mib=peak,
         is_final=is_final,
         layout="" if layout is None else layout.digest,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import io
 import json
 import math
 import multiprocessing
@@ -19,6 +20,7 @@ from multiprocessing.connection import Connection, Pipe, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
 from multiprocessing.process import BaseProcess
 from pathlib import Path
+from typing import Any
 
 from hetertrain.errors import SettingsError, TrainError
 from hetertrain.logs.cache_files import reserve
@@ -34,6 +36,7 @@ from hetertrain.startup import large_imports
 from hetertrain.task import Node
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.data_reading import cache_of, reading_data
+from hetertrain_vehicle.training.task_output import collect_output, redirect_output
 
 END_SECONDS, PINNED_END_SECONDS = 5.0, 0.01
 NODE_FOLDERS = ("data_directory", "recordings")
@@ -209,15 +212,19 @@ def start_trainer(
         settings.trainer_cpu_share,
         settings.trainer_threads,
     )
+    output = collect_output() if settings.share_log else None
     process = context.Process(
         target=run_trainer,
         args=(theirs, *arguments, *limits, folder, settings.is_pinned, cache_of(settings)),
+        kwargs={"output": output},
         name=f"trainer-{settings.node}",
         # A daemon may have no children, and a task's data may be loaded by some.
         daemon=False,
     )
     process.start()
     theirs.close()
+    if output is not None:
+        output.close()
     return process, ours
 
 
@@ -265,6 +272,11 @@ def node_of(settings: VehicleSettings) -> Node:
     )
 
 
+def node_from(fields: dict[str, Any]) -> Node:
+    """Return the node whose fields came as JSON."""
+    return Node(**fields | {name: fields[name] and Path(fields[name]) for name in NODE_FOLDERS})
+
+
 def run_trainer(
     pipe: Connection,
     task: str,
@@ -278,11 +290,14 @@ def run_trainer(
     folder: Path,
     is_pinned: bool,
     cache: tuple[Path, int],
+    output: Connection | None = None,
 ) -> None:
     """Be a trainer process: the agent ends it by closing the pipe, not a Ctrl-C in the terminal. It
     leads a group of its own, with the processes that its task starts.
     """
     os.setpgid(0, 0)
+    if output is not None:
+        redirect_output(output)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     _end_with_parent(os.getppid())
     # What a task starts begins as it would anywhere else, not as we did.
@@ -306,6 +321,8 @@ def run_trainer(
 
 
 def _import_serve() -> Callable[..., None]:
+    if isinstance(sys.stdout, io.TextIOWrapper):  # A trainer is often killed, and flushes nothing.
+        sys.stdout.reconfigure(line_buffering=True)
     with large_imports():
         from hetertrain_vehicle.training.eager_optimizers import defer_compiler
         from hetertrain_vehicle.training.trainer_loop import serve
@@ -318,8 +335,7 @@ def _serve_in_sandbox(order: str) -> None:
     """Continue ``run_trainer`` in the new interpreter."""
     serve = _import_serve()
     descriptor, task, fields, *limits, folder, is_pinned, cache = json.loads(order)
-    folders = {name: fields[name] and Path(fields[name]) for name in NODE_FOLDERS}
-    node = Node(**fields | folders)
+    node = node_from(fields)
     _let_children_end_with_us()
     pipe = Connection(descriptor)
     with reading_data(Path(cache[0]), cache[1]):

@@ -5,6 +5,7 @@ orders, takes what they report, replaces one that fails or hangs, and ends one t
 from __future__ import annotations
 
 import math
+import re
 import threading
 import time
 from collections.abc import Callable
@@ -194,8 +195,11 @@ class TrainerSupervisor:
         if failed.layout:
             self.driver.learn_layout(failed.layout, failed.size)
         # PyTorch's oneDNN kernels say no more than this when they cannot allocate.
-        hint = ", probably for lack of memory" * (failed.message == "could not create a primitive")
-        self._lose(f"{failed.error}: {failed.message}{hint} (peak {failed.peak_mib} MiB)", now)
+        vague = "could not create a primitive"
+        text = re.sub(
+            rf"^{vague}(?=$| \()", f"{vague}, probably for lack of memory", failed.message
+        )
+        self._lose(f"{failed.error}: {text} (peak {failed.peak_mib} MiB)", now)
         if failed.is_final and not self._is_known:
             self._watchdog.start_at, self._ends_by = math.inf, now + TELL_SECONDS
 

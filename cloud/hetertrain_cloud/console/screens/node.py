@@ -162,6 +162,8 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
             "Local metrics": metrics,
             "Failed": live["train_failures"] and failed,
             "Last problem": live["failure"],
+            "Skipped batches": live["skipped_batches"] and f"{live['skipped_batches']:,}",
+            "Last skipped for": live["skip_cause"],
         }
         if node["role"] != GATEWAY_ROLE:
             budget = privacy_budget(live)

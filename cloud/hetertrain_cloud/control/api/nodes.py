@@ -107,6 +107,8 @@ class LiveState(Body):
     failure: str = Field(
         description="which tensors do not match the job's, else how it failed last; or empty"
     )
+    skipped_batches: int = Field(0, description="bad batches that it has skipped since its start")
+    skip_cause: str = Field("", description="what was wrong with the latest of them")
     agent: str = Field(description="version of its software", examples=["0.4.0"])
     rss_mib: int = Field(description="memory without the trainer's; 0: not known")
     refused_jobs: dict[str, str] = Field(
@@ -200,7 +202,8 @@ class Happening(Body):
     at: datetime
     kind: str = Field(
         description="`enrolled`, `approved`, `relabelled`, `revoked`, `decommissioned`, `renewed`, "
-        "`log_read`; `contributed` (updates went into versions), `rejected`, `quarantined`, "
+        "`log_requested`, `log_read`; "
+        "`contributed` (updates went into versions), `rejected`, `quarantined`, "
         "`frame_refused`; `online`, `offline`, `training_began`, `training_stopped`, "
         "`not_eligible`, `train_failed`, `job_changed`, `tier_changed`, `cell_changed`, "
         "`agent_changed`; in a private job `report_made` and `reports_completed`"
@@ -464,16 +467,18 @@ def _result(name: str, problem: ProblemError | None, warning: str = "") -> Actio
 
 @router.get("/nodes/{name}/log", dependencies=[needs("logs:read")])
 def read_node_log(name: NodeName, caller: Caller, plane: Plane) -> LogTail:
-    """Ask a node for the last lines of its log. The audit trail notes that they were asked for."""
+    """Ask a node for the last lines of its log. The audit trail notes request and reading."""
     with plane.change(caller.name) as change:
         node = change.find(Node, name)
         logs = _logs_of(plane, change.transaction, name)
         node.message_number = number_after(node.message_number, change.now)
-        change.note("node_log_read", node)
+        change.note("node_log_requested", node)
     answer = logs.read(name, node.message_number)
     if not answer.is_shared:
         text = f"the owner of {name} does not share its log: see share_log in the node's settings"
         raise conflict("log_not_shared", text)
+    with plane.change(caller.name) as change:
+        change.note("node_log_read", change.find(Node, name))
     lines = [_CONTROL.sub(" ", line) for line in answer.lines]
     return LogTail(node=name, at=plane.now(), lines=lines)
 

@@ -15,6 +15,7 @@ from hetertrain.ota.packages import archive, digest_of, publish
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain_cloud.aggregator.initial_model import from_task
 from hetertrain_vehicle.checks import vehicle_checks
+from hetertrain_vehicle.inspection import describe, inspect
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.kernels import cap_landlock
 from tests.support.nodes.assignments import choice
@@ -22,6 +23,16 @@ from tests.support.nodes.publishers import ANNA, FINGERPRINT, LIST
 
 needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
 HALF = "from hetertrain import Task\nclass Half(Task):\n    model = train_batches = print\n"
+WHOLE = """import torch, hetertrain
+class Whole(hetertrain.Task):
+    def model(self): return torch.nn.Linear(1, 1)
+    def train_batches(self, node):
+        return [torch.tensor([float((node.data_directory / "speed").read_text())])]
+    def examples(self, node): return 1
+    def loss(self, model, batch): return model(batch).sum()
+    def optimizer(self, model): return torch.optim.SGD(model.parameters(), 0.1)
+    def evaluate(self, model, node): return {"mae": 1.0}
+"""
 
 
 def finding(layer: str, folder: Path, **settings: Any) -> Finding:
@@ -33,7 +44,7 @@ def finding(layer: str, folder: Path, **settings: Any) -> Finding:
 def test_a_slow_import_is_not_blamed_on_the_path(tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text("import time; time.sleep(600)")
     found = finding("task", tmp_path, task=str(tmp_path / "slow.py"), trainer_load_seconds=1)
-    assert found.found.startswith("still loading after 1 s")
+    assert found.found.startswith("it took longer than 1 s")
     assert "PYTHONPATH" not in found.advice
 
 
@@ -44,6 +55,7 @@ def test_only_a_missing_module_is_blamed_on_the_path(tmp_path: Path, text: str, 
     (tmp_path / "broken.py").write_text(text)
     found = finding("task", tmp_path, task=str(tmp_path / "broken.py"))
     assert cause in found.found
+    assert "(broken.py:1)" in found.found
     assert ("PYTHONPATH" in found.advice) == ("missing" in cause)
 
 
@@ -57,17 +69,47 @@ def test_an_incomplete_task_is_a_typed_error_that_names_the_methods(
         from_task(f"half_a_task:{name}", 0, print)
 
 
-@needs_sandbox
-def test_a_packaged_task_is_verified_and_imported_in_the_sandbox(tmp_path: Path) -> None:
-    (tmp_path / "whole.py").write_text(f"{HALF}    examples = loss = optimizer = evaluate = print")
-    content = publish(archive(tmp_path / "whole.py"), "anna", ANNA, LIST)
-    (tmp_path / "fetched").write_bytes(content)
-    job = WantedJob(job="air", task="whole:Half", package=digest_of(content))
-    made = choice(tmp_path, fleet_key=FINGERPRINT)
+def assigned(folder: Path) -> Any:
+    (folder / "whole.py").write_text(WHOLE)
+    content = publish(archive(folder / "whole.py"), "anna", ANNA, LIST)
+    (folder / "fetched").write_bytes(content)
+    job = WantedJob(job="air", task="whole:Whole", package=digest_of(content))
+    made = choice(folder, fleet_key=FINGERPRINT)
     made.take(Assignment(node="car-1", number=1, jobs=(job,)))
-    assert finding("task", tmp_path).status is Status.SKIPPED
+    return made
+
+
+def test_a_vehicle_without_a_job_is_not_called_good(tmp_path: Path) -> None:
+    assert finding("task", tmp_path).status is Status.WARNING
+
+
+@needs_sandbox
+@pytest.mark.parametrize(
+    ("name", "text"), [("absent", "absent is missing"), ("os", "yet to fetch")]
+)
+def test_a_declined_package_fails_and_names_what_is_still_missing(
+    tmp_path: Path, name: str, text: str
+) -> None:
+    assigned(tmp_path).await_libraries((name,))
+    found = finding("task", tmp_path)
+    assert found.status is Status.FAILED
+    assert text in found.found
+
+
+@needs_sandbox
+def test_a_packaged_task_is_verified_and_trained_in_the_sandbox(tmp_path: Path) -> None:
+    made = assigned(tmp_path)
     made.install(tmp_path / "fetched")
-    assert finding("task", tmp_path).found == "whole:Half can be imported in the sandbox"
+    (data := made.settings().directory / "data").mkdir()
+    (data / "speed").write_text("")
+    files, found = set(tmp_path.rglob("*")), finding("task", tmp_path)
+    assert found.status is Status.FAILED
+    assert found.found.endswith("(whole.py:5)")
+    (data / "speed").write_text("3")
+    assert finding("task", tmp_path).found == "whole:Whole trained one step in the sandbox"
+    leaving = inspect(made.settings(), steps=1, is_dry_run=True, choice=made)
+    assert describe(leaving, num_values=1)["values"][0]["value"] == pytest.approx(-0.3, rel=0.1)
+    assert set(tmp_path.rglob("*")) == files
     (made.code / "whole.py").write_text("")
     assert "is damaged" in finding("task", tmp_path).found
 

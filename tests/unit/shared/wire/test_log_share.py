@@ -33,13 +33,18 @@ def request(number: int, node: str = "car-1") -> LogRequest:
 # What is kept
 
 
+def forget_lines() -> None:
+    logging.withhold_lines(is_private=True)
+    logging.withhold_lines(is_private=False)
+
+
 @pytest.fixture
 def log(capsys: pytest.CaptureFixture[str]) -> Iterator[pytest.CaptureFixture[str]]:
     logging.configure("info", json=True)
-    logging._lines.clear()
+    forget_lines()
     yield capsys
     logging.configure("info")
-    logging._lines.clear()
+    forget_lines()
 
 
 def test_the_last_lines_are_those_that_went_out_without_secrets(
@@ -68,7 +73,7 @@ def test_of_lines_and_their_lengths_only_so_many_are_kept(
 
 def test_a_traceback_is_kept_line_by_line_and_colours_are_not() -> None:
     text = "\x1b[31mfailed\x1b[0m\n  in a place"
-    logging._lines.clear()
+    forget_lines()
     assert logging._keep_lines(None, "error", text) == text
     assert logging.last_lines() == ("failed", "  in a place")
 
@@ -264,3 +269,32 @@ def test_more_than_a_few_do_not_wait_at_a_time() -> None:
     for thread in threads:
         thread.join()
     assert silent == []
+
+
+@pytest.mark.usefixtures("log")
+def test_neither_a_task_nor_its_agent_crowds_the_other_out() -> None:
+    keep = logging.child_line_keeper()
+    logging.get_logger().info("agent_started")
+    for number in range(1000):
+        keep(f"task: {number}")
+    assert "agent_started" in bounded(logging.last_lines())[0]
+    for _ in range(200):
+        logging.get_logger().info("more")
+    assert "task: 999" in bounded(logging.last_lines())
+
+
+@pytest.mark.usefixtures("log")
+def test_a_later_job_shares_no_line_of_a_private_one() -> None:
+    earlier_trainer = logging.child_line_keeper()
+    logging.withhold_lines(is_private=True)
+    logging.get_logger().error("train_failed", reason="at home")
+    assert logging.child_line_keeper() is None
+    logging.withhold_lines(is_private=False)
+    earlier_trainer("task: at home")
+    assert logging.last_lines() == ()
+
+
+def test_a_tasks_lines_stay_until_the_job_is_known_to_be_plain() -> None:
+    lines = ("agent_started", "task: at home")
+    assert LogShare(lambda: lines).answer(request(1), 0.0).lines == lines[:1]
+    assert LogShare(lambda: lines, is_plain=True).answer(request(1), 0.0).lines == lines

@@ -91,12 +91,13 @@ def test_a_gateways_own_trainer_has_a_job_of_its_own_and_so_takes_no_named_task(
     assert arguments[arguments.index("--job") + 1] == "fuel"
 
 
-@pytest.mark.parametrize("package", ["", NAME])
-def test_inspect_imports_nothing_that_needs_the_sandbox(tmp_path, trace, package):
+@needs_kernel
+@pytest.mark.parametrize(("package", "text"), [("", "Permission denied"), (NAME, "not installed")])
+def test_inspect_imports_nothing_outside_the_sandbox_that_needs_it(tmp_path, trace, package, text):
     made = named(tmp_path, "tool:Task", package, trusted_tasks=(), fleet_key=FINGERPRINT)
 
-    with pytest.raises(TaskError, match="only in the sandbox"):
-        inspection.inspect(made.settings(), steps=1, is_dry_run=True)
+    with pytest.raises(TaskError, match=text):
+        inspection.inspect(made.settings(), steps=1, is_dry_run=True, choice=made)
 
     assert not trace.exists()
 

@@ -101,7 +101,7 @@ def test_a_report_says_which_values_were_trained(monkeypatch: pytest.MonkeyPatch
 
 
 def broken(error: Exception) -> Iterator[Batch]:
-    yield from batches(1)
+    yield from ()
     raise error
 
 
@@ -125,7 +125,8 @@ def test_data_that_ends_or_breaks_is_told_with_its_cause_and_the_line_that_faile
     assert isinstance(failed, TrainFailed)
     assert text in failed.message
     assert failed.traceback.startswith("Traceback")
-    assert failed.traceback.rstrip().endswith(failed.message)
+    assert failed.traceback.rstrip().endswith(failed.message.partition(" (")[0])
+    assert ("test_trainer.py:" in failed.message) == ("log 17" in text)
 
 
 def test_a_task_that_counts_no_examples_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:

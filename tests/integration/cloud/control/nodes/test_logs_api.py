@@ -38,10 +38,10 @@ def say(bench: Bench, node: str, **said: Any) -> None:
     bench.plane.live.see(NodeState(**usual | {"node": node, "is_online": True} | said))
 
 
-def actions(client: TestClient) -> list[tuple[str, str, str]]:
+def actions(client: TestClient, action: str = "node_log_read") -> list[tuple[str, str, str]]:
     entries = client.get("/api/v1/audit?kind=node").json()["items"]
     found = [(e["action"], e["object"], e["actor"]) for e in entries]
-    return [each for each in found if each[0] == "node_log_read"]
+    return [each for each in found if each[0] == action]
 
 
 def test_an_operators_request_is_answered_and_stands_in_the_audit_trail(
@@ -118,7 +118,8 @@ def test_each_reason_why_there_is_no_log_has_its_own_code(bench: Bench, asked: l
     assert "share_log" in refusals["quiet"].json()["detail"]
     assert "rsu-1" in refusals["behind"].json()["detail"]
     assert asked == ["quiet", "silent"]
-    assert {entry[1] for entry in actions(client)} == {"quiet", "silent"}
+    assert {entry[1] for entry in actions(client, "node_log_requested")} == {"quiet", "silent"}
+    assert actions(client) == []
 
 
 def test_without_a_broker_nobody_is_asked(bench: Bench, asked: list[str]) -> None:

@@ -1,0 +1,110 @@
+"""Trains a vehicle's task for a few steps on its real data, for ``doctor`` and ``inspect``.
+
+This is also the program that ``hetertrain_vehicle.task_trial`` starts.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import sys
+import time
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from hetertrain.core.aggregation.relay import plain_integers
+from hetertrain.core.frames import Message, pack
+from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain.logs import cache_files
+from hetertrain.ota.rehearsal import Stage
+from hetertrain.ota.stages import Stages, serve
+from hetertrain.task import Node, find_task, job_layout_of
+from hetertrain.task.failures import code_of
+from hetertrain_vehicle.training.eager_optimizers import defer_compiler
+from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.training.trainer_process import node_from
+
+EVALUATION_SECONDS = 30.0
+"""The doctor waits no longer for an evaluation, which a vehicle does not need in order to train."""
+
+
+def load(reference: str, node: Node) -> Trainer:
+    """Build a trainer that keeps nothing on the disk."""
+    task_class = find_task(reference)
+    return Trainer(task_class(), node, job_layout=job_layout_of(task_class))
+
+
+def train(trainer: Trainer, steps: int) -> Trained:
+    """Make steps as a vehicle does; the report's payload is the model after them."""
+    vector, integers = trainer.vector()
+    trainer.load(vector, integers)
+    trainer.moment.follow(b"", 1.0)
+    began = time.monotonic()
+    loss = sum(trainer.step_skipping() for _ in range(steps))
+    seconds, (skipped, cause) = time.monotonic() - began, trainer.pop_skipped()
+    return Trained(
+        steps=steps,
+        seconds=seconds,
+        loss=loss / steps if steps else None,
+        integers=plain_integers(trainer.write(vector)),
+        covers=trainer.covers,
+        moments=trainer.moment.pop_summary(),
+        skipped_batches=skipped,
+        skip_cause=cause,
+        payload=vector.data.cast("B"),
+    )
+
+
+def evaluate(trainer: Trainer) -> Trained:
+    """Evaluate the trainer's own model as it would a version."""
+    vector, integers = trainer.vector()
+    trainer.asks_agreement = True
+    command = TrainCommand(
+        steps=0, is_fresh=False, measures=True, integers=plain_integers(integers)
+    )
+    return trainer.evaluate(command, vector)
+
+
+def _limit(nice: int, memory_mib: int | None, threads: int) -> None:
+    """Take a trainer's limits. If memory runs out, the kernel ends this process first."""
+    os.nice(nice)
+    torch.set_num_threads(threads)
+    if memory_mib is not None:
+        resource.setrlimit(resource.RLIMIT_DATA, (memory_mib << 20, memory_mib << 20))
+    with suppress(OSError):
+        Path(f"/proc/self/task/{os.getpid()}/oom_score_adj").write_text("1000", encoding="ascii")
+
+
+def _serve(stages: Stages) -> None:
+    asked, scratch = stages.asked, Path(stages.asked["scratch"])
+    stages.begin(Stage.TRAIN)
+    _limit(*asked["limits"])
+    sys.path += [each for each in asked["path"] if each not in sys.path]
+    node = node_from(asked["node"])
+    stages.data_directory, stages.code = node.data_directory, stages.code or code_of(asked["task"])
+
+    def keep(name: str, said: Message) -> None:
+        if isinstance(said, Trained) and asked["is_brief"]:
+            said = replace(said, payload=b"")
+        (scratch / name).write_bytes(pack(said))
+
+    with cache_files.using(scratch / cache_files.FOLDER, asked["cache_bytes"]):
+        trainer = load(asked["task"], node)
+        stages.method = type(trainer.task).loss
+        keep("ready", trainer.ready())
+        keep("initial", train(trainer, 0))
+        keep("trained", train(trainer, asked["steps"]))
+        stages.begin(Stage.EVALUATE)
+        if asked["is_brief"]:
+            signal.setitimer(signal.ITIMER_REAL, EVALUATION_SECONDS)
+            stages.asked = {**asked, "seconds": EVALUATION_SECONDS}
+        keep("evaluation", evaluate(trainer))
+
+
+if __name__ == "__main__":
+    defer_compiler()
+    serve(_serve)
