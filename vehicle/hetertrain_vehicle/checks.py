@@ -23,6 +23,7 @@ from hetertrain.wire.node.uplink import Uplink
 from hetertrain_vehicle.ota.assignment import Choice, against_sandbox
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.probes import END_SECONDS, WITHOUT_CUDA, Outcome, run_probe
+from hetertrain_vehicle.running_settings import running_settings
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.task_trial import try_on_vehicle
 
@@ -55,6 +56,9 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
     is_assigned = not settings.job or settings.fleet_key is not None
     takes_code = settings.fleet_key is not None and not settings.job and not settings.task
     choice = None
+    if not settings.job and (running := running_settings(settings)) and running.job:
+        own = {"job": running.job, "task": settings.task or running.task}  # From the agent's flags.
+        settings, takes_code = settings.model_copy(update=own), False
     if not settings.job:
         choice = Choice.of_agent(settings)
         settings = choice.settings()

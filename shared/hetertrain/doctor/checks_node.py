@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import NameOID
 
 from hetertrain.config import read_text
+from hetertrain.doctor.checks_link import NETWORK_SECONDS_MAX, check_advertised
 from hetertrain.doctor.run import (
     BUSY,
     SECONDS_MAX,
@@ -33,7 +34,7 @@ from hetertrain.doctor.run import (
     warning,
 )
 from hetertrain.errors import ControlError, CredentialError, SettingsError, TpmError
-from hetertrain.identity.control import TIMEOUT_SECONDS, ControlClient
+from hetertrain.identity.control import ControlClient, http_client
 from hetertrain.identity.security import Signer, certified_role, read_certificate, read_key
 from hetertrain.service import BrokerSettings
 from hetertrain.storage.database import owner_of
@@ -55,9 +56,9 @@ def node_checks(settings: BrokerSettings, node: str, directory: Path) -> list[Ch
     )
     return [
         Check(("disk",), lambda: [check_disk(directory)], SECONDS_MAX, broken),
-        Check(("clock",), lambda: [check_clock(settings)], SECONDS_MAX, REACH),
+        Check(("clock",), lambda: [check_clock(settings)], NETWORK_SECONDS_MAX, REACH),
         Check(("certificate",), lambda: [check_credentials(settings, node)], SECONDS_MAX, broken),
-        Check(("control",), lambda: [check_control(settings)], SECONDS_MAX, REACH),
+        Check(("control",), lambda: [check_control(settings)], NETWORK_SECONDS_MAX, REACH),
     ]
 
 
@@ -115,10 +116,10 @@ def control_offset_seconds(url: str) -> float | None:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     began = time.time()
     try:
-        with httpx2.Client(verify=context, timeout=TIMEOUT_SECONDS) as http:
+        with http_client(url, context) as http:
             date = http.head(f"{url.rstrip('/')}/healthz").headers.get("Date", "")
             theirs = parsedate_to_datetime(date).timestamp()
-    except (httpx2.HTTPError, httpx2.InvalidURL, ValueError):
+    except (httpx2.HTTPError, httpx2.InvalidURL, SettingsError, ValueError):
         return None
     # A date is cut to the second.
     return (began + time.time()) / 2 - (theirs + 0.5)
@@ -223,4 +224,4 @@ def check_control(settings: BrokerSettings) -> Finding:
     except (ControlError, SettingsError, ssl.SSLError) as error:
         is_late = isinstance(error.__cause__, httpx2.TimeoutException)
         return failed(str(error), f"{advice}; {BUSY}" if is_late else advice)
-    return ok(f"{url} answers")
+    return check_advertised(settings)

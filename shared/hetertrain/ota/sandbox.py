@@ -203,6 +203,8 @@ def _move_into(scratch: Path) -> None:
     elif sys.platform == "linux":
         # A short name for the same folder, valid in child processes too while this one lives.
         os.environ["TMPDIR"] = f"{Path('/proc/self/fd').resolve()}/{os.open(scratch, os.O_PATH)}"
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        del os.environ[name]  # It may hold a password, which a task could log.
     # Without Landlock, bytecode would land in the package, which would then count as damaged.
     sys.dont_write_bytecode, os.environ["PYTHONDONTWRITEBYTECODE"] = True, "1"
 

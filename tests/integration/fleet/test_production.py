@@ -155,13 +155,13 @@ def test_an_operator_reads_the_end_of_a_nodes_log(fleet: Production, node: str) 
     lines = fleet.node_log(node)
     assert len(lines) <= 100
     logged = fleet.logs(node)
-    assert all(line in logged for line in lines)
+    assert all(line.removeprefix("task: ") in logged for line in lines)
 
 
 def test_a_vehicles_log_is_its_owners_unless_shared(fleet: Production) -> None:
     assert fleet.run("node", "log", "car-1", code=11) == ""
     entries = fleet.json("audit", "list", "--kind", "node", "--object", "car-1")
-    assert entries[0]["action"] == "node_log_read"
+    assert entries[0]["action"] == "node_log_requested"
 
 
 def test_a_forged_answer_is_not_taken_for_a_nodes_log(fleet: Production) -> None:

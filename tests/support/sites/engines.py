@@ -119,6 +119,16 @@ def batches_of_any_size_weigh_their_examples_equally():
         assert_same(model, single)
 
 
+def a_batch_with_nan_leaves_the_statistics_as_they_were():
+    inputs, targets = batch(16)
+    inputs[0, 0] = torch.nan
+    for build in (cut, lambda m: site.data_parallel(DistributedDataParallel(m), cross_entropy)):
+        model, single = network(normalises=True), network(normalises=True)
+        assert torch.tensor(build(model).step(inputs, targets)).isnan()
+        for own, before in zip(model.buffers(), single.buffers(), strict=True):
+            assert own.is_meta or own.equal(before)
+
+
 def batch_norm_sees_each_micro_batch_once_from_the_first_step_on():
     model, single = network(normalises=True), network(normalises=True)
     stage = cut(model)
@@ -261,6 +271,7 @@ CHECKS = [
     a_planned_pipeline_begins_on_the_pinned_rank,
     a_rank_keeps_only_its_own_layers,
     batches_of_any_size_weigh_their_examples_equally,
+    a_batch_with_nan_leaves_the_statistics_as_they_were,
     batch_norm_sees_each_micro_batch_once_from_the_first_step_on,
     tied_weights_get_the_sum_of_their_gradients_also_over_several_steps,
     a_stage_can_be_frozen_and_thawed,

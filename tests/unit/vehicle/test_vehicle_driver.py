@@ -19,6 +19,7 @@ from hetertrain.core.messages import (
     JobOrder,
     NodeState,
     Outcome,
+    Trained,
     Update,
     Verdict,
 )
@@ -362,3 +363,18 @@ def test_a_workers_recipe_reaches_its_parts_and_its_plateau(tmp_path: Path) -> N
     driver = VehicleDriver(worker, uplink, outbox, Wire(), Wire(), silent_logger())
     assert (worker.work.rules.late_damping, driver.participation.plateau.rules.gain) == (0.2, 0.1)
     driver.close(0.0)
+
+
+def test_a_long_message_keeps_the_tasks_line(tmp_path: Path) -> None:
+    driver, _ = at_work(tmp_path, Wire())
+    end = f"({'f' * 58}.py:17) (peak 90000 MiB)"
+    driver.trainer_failed(f"OSError: {'x' * 400} {end}", 2.0)
+    assert driver.uplink.state.failure.endswith(end)
+
+
+def test_the_heartbeat_counts_skipped_batches_and_keeps_their_cause(tmp_path: Path) -> None:
+    driver, _ = at_work(tmp_path, Wire())
+    for count, cause in ((2, "first"), (1, "latest"), (0, "")):
+        driver.trained(Trained(steps=1, seconds=0.1, skipped_batches=count, skip_cause=cause), 2.0)
+    driver.report()
+    assert (driver.uplink.state.skipped_batches, driver.uplink.state.skip_cause) == (3, "latest")

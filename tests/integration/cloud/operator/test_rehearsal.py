@@ -434,3 +434,21 @@ serve(work)
     outcome = stages.run(None, "staged", {}, on_stage, seconds=0.2)
     assert (outcome.answer, outcome.stage, outcome.is_certain) == (7, "second", False)
     assert reason.replace("HERE", str(file)) in outcome.failure
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "dbc_paths(Path(__file__).parent / 'car.dbc')",
+        "open(Path(__file__).parent / 'car.dbc')",
+        "__import__('fra' + 'mes')",
+    ],
+)
+def test_a_file_that_needs_its_neighbour_is_told_to_pass_the_folder(tmp_path, line):
+    imports = "from pathlib import Path; from hetertrain.logs.files import dbc_paths"
+    (tmp_path / "task.py").write_text(f"{imports}; {line}")
+    (tmp_path / "car.dbc").touch()
+    (tmp_path / "frames.py").touch()
+    (warning,) = rehearsal_warnings(str(tmp_path / "task.py"), {}, Node(id="car"))
+    assert f"pass the folder {tmp_path} instead" in warning
+    assert "__file__" not in warning

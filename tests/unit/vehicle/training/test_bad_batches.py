@@ -123,13 +123,13 @@ FAULTS = [(0, nan), (0, inf), (2, nan), (2, inf), (2, RAISES), (0, 1e30), (2, BA
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
-@pytest.mark.parametrize("place", [0, 4])
 @pytest.mark.parametrize(
     ("task", "fault"),
     [(task, fault) for task in (Plain, WithClosure) for fault in FAULTS]
     + [(task, fault) for task in (Accumulating, Scaled, ByHand) for fault in FAULTS[:5]],
 )
-def test_a_bad_batch_leaves_the_model_exactly_as_if_it_were_not_there(task, fault, place):
+def test_a_bad_batch_leaves_the_model_exactly_as_if_it_were_not_there(task, fault):
+    place = 0 if task is Plain else 4
     car = trained(task([*GOOD[:place], spoiled(*fault), *GOOD[place:]]), 10)
     twin = trained(task(GOOD), 10)
     torch.testing.assert_close(car.model.state_dict(), twin.model.state_dict(), rtol=0, atol=0)

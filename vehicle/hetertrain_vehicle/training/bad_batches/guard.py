@@ -7,8 +7,10 @@ PyTorch has no hook for ``backward``, so that function is wrapped while the step
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from functools import cache
 from math import isfinite
 from typing import Any
 
@@ -40,9 +42,10 @@ class StepGuard:
             TrainError: a loss, a buffer or a gradient is not finite.
         """
         self._buffers, backward = BufferCopy(self._model), torch.autograd.backward
+        find_fault = _never_compiled() if "torch._dynamo" in sys.modules else _find_fault
 
         def checked(tensors: Any, *arguments: Any, **options: Any) -> None:
-            fault = "" if torch.compiler.is_compiling() else self._fault_before_backward(tensors)
+            fault = find_fault(tensors, self._buffers)
             if is_private or not fault:
                 backward(tensors, *arguments, **options)
             if fault:
@@ -76,14 +79,6 @@ class StepGuard:
     def _trained(self) -> Iterator[Tensor]:
         return (each for each in self._model.parameters() if each.requires_grad)
 
-    def _fault_before_backward(self, loss: object) -> str:
-        if not isinstance(loss, Tensor) or loss.numel() != 1:
-            return ""
-        if not are_finite([loss]):
-            return f"the loss is {float(loss.detach())}"
-        name = self._buffers.spoiled()
-        return name and f"buffer {name!r} is not finite"
-
     def _before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
@@ -104,6 +99,21 @@ class StepGuard:
         if len(args) > 1:
             return (args[0], checked, *args[2:]), kwargs
         return args, kwargs | {"closure": checked}
+
+
+def _find_fault(loss: object, buffers: BufferCopy) -> str:
+    if torch.compiler.is_compiling() or not isinstance(loss, Tensor) or loss.numel() != 1:
+        return ""
+    if not are_finite([loss]):
+        return f"the loss is {float(loss.detach())}"
+    name = buffers.spoiled()
+    return name and f"buffer {name!r} is not finite"
+
+
+@cache
+def _never_compiled() -> Any:
+    """Return ``_find_fault`` for a step that may be compiled. This imports the compiler."""
+    return torch.compiler.disable(_find_fault)
 
 
 def _check_gradients(optimizer: Optimizer) -> None:
