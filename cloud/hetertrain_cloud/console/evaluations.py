@@ -11,6 +11,7 @@ from hetertrain_cloud.console.elements import Stat, Tone, callout, with_code
 from hetertrain_cloud.text import evaluation_text, figure_text
 from hetertrain_cloud.text.comparison_text import gain_basis, gain_of, percent
 from hetertrain_cloud.text.figure_text import Evaluation, Headline
+from hetertrain_cloud.text.job_text import coverage_text
 
 Metrics = Mapping[str, float] | None
 Notice = tuple[str, str, Tone]
@@ -85,8 +86,16 @@ def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
     for model in comparison["models"]:
         if model["release"] and model["version"] != comparison["best"]:
             title = f"Released {name}, version\xa0{model['version']:,}"
-            found.append((title, figure_text.number(model["value"]), _rank(model)))
+            found.append(
+                (title, figure_text.number(model["value"]), f"{_rank(model)}; held-out data")
+            )
     return found
+
+
+def coverage_stat(job: Mapping[str, Any]) -> Stat:
+    """Return the sentence of a job's coverage, with its first words as the figure."""
+    figure, word, rest = coverage_text(job.get("coverage")).partition("eligible")
+    return "Coverage", figure.strip(), word + rest
 
 
 def _rank(model: Mapping[str, Any]) -> str:

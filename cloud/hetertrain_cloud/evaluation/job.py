@@ -33,6 +33,7 @@ from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.released_file import ReleasedVersions, released_reader
+from hetertrain_cloud.store.survivors import block_reader
 
 TICK_SECONDS, TICK_NODES = 0.5, 1000
 """Ticks are at least ``TICK_SECONDS`` apart, plus as much again for every ``TICK_NODES`` nodes,
@@ -126,6 +127,7 @@ class JobEvaluation:
         """A best model is on its way to the disk. Behind a slow one, they would pile up."""
         self._released = released_reader(files.directory)
         self._groups = groups_reader(files.directory)
+        self._block = block_reader(files.directory)
         self.poll_released()  # Before any file is pruned.
 
     def wake(self) -> None:
@@ -139,6 +141,12 @@ class JobEvaluation:
                 self.on_nodes.sampler.groups = groups
         except StoreError as error:
             self._log.error("groups_unreadable", error=str(error))
+        try:
+            if (is_blocked := self._block.poll()) is not None:
+                self.standing.block(is_blocked=is_blocked)
+                self.wake()
+        except StoreError as error:
+            self._log.error("coverage_unreadable", error=str(error))
         try:
             if (found := self._released.poll()) is not None:
                 self.take_released(found)

@@ -353,6 +353,8 @@ class NodeEvaluation:
             self._save()
         if self._changed:
             self._record(now)
+        if self._standing.awaits_latecomers and not (rounds.is_open or self._awaits(now)):
+            self._standing.awaits_latecomers = self._standing.is_blocked
         self._go_on(now)
 
     def _draw(self, now: float) -> bool:
@@ -651,7 +653,7 @@ class NodeEvaluation:
         if (record := self._record_of(entry, now)) is None:
             return
         counted = self.rounds.counted(entry, entry.results).values()
-        is_sound = 2 * sum(bool(result.failure) for result in counted) < len(counted)
+        is_sound = self._standing.is_representative(counted, len(self.rounds.roster))
         is_new = record.version > self._stops_after and record.version not in self.rounds.untrained
         self._standing.record(record, may_stop=is_sound and is_new)
 

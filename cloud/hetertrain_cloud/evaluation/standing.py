@@ -23,6 +23,7 @@ from hetertrain_cloud.options import JobOptions, StopRule
 from hetertrain_cloud.store.comparison_record import COMPARISON_NOTE
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import HEADLINE_NOTE, JUDGED_NOTE, add_evaluation, add_metrics
+from hetertrain_cloud.store.survivors import are_too_many, failure_of
 
 HELD_NOTE = "stop rule held"
 DOMINATED_TIMES_MIN = 3
@@ -47,6 +48,10 @@ class EvaluationState:
         self._figures: dict[str, Figure] = {}
         self._version = -1
         self._rule = None if options.stop_when is None else StopRule.parse(options.stop_when)
+        self.is_blocked = False
+        """Too many vehicles fail, decline or have yet to begin, so ``stop_when`` must wait."""
+        self.awaits_latecomers = False
+        """It was blocked, and the vehicles that have joined since may not have evaluated yet."""
         self._held_before = self._held = 0
         """For how many evaluations in a row ``stop_when`` held, without and with the newest one."""
         self._counted_until = -1
@@ -72,6 +77,8 @@ class EvaluationState:
         """Why ``stop_when`` ends the job, as text for people, or an empty text if it does not."""
         if self._rule is None or self._held < self._rule.times:
             return ""
+        if self.is_blocked or self.awaits_latecomers:
+            return ""
         figure, text = self._figures[self._rule.metric], f"{self._options.stop_when} holds"
         text += f": {self._rule.metric} is"
         if figure.mean_without is None:
@@ -86,6 +93,17 @@ class EvaluationState:
     def num_sorted(self) -> int:
         """How many of the newest figures are pooled from sorted scores."""
         return sum(figure.pooled in ("auc", "quantile") for figure in self._figures.values())
+
+    def block(self, *, is_blocked: bool) -> None:
+        """Take the control plane's verdict on whether ``stop_when`` must wait."""
+        self.is_blocked = is_blocked
+        self.awaits_latecomers |= is_blocked and self.source == "nodes"
+
+    def is_representative(self, results: Collection[Result], num_fleet: int) -> bool:
+        """Tell whether so few of these evaluations failed that they may end the job."""
+        metric = "" if self._rule is None else self._rule.metric
+        num = sum(bool(failure_of(each, metric)) for each in results)
+        return 2 * num < len(results) and not are_too_many(num, num / len(results), num_fleet)
 
     def judge_from(self, version: int) -> None:
         """Note that the versions before this one are no measure of whether the job diverges."""

@@ -56,7 +56,7 @@ from hetertrain_cloud.operator.summaries import (
     version_row,
 )
 from hetertrain_cloud.operator.tracking import run_track
-from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text.job_text import coverage_text, state_word
 
 NEEDS = ()
 """An operator's machine has neither PyTorch nor the server's libraries."""
@@ -343,9 +343,11 @@ COMMANDS = (
         "job list",
         "list jobs",
         "/jobs",
-        "name state version versions_per_hour nodes_online metrics waiting_for.text",
+        "name state version versions_per_hour nodes_online metrics covers? waiting_for.text",
         readable=lambda job: (
-            job | {"state": state_word(job), "metrics": latest_figures(job) or None}
+            job
+            | {"state": state_word(job), "metrics": latest_figures(job) or None}
+            | {"covers": coverage_text(job.get("coverage")) if job["version"] else None}
         ),
     ),
     call("job show", "the same as job status", "GET /jobs/{name}", NAME, prints=show_job),
@@ -477,7 +479,7 @@ COMMANDS = (
     ),
     call(
         "version promote",
-        "promote a version, so that it is never deleted",
+        "keep a version permanently; this releases nothing",
         "POST /jobs/{job}/versions/{version}/promote",
         JOB,
         VERSION,

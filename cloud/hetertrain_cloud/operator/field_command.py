@@ -28,6 +28,8 @@ def _show_field(client: Any, a: argparse.Namespace) -> None:
         lines.append(ungrouped)
     if note := decay_note({"name": a.name, "field": field}):
         lines.append(note)
+    if text := field_text.shortfall(field):
+        lines.append(f"Warning: {text}.")
     sys.stdout.writelines(f"{printable(line)}\n" for line in lines)
     if groups := [_row(each, label=label) for label, each in field["groups"].items()]:
         print_table(groups, ["label", "value", "limit?", "vehicles", "breaking"])
@@ -61,6 +63,8 @@ def release_row(release: Row) -> Row:
     """Write a release's stage, verdicts and field error as ``release show`` does."""
     field = release.get("field")
     text = field and field["vehicles"] and f"{field_text.brief(field)}, {field['state']}"
+    if field and field.get("shortfall") and field["state"] != "decayed":
+        text = f"{field_text.brief(field)}, underperforms".removeprefix(", ")
     return release | {
         "stage": release_text.stage(release),
         "passed": release_text.num_passed(release),

@@ -154,6 +154,8 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
             )
         figures = latest_figures(job) or "not evaluated yet"
         status = f"{name} is {job['state']}, {job['nodes_online']} online: {figures}"
+        if job.get("waiting_for", {}).get("code") == "coverage":
+            status += f"; {job['waiting_for']['text']}"
         news = printable("; warning: ".join((status, *job.get("warnings", ()))))
         if time.monotonic() >= give_up_at:
             text = f"after {seconds:g} s, {news}; nothing was released. See hetertrain job status"

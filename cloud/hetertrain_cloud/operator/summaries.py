@@ -16,7 +16,7 @@ from hetertrain_cloud.record_options import recording_rows, span_facts
 from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.comparison_text import released_models
 from hetertrain_cloud.text.input_text import input_facts
-from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text.job_text import coverage_text, has_poor_coverage, state_word
 from hetertrain_cloud.text.split_text import split_lines
 
 Line = tuple[str, str]
@@ -58,10 +58,15 @@ def _job_lines(job: Row) -> Iterator[Line]:
     yield "Key holder", figure_text.key_holder(job.get("privacy"))
     if job["rollback_to"] is not None:
         yield "Rollback", f"to version {job['rollback_to']}, pending"
-    yield "Promoted", ", ".join(map(str, job["promoted"]))
+    yield "Kept", ", ".join(f"version {each}" for each in job["promoted"])
+    yield "Replaced by", job.get("replaced_by") or ""
     yield from _exclusions(job)
     yield "Parameters", _pairs(job["specification"]["parameters"])
     yield from _job_figures(job)
+    if job["version"] or job.get("dropouts"):
+        yield "Coverage", coverage_text(job.get("coverage"))
+    for cause in job.get("dropouts", ()):
+        yield cause["kind"].capitalize(), cause["text"]
     yield from _worsening(job, state)
     for outlier in job.get("outliers", ()):
         yield "Differs", _outlier_text(outlier)
@@ -124,12 +129,8 @@ def _job_step(job: Row) -> str:
     name, code, state = job["name"], job["waiting_for"]["code"], _state(job)
     if state in ("failed", "silent") or code == "broker_unreachable":
         return "alerts"
-    # Version 0 is the initial model: while it is the best, there is nothing to release.
-    if job["best"] and job["wanted"] != "paused" and state != "starting":
-        if job["best"] in job["promoted"]:  # It may be released already.
-            return f"release list --job {name}"
-        successor = (job.get("comparison") or {}).get("successor_command")
-        return str(successor or f"release create {name}").removeprefix("hetertrain ")
+    if job["wanted"] != "paused" and state != "starting" and (step := _model_step(job)):
+        return step
     if question := (job.get("candidate") or {}).get("question"):
         return f"question show {question} --wait"
     if job["wanted"] != "running" and job.get("can_continue", True):
@@ -151,6 +152,23 @@ def _job_step(job: Row) -> str:
     )
 
 
+def _model_step(job: Row) -> str:
+    """Return the step that follows from the job's model; empty: it has none to speak of."""
+    name = job["name"]
+    if job.get("replaced_by"):
+        return f"release show {job['replaced_by']}"
+    if has_poor_coverage(job) and job["dropouts"]:
+        return f"node show {job['dropouts'][0]['nodes'][0]}"
+    if not job["best"]:  # Version 0 is the initial model, so there is nothing to release.
+        return ""
+    if job["best"] in job["promoted"]:  # It may be released already.
+        return f"release list --job {name}"
+    if has_poor_coverage(job):
+        return "node list"
+    successor = (job.get("comparison") or {}).get("successor_command")
+    return str(successor or f"release create {name}").removeprefix("hetertrain ")
+
+
 def latest_figures(job: Row) -> str:
     """Write the metrics of a job's latest evaluated version."""
     metrics = (job["newest"] or {}).get("metrics")
@@ -164,6 +182,8 @@ def version_row(version: Row) -> Row:
     if privacy is not None:
         version["epsilon"] = figure_text.epsilon(privacy)
         version["key_holder"] = figure_text.key_holder(privacy)
+    if "coverage" in version:
+        version["coverage"] = coverage_text(version["coverage"])
     notes = (figure_text.waiting(evaluation), figure_text.problems(evaluation))
     return version | {
         "metrics": figure_text.figures(version["metrics"], evaluation) or None,
@@ -235,6 +255,7 @@ def _release_lines(release: Row) -> Iterator[Line]:
     if (field := release.get("field")) and release["state"] in OFFERED:
         if field["vehicles"] or field["state"] == "decayed" or release["state"] == Phase.COMPLETE:
             yield "In the field", field_text.summary(field)
+        yield "Warning", field_text.shortfall(field)
         yield "Outliers", field_text.outliers(field)
         yield "Kept", field["kept"]
     yield from _comparison_lines(release, "shadow")
@@ -251,12 +272,13 @@ def _release_lines(release: Row) -> Iterator[Line]:
     if headline:
         yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
     yield "Metrics", figure_text.figures(origin.metrics, evaluation, headline) or "none"
+    yield "Coverage", coverage_text(origin.coverage)
     yield "ε spent", figure_text.epsilon(origin.privacy)
     yield "Key holder", figure_text.key_holder(origin.privacy)
     yield "Caveat", origin.caveat
     yield "Problems", figure_text.problems(evaluation)
     yield "Parameters", _pairs(origin.parameters)
-    yield "Code", origin.code or origin.package or ""
+    yield "Package", origin.package or ""
     for download in origin.downloads:
         yield "Download", figure_text.download(download)
     yield "For", _pairs(release["labels"]) or "all vehicles"

@@ -26,6 +26,7 @@ from typing import Any, Protocol
 from hetertrain.errors import ControlError, SettingsError, TransportError, install_advice
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.text.job_text import coverage_text
 
 LOOK_SECONDS = 5.0
 METRICS_MAX = 5000
@@ -271,6 +272,7 @@ def lineage(version: Row) -> dict[str, str]:
         "code": version["package"] or "installed",
         "parameters": json.dumps(version["parameters"]),
         "nodes": str(version["num_nodes"]),
+        "coverage": coverage_text(version.get("coverage")),
         "made_at": str(version["at"]),
     }
 

@@ -76,6 +76,7 @@ class Follower:
         live = self._plane.live
         live.note_silent()
         live.pop_unsaved()
+        live.job_news.forget(live.job_news.peek())
         for event in live.events.pop_due(live.clock(), is_last=True):
             if event.kind == requests.RENEWED:  # Of a request to our API, not of a heartbeat.
                 requests.tell(self._plane.database, requests.RENEWED, event.node, event.text)

@@ -30,7 +30,7 @@ from hetertrain_cloud.control.training.split import Contest, Group, Options
 
 PATIENCE = timedelta(minutes=5)
 """A vehicle that is online and ignores its assignment for so long does not take that job. Its own
-settings may name a job, and a cell does not report its vehicles' refusals."""
+settings may name a job, and an older cell does not report its vehicles' refusals."""
 REREAD = timedelta(hours=1)
 """The whole fleet is read at least this often, to find the vehicles that have become dormant."""
 

@@ -16,6 +16,7 @@ from hetertrain.errors import TransportError
 from hetertrain.identity.security import Signer
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control.broker.acl_access import AclAccess
+from hetertrain_cloud.control.coverage.ledger import Ledger
 from hetertrain_cloud.control.ota.release_files import export_next, withdraw_attempts
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.plane import ControlPlane
@@ -66,6 +67,7 @@ class Reconciler:
         self._rollouts = Rollouts(plane)
         self.orders = Orders(plane, connection, signer, self._rollouts)
         self._yielding = Yielding(plane)
+        self._ledger = Ledger(plane)
         self._num_losses = 0
         self._has_reconciled = False
 
@@ -120,6 +122,7 @@ class Reconciler:
             self.orders = Orders(self._plane, self._connection, self._signer, self._rollouts)
             self._due_at = self._events_due_at = self._renewal_due_at = 0.0
             self._yielding = Yielding(self._plane)
+            self._ledger = Ledger(self._plane)
             self._follower.begin_term(term)
 
     def _lead(self, *, is_changed: bool) -> None:
@@ -139,6 +142,7 @@ class Reconciler:
             self._plane.forget_files()
             history.record(self._plane)
         self.orders.assign(self._reconcile)
+        self._ledger.review()
         self._retention.tick()
         self._eraser.lead()
 
@@ -154,6 +158,7 @@ class Reconciler:
             with self._plane.leadership.fenced(self._term):
                 self._plane.save_events(is_last=True)
                 self._rollouts.hear()
+                self._ledger.review(is_last=True)
         except (SQLAlchemyError, OSError, NotLeaderError) as error:
             self._log.error("events_not_saved", error=str(error))
 

@@ -10,6 +10,7 @@ from typing import Any
 from hetertrain.text import many, printable, size
 from hetertrain_cloud.text import figure_text, release_text
 from hetertrain_cloud.text.input_text import input_facts
+from hetertrain_cloud.text.job_text import coverage_text
 
 Row = Mapping[str, Any]
 _MARKUP = re.compile(r"[\\`*\[\]<>|&~$@]|(?<![^\W_])_|_(?![^\W_])|:(?=//)|(?<=www)\.")
@@ -65,8 +66,9 @@ def _about(card: Row) -> Iterator[tuple[str, object]]:
         f"job {manifest['trained_by'] or manifest['job']}, version {manifest['version']}",
     )
     yield "Began from", about.get("parent") or "no known release" * bool(about)
+    yield "Coverage", coverage_text(about.get("coverage"))
     yield "Task", about.get("task")
-    yield "Code (SHA-256)", about.get("code")
+    yield "Source archive (SHA-256)", about.get("code")
     yield "Parameters", _pairs(about.get("parameters") or manifest["parameters"])
     yield from input_facts(manifest["input"]).items()
     if data:

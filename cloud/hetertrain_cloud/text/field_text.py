@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from hetertrain.text import first_of
+from hetertrain.text import first_of, many
 from hetertrain_cloud.text.figure_text import number
 
 Field = Mapping[str, Any]
@@ -57,6 +57,8 @@ def summary(field: Field) -> str:
         return "it had decayed when vehicles last reported" if is_decayed else NO_WINDOWS
     silent = f" ({field['silent']:,} more report nothing recent)" if field["silent"] else ""
     meaning = _MEANINGS[field["state"]]
+    if field["state"] == "unwatched" and field.get("shortfall"):
+        meaning = "some vehicles do far worse than the evaluation promised"
     if field["state"] == "holds" and field["breaking"]:  # The median may be just beyond the limit.
         meaning += f" on {field['vehicles'] - field['breaking']:,} of them"
     return f"{figure(field)}: {meaning}{silent}"
@@ -68,6 +70,18 @@ def outliers(field: Field, num_named: int = 3) -> str:
     text = ", ".join(f"{node} ({value_text(value)})" for node, value in named)
     more = field["num_outliers"] - len(named)
     return f"{text} and {more:,} more" if named and more > 0 else text
+
+
+def shortfall(field: Field) -> str:
+    """Say where a release is far worse than on its held-out data; empty if it is not."""
+    if not (found := field.get("shortfall")):
+        return ""
+    how = "not finite"
+    if found["held_out"] is not None:
+        how = f"far worse than the held-out {number(found['held_out'])}"
+    where = f"{found['vehicles']:,} of {many(found['reporting'], 'reporting vehicle')}"
+    named = outliers({"outliers": found["worst"], "num_outliers": found["vehicles"]})
+    return f"{found['metric'] or 'the error'} is {how} on {where}" + f": {named}" * bool(named)
 
 
 def ungrouped(field: Mapping[str, Any]) -> str:

@@ -90,7 +90,9 @@ class CellReport:
         groups = list(parts_of(members))
         if len(groups) > MEMBER_PARTS_MAX:
             # Who is there matters more than what each waits for.
-            brief = [replace(member, waiting_for="", reasons=None) for member in members]
+            brief = [
+                replace(member, waiting_for="", reasons=None, refused_jobs={}) for member in members
+            ]
             groups = list(parts_of(brief))[:MEMBER_PARTS_MAX]
         ends = self.presented.expires_at
         frames = [
@@ -141,6 +143,7 @@ def member_of(state: NodeState, seconds_ago: float) -> Member:
         backlog_bytes=state.backlog_bytes,
         recording=state.recording,
         spans=state.spans,
+        refused_jobs=state.refused_jobs,
         reasons=state.reasons and {code: _cut(each) for code, each in state.reasons.items()},
         agent=software_of(state),
         releases=tuple(replace(release, metrics={}) for release in state.releases),

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import field
 from typing import Annotated
 
 from pydantic import Field
 
-from hetertrain.core.frames import Message, message
-from hetertrain.core.messages import CELL_NODES_MAX as CELL_NODES_MAX
+from hetertrain.core.frames import SPARSE, Message, message
 from hetertrain.core.messages import (
+    ASSIGNED_MAX,
     RELEASES_MAX,
     Certificate,
     Count,
@@ -22,6 +23,7 @@ from hetertrain.core.messages import (
     Signature,
     Text,
 )
+from hetertrain.core.messages import CELL_NODES_MAX as CELL_NODES_MAX
 
 MEMBERS_PART_MAX, MEMBER_PARTS_MAX = 512, 64
 LAST_SECOND = 253_402_300_799
@@ -121,6 +123,10 @@ class Member(Message):
     agent: Annotated[str, Field(max_length=64)] = ""
     """Its version, as ``core.software`` tells it; empty: not known."""
     spans: RecordedSpans | None = None
+    refused_jobs: Annotated[dict[Name, ShortText], Field(max_length=ASSIGNED_MAX)] = field(
+        default_factory=dict, metadata=SPARSE
+    )
+    """As in ``NodeState``."""
 
 
 @message(33)

@@ -19,7 +19,7 @@ from hetertrain_cloud.console.elements import (
 )
 from hetertrain_cloud.console.screens.remedies import Alert, Changed, remedy_of, visible_place
 from hetertrain_cloud.console.view import Screen, View
-from hetertrain_cloud.control.alerts.catalogue import raised
+from hetertrain_cloud.control.alerts.catalogue import advice_for, raised
 
 SECONDS = 5.0
 SEVERITIES: dict[str, tuple[str, Tone]] = {
@@ -55,8 +55,8 @@ def show_findings(
 
 
 def job_findings(job: Mapping[str, Any]) -> list[Alert]:
-    """Return a job's divergence, drift and outliers as alerts. Unlike the API's alerts, they remain
-    when the job is stopped, because they describe its model.
+    """Return a job's divergence, drift, outliers and dropouts as alerts. Unlike the API's, they
+    remain when the job is stopped, because they describe its model.
     """
 
     def finding(code: str, text: str, advice: str, **more: object) -> Alert:
@@ -66,6 +66,11 @@ def job_findings(job: Mapping[str, Any]) -> list[Alert]:
         finding("node_differs", each["text"], each["advice"], node=each["node"])
         for each in job["outliers"]
     ]
+    for cause in job.get("dropouts", ()):
+        is_failure, node = cause["kind"] == "failed", cause["nodes"][0]
+        code = "trainers_failing" if is_failure else "job_declined"
+        text = f"{'Failed on' if is_failure else 'Declined by'} {cause['text']}"
+        found.append(finding(code, text, advice_for(code, job["name"], node), node=node))
     if worse := job["divergence"]:
         advice = " ".join([*(cause["text"] for cause in worse["causes"]), worse["recovery"]])
         text, version = f"The job has diverged: {worse['text']}", worse["rollback_version"]

@@ -22,6 +22,7 @@ from hetertrain_cloud.console.list_screen import Column, Table
 from hetertrain_cloud.console.screens.job import CURVE_POINTS, CURVE_SECONDS, axis_field
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text.job_text import has_poor_coverage
 
 JOBS = 200
 JOBS_MAX = len(COLOURS)
@@ -30,6 +31,7 @@ COLUMNS = (
     Column("Headline", "title"),
     Column("Job", "job", "link"),
     Column("Best", "best", "link"),
+    Column("Coverage", "coverage", "link", phone=False),
     Column("At version", "version", "number", phone=False),
     Column("After", "after", "seconds"),
     Column("Data received", "received", "bytes"),
@@ -40,25 +42,27 @@ COLUMNS = (
 def best_rows(jobs: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return each job's best version; among jobs with one headline, the best first.
 
-    A job's ``reached`` is the measurement of its best version.
+    Poorly covered jobs come last. A job's ``reached`` is the measurement of its best version.
     """
     ranked = (j for j in jobs if j["headline"] and j["headline"]["name"] in j["best_metrics"])
     return [_best_row(job) for job in sorted(ranked, key=_rank)]
 
 
-def _rank(job: Mapping[str, Any]) -> tuple[str, str, float]:
+def _rank(job: Mapping[str, Any]) -> tuple[str, str, bool, float]:
     name, direction = job["headline"]["name"], job["headline"]["direction"]
     value = job["best_metrics"][name]
-    return name, direction, value if direction == "min" else -value
+    return name, direction, has_poor_coverage(job), value if direction == "min" else -value
 
 
 def _best_row(job: Mapping[str, Any]) -> dict[str, Any]:
     metric, latest = job["headline"]["name"], (job["newest"] or {}).get("metrics")
+    _, covered, note = evaluations.coverage_stat(job)
     return {
         "key": job["name"],
         "title": evaluations.metric_title(metric, job["headline"]),
         "job": link_cell("jobs", job["name"]),
         "best": evaluations.headline_cell(metric, job["best_metrics"], job["best_evaluation"]),
+        "coverage": {"text": covered, "note": note},
         "version": job["best"],
         "after": job["reached"].get("elapsed_seconds"),
         "received": job["reached"].get("uplink_bytes"),
@@ -69,7 +73,9 @@ def _best_row(job: Mapping[str, Any]) -> dict[str, Any]:
 def _warnings(job: Mapping[str, Any]) -> list[str]:
     """Return a job's warnings, and the reason if its best version cannot be ranked."""
     why = figure_text.why_best_has_no_value(job)
-    return [*job["warnings"], *([f"its best version has no value: {why}"] if why else [])]
+    waits = job["waiting_for"]
+    blocked = [waits["text"]] * (waits["code"] == "coverage")
+    return [*blocked, *job["warnings"], *([f"its best version has no value: {why}"] if why else [])]
 
 
 class Compare:

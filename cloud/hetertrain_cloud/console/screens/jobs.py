@@ -152,6 +152,8 @@ def figures(job: Job) -> list[Stat]:
         spent, _, rest = figure_text.epsilon(privacy).replace(":", "").partition(" ")
         note = f"{rest}; key holder: {figure_text.key_holder(privacy)}"
         found.append(("Epsilon spent", spent, note))
+    if job["version"]:
+        found.append(evaluations.coverage_stat(job))
     kind = "eligible" if num_assigned(job) is None else "assigned"
     found.append(("Nodes online", f"{num:,}", f"of {eligible:,} {kind}"))
     return found

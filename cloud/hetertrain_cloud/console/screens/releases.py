@@ -39,6 +39,7 @@ from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence
 from hetertrain_cloud.control.db.origin import Origin, json_of, origin_of
 from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.input_text import input_facts
+from hetertrain_cloud.text.job_text import coverage_text
 
 Release = Mapping[str, Any]
 SECONDS = 5.0
@@ -204,6 +205,9 @@ class JobLinks:
                 to(url_path("releases", each["name"])),
             )
             show_state(each)
+            if figure := field_text.brief(each["field"]):
+                tone: Tone = "bad" if each["field"].get("shortfall") else "quiet"
+                pill(f"{figure} in production", tone)
 
 
 async def build(view: View) -> None:
@@ -314,6 +318,9 @@ def show_field_news(view: View, release: Release) -> None:
         text = "The release has decayed: it breaks its rule in the field. Vehicles keep it."
         advice = f"Let its job train on the new data. {replace} {field_text.IF_RETRAINING_FAILS}"
         _alert(view, "Release decayed", text, advice)
+    elif text := field_text.shortfall(field):
+        advice = CATALOGUE["release_underperforms"].advice.replace("NAME", release["name"])
+        _alert(view, "Release underperforms", f"In production, {text}.", advice)
     if field["outliers"]:
         text = f"Recent {field['metric']} is far from the fleet's on {field_text.outliers(field)}."
         node = next(iter(field["outliers"]))
@@ -343,6 +350,7 @@ def show_held_out(origin: Origin) -> None:
         facts({name: f"{value} ({basis})" for name, value, basis in found})
     else:
         tag("p", "No metrics.", "muted")
+    tag("p", f"Coverage: {coverage_text(origin.coverage)}.", "muted")
     evaluations.show_notices(evaluations.notices(evaluation))
     if origin.caveat:
         callout(words.sentence(origin.caveat), tone="warning")
@@ -353,7 +361,7 @@ def show_facts(release: Release) -> None:
     job, version = release["job"], release["version"]
     origin, address = origin_of(release), to(url_path("jobs", job, "versions", version))
     labels = ", ".join(words.label_texts(release["labels"])) or "all vehicles"
-    parent, code = origin.parent, origin.code or origin.package
+    parent, package = origin.parent, origin.package
     facts(
         {
             "Model": lambda: link(f"{job}, version {version:,}", address),
@@ -370,7 +378,7 @@ def show_facts(release: Release) -> None:
             "Approved by": release["approved_by"] or "",
             **privacy_facts(origin.privacy),
             "Parameters": ", ".join(words.label_texts(origin.parameters)),
-            "Code": code and (lambda: tag("code", code)),
+            "Package": package and (lambda: tag("code", package)),
             "Digest as evaluated": lambda: tag("code", origin.digest),
         }
     )

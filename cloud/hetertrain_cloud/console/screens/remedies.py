@@ -22,7 +22,9 @@ Changed = Callable[[], Awaitable[None]]
 PAGES = {
     "job_stalled": ("Check its nodes", "nodes:read"),
     "job_without_nodes": ("Check the nodes", "nodes:read"),
-    "trainers_failing": ("Show the errors", "nodes:read"),
+    "trainers_failing": ("Check the vehicle", "nodes:read"),
+    "job_declined": ("Check the vehicle", "nodes:read"),
+    "release_underperforms": ("Check its vehicles", "releases:read"),
     "nodes_held": ("Check the rules", "nodes:read"),
     "rollback_failed": ("Choose a version", "versions:write"),
     "journal_mismatch": ("Check its versions", "jobs:read"),
@@ -59,7 +61,6 @@ def place(alert: Alert) -> tuple[str, str]:
         "updates_refused": (to(url_path("jobs", name, "refusals")), "Show refusals"),
         "rollback_failed": (to(url_path("jobs", name, "versions")), "Show versions"),
         "job_stalled": (to("/nodes", job=name), "Show its nodes"),
-        "trainers_failing": (to("/nodes", job=name, doing="train_failed"), "Show these nodes"),
         "nodes_held": (to("/nodes", job=name), "Show its nodes"),
         "job_without_nodes": (to("/nodes", state="active"), "Show nodes"),
     }

@@ -29,7 +29,7 @@ from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.questions import new_evaluation
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.text import figure_text
-from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text.job_text import coverage_text, state_word
 
 Version = Mapping[str, Any]
 SECONDS = 5.0
@@ -344,7 +344,8 @@ def origin(job: str, version: Version) -> dict[str, Any]:
         "Took": version["seconds"] is not None and words.duration(version["seconds"]),
         "Synchronisation": version["sync"] is not None and f"number {version['sync']:,}",
         "Parameters": ", ".join(words.label_texts(version["parameters"])),
-        "Code": version["package"] and (lambda: tag("code", version["package"])),
+        "Coverage": coverage_text(version.get("coverage")),
+        "Package": version["package"] and (lambda: tag("code", version["package"])),
         "Run": lambda: tag("code", version["run_id"]),
         "Digest as merged": lambda: tag("code", version["digest"]),
         "Digest as evaluated": version["evaluation"]

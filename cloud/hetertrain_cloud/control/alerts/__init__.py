@@ -1,6 +1,6 @@
 """What requires attention now, and what to do about it.
 
-Nothing is stored: an alert lasts as long as its cause. ``catalogue`` describes every alert, and the
+No alert is stored: each lasts as long as its cause. ``catalogue`` describes every alert, and the
 other modules check one subject each.
 """
 

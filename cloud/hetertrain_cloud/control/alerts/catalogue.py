@@ -160,9 +160,19 @@ CATALOGUE = {
     "trainers_failing": Entry(
         "job",
         "warning",
-        "A running job's task raises an error, or finds no data, on at least one node.",
-        "Each node's page and `hetertrain node show NODE` give the error. Correct its data or "
-        "the task; nodes try again by themselves.",
+        "A job's task has raised an error, or found no data, on a vehicle that has not recovered. "
+        "After the job's end, it lasts while its release is in use, or else for 7 days unless "
+        "another job's release replaces the model.",
+        "Run `hetertrain node show NODE` for details, and correct the data or the task. To go "
+        "without the vehicle, run `hetertrain job exclude JOB NODE`.",
+    ),
+    "job_declined": Entry(
+        "job",
+        "warning",
+        "An eligible vehicle declines a job, for example because it lacks a library or does not "
+        "trust the package. It lasts as long as trainers_failing does.",
+        "Run `hetertrain node show NODE` for details, and give the vehicle what it lacks. To go "
+        "without it, run `hetertrain job exclude JOB NODE`, or narrow the job's eligible_labels.",
     ),
     "nodes_held": Entry(
         "job",
@@ -195,6 +205,15 @@ CATALOGUE = {
         "the rule holds again, or a newer release is complete.",
         "Vehicles keep the release. Let its job train on the new data, then run `hetertrain "
         "release create JOB --if-better 3%` with the same labels and --watch rule.",
+    ),
+    "release_underperforms": Entry(
+        "release",
+        "warning",
+        "On over a tenth of the vehicles that report, a release's error is not finite, or over "
+        "three times its held-out error. It needs no --watch rule.",
+        "`hetertrain release field NAME` gives the error by label. Check that such vehicles took "
+        "part in the job, and that the application prepares inputs as the task does. Then release "
+        "a better model, or run `hetertrain release take-back NAME REASON`.",
     ),
     "release_outlier": Entry(
         "release",
@@ -422,6 +441,12 @@ class Alert:
     """The vehicle that causes a job's or a release's alert; of several, the first."""
     rollback_version: int | None = None
     """The version to roll the job back to; None: a rollback is no remedy."""
+
+
+def advice_for(code: str, job: str, node: str) -> str:
+    """Return an alert's advice, with names in place of JOB and NODE."""
+    names = {"JOB": job, "NODE": node}
+    return re.sub("JOB|NODE", lambda found: names[found[0]], CATALOGUE[code].advice)
 
 
 def first_sentence(text: str) -> str:

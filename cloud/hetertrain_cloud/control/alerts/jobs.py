@@ -11,10 +11,10 @@ from statistics import median
 
 from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, Severity, raised
+from hetertrain_cloud.control.alerts.coverage import check as check_coverage
 from hetertrain_cloud.control.alerts.nodes import PARKED
 from hetertrain_cloud.control.db.problems import many, some_names, time_text
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.nodes.events import TRAIN_FAILED
 from hetertrain_cloud.control.nodes.fleet import Census
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
@@ -72,9 +72,7 @@ def check(
             yield raised("store_behind", f"{job.name}: {state.problem}.", name=job.name)
         times = plane.history(job.name).times(TIMES)
         yield from job_alerts(job, state.waiting, times, plane.live, now)
-        if job.trains and (failing := census.job(job.name).by_doing[TRAIN_FAILED]):
-            text = f"The task of {job.name} fails or finds no data on {many(failing, 'node')}."
-            yield raised("trainers_failing", text, name=job.name)
+        yield from check_coverage(plane, job, now)
         if _is_watched(job, now):
             yield from _worsening(plane, job)
         yield from _outliers(plane, job, now)

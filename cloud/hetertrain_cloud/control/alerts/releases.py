@@ -15,7 +15,7 @@ from hetertrain.core.messages import NodeState
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.record import FAULTS
 from hetertrain.ota.standing import ReasonCode, Standing
-from hetertrain_cloud.control.alerts.catalogue import Alert, first_sentence, raised
+from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, first_sentence, raised
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts
@@ -52,6 +52,10 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
             advice += f". {field_text.IF_RETRAINING_FAILS}"
             text = f"{name} has decayed: {what}."
             yield raised("release_decayed", text, name=name, since=status.decayed_at, advice=advice)
+        elif status.shortfall is not None:
+            text = f"{name} does badly in production: {field_text.shortfall(plain)}."
+            advice = CATALOGUE["release_underperforms"].advice.replace("NAME", name)
+            yield raised("release_underperforms", text, name=name, advice=advice)
         if status.outliers:
             usual = f"the fleet's {field_text.value_text(status.value)}"
             text = f"{name}: {status.metric} is far from {usual} on {field_text.outliers(plain)}."

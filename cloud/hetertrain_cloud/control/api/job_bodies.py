@@ -20,6 +20,8 @@ from hetertrain_cloud.control.api.evaluations import (
     HeadlineShown,
     OutlierShown,
 )
+from hetertrain_cloud.control.coverage.result import Coverage
+from hetertrain_cloud.control.coverage.tally import Cause
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.training import jobs as rules
 from hetertrain_cloud.record_options import RecordingSpan, RecordOptions
@@ -253,6 +255,12 @@ class JobShown(Body):
     )
     node_evaluation: EvaluationShown | None = Field(description="the newest complete one on nodes")
     candidate: EvaluationShown | None = Field(description="the one that waits for more answers")
+    coverage: Coverage | None = Field(
+        None, description="of the best version, or else of the training; null: unknown"
+    )
+    dropouts: list[Cause] = Field(
+        [], description="the most frequent reasons why vehicles have failed or declined"
+    )
     warnings: list[str] = Field(description="why the job's figures or its end may mislead")
     model_warnings: list[str] = Field(
         [],
@@ -276,6 +284,9 @@ class JobShown(Body):
         [], description="the versions that vehicles are told to run, the newest release's first"
     )
     releases_in_use: list[str] = Field([], description="those releases, after any shadows")
+    replaced_by: str | None = Field(
+        None, description="another job's release that has taken its model's place; null: none"
+    )
     excluded: list[ExcludedShown] = Field([], description="vehicles that do not count in it")
     included: list[str] = Field([], description="vehicles that count, however much they differ")
     yields: str | None = Field(

@@ -47,6 +47,7 @@ from hetertrain_cloud.control.api.job_bodies import (
     UploadedCode,
     WaitingFor,
 )
+from hetertrain_cloud.control.coverage.result import caution, coverage_of, why_not_stopping
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.fields import Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
@@ -56,6 +57,7 @@ from hetertrain_cloud.control.ota.lineage import Parent, find_parent, successor_
 from hetertrain_cloud.control.ota.released_versions import (
     in_use_of,
     releases_of,
+    replacement_of,
     taken_back_versions,
 )
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
@@ -95,6 +97,8 @@ from hetertrain_cloud.text.refusal_help import explanation
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
 RATE_VERSIONS = 50
+AT_WORK = ("updates", "flush", "turns")
+"""What a job waits for while nothing is wrong with it."""
 router = APIRouter(prefix="/api/v1", tags=["jobs"])
 READ, WRITE = [needs("jobs:read")], [needs("jobs:write")]
 JobName = Annotated[Name, Path(description="the job's name")]
@@ -368,8 +372,19 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     divergence = diverging(plane, job)
     standings = standings_of(plane, job, is_diverging=divergence is not None)
     record, span, used = record_of(job), census.recording_span(job), _in_use(plane, job)
+    coverage, dropouts = coverage_of(plane, job, top)
+    if (blocked := why_not_stopping(plane, job, of_newest)) and code in AT_WORK:
+        code, text, blocked = "coverage", blocked, ""
+    # While a job runs, vehicles that are merely parked may still come.
+    is_doubtful = coverage is not None and (coverage.is_biased or not job.trains)
+    cautions = caution(coverage) if version and is_doubtful and code != "coverage" else []
+    with plane.database.read() as transaction:
+        replaced_by = replacement_of(transaction, job)
     return JobShown.of(
         job,
+        coverage=coverage,
+        dropouts=dropouts,
+        replaced_by=replaced_by,
         can_continue=can_continue,
         state=standing.state,
         supervisor=standing.supervisor,
@@ -396,6 +411,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         candidate=evaluation_shown(next((e for e in rounds[:1] if not e.is_complete), None)),
         warnings=[
             *filter(None, (standing.problem, standing.loss)),
+            *([blocked] if blocked else cautions),
             *(budget_warnings(job, census) if is_unspent else ()),
             *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
             *history.warnings(),

@@ -38,6 +38,7 @@ from hetertrain_cloud.control.api.evaluations import (
     evaluation_shown,
 )
 from hetertrain_cloud.control.api.job_bodies import PrivacyShown
+from hetertrain_cloud.control.coverage.result import Coverage, caution, coverage_of
 from hetertrain_cloud.control.db import origin as stored
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.fields import Body, LongLine, Name, like
@@ -48,7 +49,11 @@ from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.evidence import check_carried, evidence_for
 from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text
 from hetertrain_cloud.control.ota.field import FieldStatus, status_of
-from hetertrain_cloud.control.ota.improvement import check_better, check_none_under_way
+from hetertrain_cloud.control.ota.improvement import (
+    check_better,
+    check_coverage,
+    check_none_under_way,
+)
 from hetertrain_cloud.control.ota.released_versions import model_of, releases_of, taken_back
 from hetertrain_cloud.control.ota.succession import succession_of
 from hetertrain_cloud.control.plane import ControlPlane
@@ -137,6 +142,7 @@ class Origin(Body):
         None,
         description="the evaluation that the metrics were based on when the release was created",
     )
+    coverage: Coverage | None = Field(None, description="at its creation; null: unknown")
     caveat: str = Field("", description="why it has no metrics, or approximate ones")
     doubts: list[str] = Field([], description="why the version may not be the one to release")
     downloads: list[DownloadShown] = Field([], description="empty: it is not exported yet")
@@ -305,8 +311,10 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     digest = metadata_of(model_file(models, version))["digest"]
     warnings = _check_not_taken_back(plane, job, version, digest, is_default=body.version is None)
     evidence = evidence_for(plane, job, version, digest, is_waived=body.without_metrics)
+    coverage, _ = coverage_of(plane, job, version)
     if body.if_better is not None:
         origin = origin.changed(improvement=check_better(plane, job, body, version, evidence))
+        check_coverage(job, version, coverage)
     wanted = job.specification.get("release_metrics", ())
     if not body.without_metrics:
         check_carried(evidence, version, wanted)
@@ -324,7 +332,9 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
         headline=headline and HeadlineShown.of(headline).model_dump(),
         evaluation=shown and shown.model_dump(),
         caveat=evidence.caveat,
+        coverage=coverage and coverage.model_dump(),
         doubts=[
+            *caution(coverage),
             *reversed_rule("--watch", body.watch, headline),
             *reversed_rule("--worst", body.worst, headline),
             *warnings,

@@ -31,6 +31,7 @@ from hetertrain_cloud.control.api.evaluations import (
 )
 from hetertrain_cloud.control.api.job_bodies import JobShown, Measurement, PrivacyShown
 from hetertrain_cloud.control.api.jobs import JobName, job_shown, measurements, time_of
+from hetertrain_cloud.control.coverage.result import Coverage, coverage_of
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.fields import Body, LabelKey
 from hetertrain_cloud.control.db.problems import ProblemError, not_found
@@ -111,6 +112,7 @@ class VersionWithContributions(VersionShown):
     """A version, and what went into it."""
 
     contributions: list[Contribution]
+    coverage: Coverage | None = Field(None, description="null: unknown")
 
 
 class Group(Body):
@@ -212,6 +214,7 @@ def show_version(name: JobName, version: VersionNumber, plane: Plane) -> Version
     records, costs = history.evaluations([version]), history.costs([version])
     shown = _version(job, row, kept(models), history.best(), records, costs)
     shown |= _task(job, code_records(history), row)
+    shown["coverage"], _ = coverage_of(plane, job, version)
     total = sum(weight for *_, weight in row["contributions"])
     contributions = [
         Contribution(

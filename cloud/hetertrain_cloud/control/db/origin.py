@@ -61,6 +61,7 @@ class Figure(Document):
     nodes: int
     examples: int
     basis: str
+    mean_without: float | None = None
     private: PrivateFigure | None = None
 
 
@@ -106,6 +107,8 @@ class Origin(Document):
     groups: Groups = {}
     headline: Headline | None = None
     evaluation: Evaluation | None = None
+    coverage: dict[str, Any] | None = None
+    """A ``control.coverage.result.Coverage``, which is sealed too; None: it is unknown."""
     current: Current | None = None
     caveat: str = ""
     doubts: list[str] = []

@@ -389,6 +389,8 @@ class Job(Table):
     """The ``Declaration`` of its present code and parameters; None: its task has none."""
     parent: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """The ``control.ota.lineage.Parent`` that its model began from; None: no known release."""
+    tally: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
+    """Its ``control.coverage.tally.Tally``; None: it has not run since these are kept."""
 
     @property
     def trains(self) -> bool:
@@ -416,6 +418,19 @@ class Job(Table):
         """
         wanted: dict[str, str] = self.specification["eligible_labels"]
         return {key: value for key, value in wanted.items() if labels.get(key) != value}
+
+
+class Participation(Table):
+    """A vehicle's part in a job (``control.coverage.reports``)."""
+
+    __tablename__ = "participation"
+
+    job: Mapped[str] = mapped_column(_NAME, primary_key=True)
+    node: Mapped[str] = mapped_column(_NAME, primary_key=True, index=True)
+    part: Mapped[str] = mapped_column(String(16))
+    reason: Mapped[str] = mapped_column(Text)
+    code: Mapped[int] = mapped_column()
+    """The job's ``assigned_code`` at the time."""
 
 
 class VersionGroups(Table):

@@ -20,6 +20,7 @@ from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.ota.release import WatchRule
 from hetertrain.ota.stage_tally import is_excused
 from hetertrain.ota.standing import ReasonCode
+from hetertrain_cloud.control.coverage import tally
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import conflict
@@ -32,6 +33,7 @@ from hetertrain_cloud.control.db.tables import (
     LeaderRequest,
     Node,
     NodeEvent,
+    Participation,
     Release,
     ReleaseVerdict,
     VersionGroups,
@@ -111,8 +113,10 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
     """Take a vehicle out of jobs, releases and questions; a repeat is harmless."""
     alias = new_alias()
     transaction.execute(delete(LeaderRequest).where(LeaderRequest.node == name))
+    transaction.execute(delete(Participation).where(Participation.node == name))
     for job in transaction.scalars(select(Job).order_by(Job.name).with_for_update()):
         job.reason = in_text(job.reason, name, alias)
+        tally.forget_vehicle(job, name)
         if name in (job.excluded or ()) or name in (job.included or ()):
             job.excluded = {n: each for n, each in (job.excluded or {}).items() if n != name}
             job.included = [each for each in job.included or () if each != name]

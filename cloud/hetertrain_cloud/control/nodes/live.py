@@ -20,6 +20,7 @@ from hetertrain.identity.certificate_watch import Presented
 from hetertrain.wire import topics
 from hetertrain.wire.reports import CELL_NODES_MAX, AggregatorStatus, CellMembers, Member
 from hetertrain.wire.server.downlink import silence_seconds
+from hetertrain_cloud.control.coverage.reports import JobNews
 from hetertrain_cloud.control.nodes.events import (
     LINK_CLOSED,
     OFFLINE,
@@ -137,6 +138,7 @@ class LiveFleet:
         self.clock = clock
         self.events = EventLog()
         self.release_news = ReleaseNews()
+        self.job_news = JobNews()
         self.software_news = SoftwareNews()
         self._lock = Lock()
         self._nodes: dict[str, Seen] = {}
@@ -146,8 +148,9 @@ class LiveFleet:
         """Cells with a broker of their own, by gateway."""
         self._change = 0
         self._unsaved: set[str] = set()
-        self._online: set[str] = set()
-        """Nodes last known to be online. While we hear nothing, none is taken to have gone."""
+        self._online: dict[str, float] = {}
+        """The nodes last known to be online, and since when. While we hear nothing, none is taken
+        to have gone."""
         self._labels: dict[str, str] = {}
         """What each node's agent last called itself."""
         self.forgotten: frozenset[str] = frozenset()
@@ -214,6 +217,7 @@ class LiveFleet:
         seen = Seen(state, at, self._change, via, doing, when_away, rule, *budget, *recorded)
         self._nodes[state.node] = seen
         self._follow(before, seen)
+        self.job_news.add(None if before is None else before.state, state)
         self.software_news.add(state.node, state.agent, is_current=state.is_online)
         if state.releases or (before is not None and before.state.releases):
             self.release_news.add(state)
@@ -231,10 +235,13 @@ class LiveFleet:
         if state.label:
             self._labels[state.node] = state.label
         if state.is_online:
-            self._online.add(state.node)
+            # An agent that restarts quickly may leave no last will, but it counts its bytes anew.
+            has_restarted = before is not None and state.bytes_up < before.state.bytes_up
+            if has_restarted or state.node not in self._online:
+                self._online[state.node] = self.clock()
             self._unsaved.add(state.node)
         else:
-            self._online.discard(state.node)
+            self._online.pop(state.node, None)
 
     def forget(self, names: frozenset[str]) -> None:
         """Drop all that is known of these nodes, now and whenever they are heard again."""
@@ -244,7 +251,7 @@ class LiveFleet:
                 if (seen := self._nodes.pop(name, None)) is not None:
                     self._stale.add(_topic_of(seen.state))
                 self._labels.pop(name, None)
-                self._online.discard(name)
+                self._online.pop(name, None)
                 self._unsaved.discard(name)
             self.forgotten = names
         self.events.forget(names)
@@ -365,6 +372,11 @@ class LiveFleet:
         with self._lock:
             return [name for name, seen in self._nodes.items() if self._is_fresh(seen, now)]
 
+    def connections(self, names: Container[str]) -> dict[str, tuple[float, float]]:
+        """Return when each online node among ``names`` connected, and when it was last heard."""
+        with self._lock:
+            return {n: (at, self._nodes[n].at) for n, at in self._online.items() if n in names}
+
     def _is_fresh(self, seen: Seen, now: float) -> bool:
         if not seen.via:
             patience = max(ONLINE_SECONDS, silence_seconds(seen.state))
@@ -413,7 +425,8 @@ class LiveFleet:
             if self.listens_seconds < ONLINE_SECONDS:
                 return
             silent = [name for name in self._online if not self._is_fresh(self._nodes[name], now)]
-            self._online.difference_update(silent)
+            for name in silent:
+                del self._online[name]
         for name in silent:
             seen = self._nodes[name]
             through = f" through {seen.via}" if seen.via else ""
@@ -440,7 +453,7 @@ def _state_of(report: CellMembers, member: Member) -> NodeState:
     same = (
         *("node", "tier", "active", "version", "doing", "waiting_for"),
         *("updates", "bytes_up", "bytes_down", "backlog_updates", "backlog_bytes"),
-        *("releases", "recording", "spans", "reasons", "agent"),
+        *("releases", "recording", "spans", "reasons", "agent", "refused_jobs"),
     )
     said = {name: getattr(member, name) for name in same}
     state = NodeState(job=report.job, cell=report.cell, role="vehicle", is_online=True, **said)

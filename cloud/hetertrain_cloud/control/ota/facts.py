@@ -16,7 +16,8 @@ from typing import Any
 
 ABOUT, GROUP, CONTRIBUTOR = KINDS = "about", "group", "contributor"
 REQUIRED = ("job", "task", "code", "counted", "digest", "parameters", "parent", "data", "privacy")
-"""The facts of the kind ``about``. They come first, and are never erased."""
+"""The facts of the kind ``about``. They come first, and are never erased. The coverage follows
+them, except in releases of 0.6."""
 Facts = dict[str, dict[str, Any]]
 """By kind and name."""
 
@@ -57,9 +58,11 @@ def read(sealed: Sequence[str]) -> tuple[Facts, int]:
         raise ValueError(f"the cloud withholds {', '.join(missing)}")
     found: Facts = {kind: {} for kind in KINDS}
     num_erased = 0
-    for text in sealed:
+    for place, text in enumerate(sealed):
         if _is_kept(text):
             _, kind, name, value = json.loads(text)
+            if (kind, name) == (ABOUT, "coverage") and place != len(REQUIRED):
+                raise ValueError("the coverage is out of place")
             if name in found.setdefault(kind, {}):
                 raise ValueError(f"{name} is stated twice")
             found[kind][name] = value

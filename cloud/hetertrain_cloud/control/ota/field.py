@@ -17,7 +17,7 @@ from pydantic import Field
 from sqlalchemy import delete, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.ota.field_error import FieldVerdict, Window, judge_field, summarise
+from hetertrain.ota.field_error import FRESH_SECONDS, FieldVerdict, Window, judge_field, summarise
 from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import WatchRule
@@ -26,7 +26,9 @@ from hetertrain.ota.rollout_state import Fleet, Rollout
 from hetertrain.ota.standing import Standing
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body
+from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import FieldSample, Release
+from hetertrain_cloud.control.ota.shortfall import Shortfall, find_shortfall
 from hetertrain_cloud.control.training.groups import VALUES_MAX
 
 OUTLIERS_NAMED, GROUPS_MAX = 20, 50
@@ -74,6 +76,9 @@ class FieldStatus(GroupFigures):
         [], description=f"labels that `groups` lacks, because it holds at most {GROUPS_MAX} values"
     )
     kept: str = Field("", description="why it stays although too many vehicles have failed it")
+    shortfall: Shortfall | None = Field(
+        None, description="null: it is not known to be far worse than on its held-out data"
+    )
 
 
 def status_of(release: Release) -> FieldStatus:
@@ -106,6 +111,8 @@ def assess(
     records: Mapping[str, Record],
     before: FieldStatus,
     now: datetime,
+    *,
+    origin: Origin,
 ) -> FieldStatus:
     """Return a release's new status.
 
@@ -116,6 +123,7 @@ def assess(
         records: the release's, by vehicle.
         before: its last status.
         now: the present time.
+        origin: has the release's held-out figures.
     """
     rule = WatchRule.parse(rollout.watch) if rollout.watch else None
     reported = (name for each in records.values() for name in each.metrics)
@@ -138,6 +146,12 @@ def assess(
     passed = (n for n, each in records.items() if each.is_good and each.state == Standing.IN_USE)
     groups = _groups(sound, fleet, sign)
     labels = {key for node in sound for key in fleet[node]}
+    since = now.timestamp() - FRESH_SECONDS
+    using = {
+        node: each
+        for node, each in records.items()
+        if node in fleet and each.state == Standing.IN_USE and each.heard_at >= since
+    }
     return FieldStatus(
         **asdict(verdict.error),
         state=_state(verdict) if rule else "unwatched",
@@ -151,6 +165,7 @@ def assess(
         groups=groups,
         ungrouped=sorted(labels - {name.partition("=")[0] for name in groups}),
         kept=before.kept,
+        shortfall=find_shortfall(origin, (metric, sign), windows, using, num_vehicles),
     )
 
 
@@ -219,6 +234,9 @@ def forget_labels(transaction: Transaction, labels: set[str]) -> None:
 
 
 def forget_vehicle(release: Release, node: str) -> None:
-    """Take a vehicle out of a release's outliers."""
+    """Take a vehicle out of a release's outliers and shortfall."""
     if release.field is not None and node in (named := release.field["outliers"]):
         release.field = release.field | {"outliers": {n: v for n, v in named.items() if n != node}}
+    if release.field is not None and (found := release.field.get("shortfall")):
+        worst = {name: value for name, value in found["worst"].items() if name != node}
+        release.field = release.field | {"shortfall": found | {"worst": worst}}

@@ -15,8 +15,9 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.results.comparison import Gain, gain_between, gain_over
-from hetertrain.core.results.evaluation import Headline, Result
+from hetertrain.core.results.evaluation import DOMINANCE_NODES_MIN, Headline, Result
 from hetertrain.ota.lifecycle import UNDER_WAY, Phase
+from hetertrain_cloud.control.coverage.result import Coverage
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.db.tables import Job, Node, Release
 from hetertrain_cloud.control.ota import releases as rules
@@ -113,6 +114,23 @@ def check_better(
             raise conflict("not_better", f"{text}, and must be {needed}")
         found.append(text)
     return "; ".join(found)
+
+
+def check_coverage(job: Job, version: int, coverage: Coverage | None) -> None:
+    """Refuse a version that is known to be better only on the vehicles that did not drop out.
+
+    Raises:
+        ProblemError: 409, ``coverage_poor``.
+    """
+    if coverage is None or not coverage.is_biased:
+        return
+    # As in the comparison itself, enough sound vehicles outvote one broken sensor.
+    if coverage.failed + coverage.declined > 1 or coverage.covered < DOMINANCE_NODES_MIN:
+        raise conflict(
+            "coverage_poor",
+            f"version {version} covers only {coverage.text}. Fix or exclude these vehicles (see "
+            f"hetertrain job status {job.name}), or release it without --if-better",
+        )
 
 
 def _against_other_job(

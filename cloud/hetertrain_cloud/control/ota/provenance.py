@@ -46,6 +46,7 @@ def facts_of(plane: ControlPlane, job: Job, name: str) -> Facts:
         "parent": origin.parent,
         "data": origin.data,
         "privacy": origin.privacy,
+        "coverage": origin.coverage,
     }
     # A group's problems name vehicles, which could then not be erased.
     groups = {

@@ -39,6 +39,16 @@ def in_use_of(transaction: Transaction, own: Sequence[Release]) -> list[Release]
     return [r for r in in_use(line_of(transaction, *{each.model for each in own})) if r in own]
 
 
+def replacement_of(transaction: Transaction, job: Job) -> str | None:
+    """Name the release of another job that has taken the place of this job's model, if any."""
+    own = releases_of(transaction, job)
+    since = own[0].created_at if own else job.created_at
+    used = in_use(line_of(transaction, model_of(own, job)))
+    if any(each in own for each in used):
+        return None
+    return next((r.name for r in used if r.job != job.name and r.created_at >= since), None)
+
+
 def stands_for(job: Job, release: Release) -> bool:
     """Tell whether a job's version 0 has exactly the weights of another job's release."""
     parent = parent_of(job)

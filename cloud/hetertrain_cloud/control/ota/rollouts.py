@@ -18,6 +18,7 @@ from hetertrain.ota.record import Record
 from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
 from hetertrain.ota.rollout_state import Fleet, Labels, Rollout
 from hetertrain.ota.standing import PRESENT
+from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, shadows, verdicts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
@@ -50,6 +51,7 @@ class Rollouts:
         self._orders: dict[str, tuple[Labels, VehicleOrder]] = {}
         self._fields: dict[str, field.FieldStatus] = {}
         """By release, as they are stored."""
+        self._origins: dict[str, Origin] = {}
         self._assessed_at, self._has_news = -inf, False
         self._why_kept: dict[str, str] = {}
         """By release, until the next assessment. Finding a reason reads the whole fleet."""
@@ -109,7 +111,9 @@ class Rollouts:
             before = self._fields[rollout.name]
             if not rollout.is_retired and rollout.state != Phase.SHADOW:
                 later, own = newest_first[:place], records[rollout.digest]
-                self._keep(rollout, field.assess(rollout, later, fleet(), own, before, now))
+                origin = self._origins[rollout.name]
+                status = field.assess(rollout, later, fleet(), own, before, now, origin=origin)
+                self._keep(rollout, status)
         self._assessed_at, self._has_news, self._why_kept = now.timestamp(), False, {}
 
     def _keep(self, rollout: Rollout, status: field.FieldStatus) -> None:
@@ -187,6 +191,7 @@ class Rollouts:
         self._rollouts = {each.digest: each for each in named.values()}
         self._revisions = {row.name: row.revision for row in rows}
         self._fields = {row.name: field.status_of(row) for row in rows}
+        self._origins = {row.name: row.origin for row in rows if row.tally is None}
         self._is_loaded, self._orders, self._has_news = True, {}, True
         self.revision += 1
 

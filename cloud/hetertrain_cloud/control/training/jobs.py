@@ -35,7 +35,7 @@ from hetertrain.wire import topics
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body, Labels, Name, expected
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
-from hetertrain_cloud.control.db.tables import AuditEntry, Job, Node, number_after
+from hetertrain_cloud.control.db.tables import AuditEntry, Job, Node, Participation, number_after
 from hetertrain_cloud.control.nodes.fleet import Census, Counts
 from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.questions.rules import detach
@@ -208,6 +208,7 @@ def order(change: Change, name: str, action: Action) -> Job:
         job.yields = job.yields_at = None
         if action == "start":
             job.state, job.state_at, job.reason, job.restarts = "starting", change.now, "", 0
+            job.tally = (job.tally or {}) | {"is_running": False}
         note_change(job, change.now)
     return job
 
@@ -232,6 +233,7 @@ def delete(change: Change, name: str, jobs_directory: Path | None) -> None:
         raise conflict("job_running", f"{name} is changing its code: try again in a few seconds")
     placement.forget(change.transaction, name)
     detach(change, name)
+    change.transaction.query(Participation).filter_by(job=name).delete()
     change.note("job_deleted", job, before=job.audited())
     change.transaction.delete(job)
     change.transaction.flush()

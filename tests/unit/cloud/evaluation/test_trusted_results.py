@@ -14,6 +14,7 @@ from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.survivors import write_block
 from tests.support.builders import make_state, make_update
 from tests.support.cloud.job_driver import LAYOUT, start
 
@@ -182,3 +183,29 @@ def test_a_gateway_does_not_pass_on_what_another_gateway_relays():
     frame = pack(EvaluationReport(node="rogue", results=(Result(node="car"),)))
     ready = Downlink("fleet", "east").received(topics.up("fleet", "east", "t2", "rogue"), frame, 0)
     assert [event.reason for event in ready.events] == ["frame_identity"]
+
+
+def block(job, is_blocked):
+    write_block(job.folder, is_blocked=is_blocked)
+    job.driver.evaluation.poll_released()
+
+
+@pytest.mark.parametrize(("error", "ends"), [(0.1, True), (30.0, False)])
+def test_stop_when_waits_for_the_results_of_vehicles_that_recover(job, error, ends):
+    block(job, True)
+    job.report(["a"], factor=0.1)
+    assert not job.driver.check_end()
+    job.beat(["b", "c"], plan="", heartbeat_seconds=600)
+    block(job, False)
+    job.settle()
+    assert not job.driver.check_end()
+    job.report(["b", "c"], factor=error)
+    assert bool(job.driver.check_end()) == ends
+
+
+@pytest.mark.parametrize("how", [{"failure": "OSError"}, {"factor": float("nan")}])
+@pytest.mark.parametrize(("num_sound", "ends"), [(2, False), (12, True)])
+def test_stop_when_does_not_pass_if_many_evaluations_fail(job, how, num_sound, ends):
+    job.report(["broken"], **{"factor": 0.1} | how)
+    job.report([f"car-{i}" for i in range(num_sound)], factor=0.1)
+    assert bool(job.driver.check_end()) == ends

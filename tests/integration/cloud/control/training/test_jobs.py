@@ -143,9 +143,6 @@ def test_a_job_whose_nodes_have_closed_their_links_says_so_and_misses_nobody(
     say(bench, "car-1", doing="train_failed")
     waiting = client.get("/api/v1/jobs/fleet").json()["waiting_for"]
     assert waiting["code"] == "no_active_nodes", "one that is held hides no trouble of the others"
-    assert "trainers_failing" in client.get("/api/v1/alerts").json()["by_code"]
-    client.post("/api/v1/jobs/fleet/stop")
-    assert "trainers_failing" not in client.get("/api/v1/alerts").json()["by_code"]
 
 
 def test_an_order_is_newer_than_the_one_before_whatever_the_clock_says(bench: Bench) -> None:

@@ -1,0 +1,5 @@
+"""Which of a job's eligible vehicles a result stands for.
+
+``reports`` reads heartbeats, the leader's ``ledger`` stores them and keeps each job's ``tally``,
+and ``result`` joins that tally with one version's evaluation.
+"""

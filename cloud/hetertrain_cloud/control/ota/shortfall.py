@@ -1,0 +1,132 @@
+"""Whether a release is far worse in production than on its held-out data. Pure.
+
+Each vehicle is judged alone, because a median hides a third of the fleet. This needs no rule, and
+never removes a model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf, isfinite
+
+from pydantic import Field
+
+from hetertrain.core.results.evaluation import denotes_error, perfect_value
+from hetertrain.ota.detections import Detections
+from hetertrain.ota.field_error import Window
+from hetertrain.ota.record import Record
+from hetertrain_cloud.control.db.fields import Body
+from hetertrain_cloud.control.db.origin import Origin
+from hetertrain_cloud.store.survivors import are_too_many
+
+ERROR_FACTOR = 3.0
+SCORE_DROP_MIN, SCORE_DROP_MAX = 0.05, 0.25
+"""A score's error is its distance from a perfect value. Tripling that means little for 0.999, and
+is impossible for 0.6, so the drop is kept within these shares."""
+NOISE_ERRORS = 2.0
+"""A window must be beyond the limit by this many of its standard errors."""
+REPORTS_MIN = 20
+"""A vehicle without a window of the metric counts with the mean of at least this many reports."""
+NAMED_MAX = 3
+
+
+class Shortfall(Body):
+    """The evidence that a release is far worse in production than its evaluation promised."""
+
+    metric: str = Field(examples=["mae"])
+    held_out: float | None = Field(description="null: the release has no such figure")
+    vehicles: int = Field(description="that are far worse, or not finite")
+    reporting: int = Field(description="vehicles that were judged")
+    worst: dict[str, float | None] = Field(description=f"the first {NAMED_MAX}; null: not finite")
+
+
+def find_shortfall(
+    origin: Origin,
+    watched: tuple[str, str],
+    windows: Mapping[str, Window],
+    records: Mapping[str, Record],
+    num_vehicles: int,
+) -> Shortfall | None:
+    """Judge the metric of the vehicles' windows, and then the job's headline metric.
+
+    Args:
+        origin: the release's.
+        watched: the windows' metric, and the operator of the rule; either may be empty.
+        windows: the fresh ones, by vehicle.
+        records: of the vehicles that use the release, and were heard lately.
+        num_vehicles: how many vehicles the release is for.
+    """
+    headline = origin.headline.name if origin.headline else ""
+    first = watched[0] or headline  # A cell with its own broker does not forward the name.
+    for metric in dict.fromkeys((first, headline or first)):
+        sign = watched[1] * (metric == first)
+        if sign and metric not in origin.metrics:
+            continue  # The rule already judges values that are not finite.
+        values = {
+            node: (each.metrics[metric], 0.0)
+            for node, each in records.items()
+            if metric in each.metrics and each.reports >= REPORTS_MIN
+        }
+        if metric == first:
+            values |= {node: (each.value, each.noise) for node, each in windows.items()}
+        if not sign:  # Only a rule makes vehicles compute a detector's score from its counts.
+            values |= _detector_scores(metric, records)
+        held_out, worse = _held_out(origin, metric), _direction(origin, metric, sign)
+        limit = inf if held_out is None or not worse else _limit(metric, held_out, worse)
+        far = {
+            node: worse * value if isfinite(value) else inf
+            for node, (value, noise) in values.items()
+            if not isfinite(value) or worse * value - NOISE_ERRORS * noise > limit
+        }
+        if far and are_too_many(len(far), len(far) / len(values), num_vehicles):
+            named = sorted(far, key=lambda node: (-far[node], node))[:NAMED_MAX]
+            return Shortfall(
+                metric=metric,
+                held_out=held_out,
+                vehicles=len(far),
+                reporting=len(values),
+                worst={node: values[node][0] if far[node] < inf else None for node in named},
+            )
+    return None
+
+
+def _detector_scores(metric: str, records: Mapping[str, Record]) -> dict[str, tuple[float, float]]:
+    """Return the score and its standard error of each vehicle that reports a detector's counts."""
+    totals = {
+        node: Detections().plus(means, each.reports)
+        for node, each in records.items()
+        if (means := Detections.of(metric, each.metrics)) is not None
+    }
+    return {node: (each.score, each.noise if each.size else inf) for node, each in totals.items()}
+
+
+def _held_out(origin: Origin, metric: str) -> float | None:
+    """Return the release's figure, without a vehicle that dominates it."""
+    figure = origin.evaluation.figures.get(metric) if origin.evaluation else None
+    if figure is not None and figure.private is not None and figure.private.mean.is_swamped:
+        return None
+    if figure is not None and figure.mean_without is not None:
+        return figure.mean_without
+    return origin.metrics.get(metric)
+
+
+def _direction(origin: Origin, metric: str, sign: str) -> int:
+    """Return 1 if higher values are worse, -1 if lower ones are, and 0 if that is not known."""
+    if origin.headline is not None and origin.headline.name == metric:
+        return 1 if origin.headline.direction == "min" else -1
+    if sign:
+        return 1 if sign.startswith("<") else -1
+    return (
+        1 if denotes_error(metric) else -bool(perfect_value(metric, origin.metrics.get(metric, 0)))
+    )
+
+
+def _limit(metric: str, held_out: float, worse: int) -> float:
+    """Return the worst acceptable value, multiplied by the direction ``worse``."""
+    if worse > 0:
+        return held_out + (ERROR_FACTOR - 1) * abs(held_out)
+    perfect = perfect_value(metric, held_out, is_maximised=True)
+    drop = (ERROR_FACTOR - 1) * abs(perfect - held_out)
+    if held_out > 0:
+        drop = max(min(drop, SCORE_DROP_MAX * held_out), SCORE_DROP_MIN * perfect)
+    return drop - held_out

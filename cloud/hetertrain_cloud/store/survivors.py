@@ -1,0 +1,48 @@
+"""When so many vehicles have dropped out that the others no longer stand for the fleet.
+
+An aggregator sees failed evaluations itself. Only the control plane knows who fails to train or
+declines the job, so the supervisor passes its verdict on in a file, which names no vehicle.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from hetertrain.core.results.evaluation import Result, denotes_error
+from hetertrain.storage.files import write_whole
+from hetertrain_cloud.store.exclusions_file import FileFollower
+
+LOST_SHARE_MAX = 0.1
+BLOCK_FILE = "stop_blocked.json"
+_BLOCK = TypeAdapter(bool)
+
+
+def are_too_many(num: int, share: float, num_fleet: int) -> bool:
+    """Tell whether ``num`` affected vehicles are a part of the fleet, and no mere exceptions.
+
+    ``share`` is their share of the vehicles that could have been affected so far, so parked ones
+    do not dilute it. One vehicle of a large fleet is an exception, even if it reports first.
+    """
+    return share > LOST_SHARE_MAX and (num > 1 or num > LOST_SHARE_MAX * num_fleet)
+
+
+def failure_of(result: Result, metric: str) -> str:
+    """Say how an evaluation failed; empty: it did not. A score without events may well be NaN."""
+    is_broken = denotes_error(metric) and result.is_non_finite(metric)
+    return result.failure or f"{metric} is not finite" * is_broken
+
+
+def write_block(directory: Path, *, is_blocked: bool) -> None:
+    """Tell a job's aggregator whether ``stop_when`` must wait.
+
+    Raises:
+        StoreError: the disk is full or broken.
+    """
+    write_whole(directory / BLOCK_FILE, [_BLOCK.dump_json(is_blocked)])
+
+
+def block_reader(directory: Path) -> FileFollower[bool]:
+    """Return what follows the file of the job in a directory."""
+    return FileFollower(directory / BLOCK_FILE, _BLOCK)
