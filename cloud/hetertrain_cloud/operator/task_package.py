@@ -91,6 +91,7 @@ def prepare(
             warm_start=warm_start,
             exports=exports,
             is_own_code=True,
+            source=source,
         )
         fetched = _hub_files(_without_texts(plan, from_cloud), source, files) if hub_files else {}
         with working("packs the task"):
