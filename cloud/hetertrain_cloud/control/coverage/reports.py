@@ -23,6 +23,9 @@ from hetertrain_cloud.control.nodes.events import TRAIN_FAILED, TRAIN_FAILED_PRE
 from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 
 PENDING_MAX = 1_000_000
+LOOP_ENDED = "it closed its pipe"
+"""Agents may report the normal end of a ``hetertrain.join`` loop as this failure, without a code.
+An exception in the loop has its own text."""
 
 
 class Part(StrEnum):
@@ -91,7 +94,10 @@ def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, 
         return
     if state.doing == TRAIN_FAILED or Code.MODEL_MISMATCH in reasons_of(state):
         why = state.failure or state.waiting_for.removeprefix(TRAIN_FAILED_PREFIX)
-        yield state.job, Report(Part.FAILED, printable(why))
+        if why != LOOP_ENDED:
+            yield state.job, Report(Part.FAILED, printable(why))
+        elif state.updates:
+            yield state.job, Report(Part.TRAINED)
     elif not state.is_online:
         return
     elif _has_trained(before, state):

@@ -9,7 +9,7 @@ from hetertrain.core.frames import normal
 from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.console.screens import compare
 from hetertrain_cloud.control.coverage.ledger import Ledger
-from hetertrain_cloud.control.coverage.reports import Part, Report
+from hetertrain_cloud.control.coverage.reports import JobNews, Part, Report
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of
 from hetertrain_cloud.control.db.tables import Job, Participation, Release
 from hetertrain_cloud.control.ota.provenance import facts_of
@@ -114,6 +114,12 @@ def test_parked_and_stuck_vehicles_do_not_block_a_job_for_ever(fleet):
 )
 def test_a_large_fleet_is_judged_by_the_vehicles_that_were_heard(counts, blocks):
     assert Tally(eligible=3000, is_running=True, **counts).blocks_stop == blocks
+
+
+def test_a_loop_that_ends_normally_has_not_failed():
+    news = JobNews()
+    news.add(None, make_state("a", doing="train_failed", failure="it closed its pipe", updates=3))
+    assert list(news.peek().values()) == [Report(Part.TRAINED)]
 
 
 def test_causes_are_grouped_and_bounded():
