@@ -74,7 +74,8 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
     *node, control = node_checks(settings, settings.node, settings.directory)
     seconds = min(settings.trainer_load_seconds, LOAD_SECONDS_MAX)
     limit = seconds + SPARE_SECONDS
-    trial_limit = 3 * (seconds + GRACE_SECONDS) + SPARE_SECONDS  # Its process is ended before.
+    # Its process is ended before: after starting, training, a brief evaluation and its exit.
+    trial_limit = 2 * seconds + 4 * GRACE_SECONDS + SPARE_SECONDS
     return [
         Check(("task",), lambda: [_check_task(settings, choice, seconds)], trial_limit, SLOW),
         *node,

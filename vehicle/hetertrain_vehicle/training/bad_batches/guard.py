@@ -113,7 +113,7 @@ def _find_fault(loss: object, buffers: BufferCopy) -> str:
 @cache
 def _never_compiled() -> Any:
     """Return ``_find_fault`` for a step that may be compiled. This imports the compiler."""
-    return torch.compiler.disable(_find_fault)
+    return torch.compiler.disable(_find_fault)  # type: ignore[no-untyped-call]  # torch leaves it untyped
 
 
 def _check_gradients(optimizer: Optimizer) -> None:
