@@ -87,7 +87,7 @@ class VehicleLink:
         return self._bytes_down + (self._connection.bytes_down if self._connection else 0)
 
     def is_connecting(self, now: float) -> bool:
-        """Tell whether the broker answers, over a link so slow that it deserves more time."""
+        """Tell whether the link is so slow that the attempt to connect deserves more time."""
         return self._connection is not None and self._dialer.is_under_way(now)
 
     def return_within(self, seconds: float) -> None:

@@ -28,7 +28,8 @@ from hetertrain.url_paths import check_path, url_path
 
 STORED_BYTES_PER_SECOND = 1 << 20
 """An upload is answered once it is in the store, which may be as slow as this."""
-TIMEOUT_SECONDS = 20.0
+TIMEOUT_SECONDS = 30.0
+"""For each step. A handshake can take two round trips of ten seconds."""
 PREFIX = "/api/v1"
 ANSWER_BYTES_MAX = 4 << 20
 """Of what a node takes from its control plane, unless it says otherwise."""

@@ -39,15 +39,19 @@ class Dialer:
         """An upper estimate: the longest step of the last handshake."""
         self.connected_at = inf
         """When the last handshake was complete, in monotonic seconds."""
-        self._answered_at = self._step_at = -inf
+        self._answered_at = self._step_at = self._awaited_until = -inf
+        self._abandoned: set[tuple[str, int]] = set()
+        """Where the last attempt was stopped before its end. The next one there is awaited, or a
+        vehicle that keeps changing cells might never finish any."""
 
     def is_under_way(self, now: float) -> bool:
-        """Tell whether a broker has just answered, and a link this slow may still be connecting."""
-        return now < self._answered_at + ROUND_TRIPS * self.round_trip_seconds
+        """Tell whether the link is so slow that the present attempt deserves more time."""
+        answers_by = self._answered_at + ROUND_TRIPS * self.round_trip_seconds
+        return now < max(answers_by, self._awaited_until)
 
     def hang_up(self) -> None:
         """Note that the connection has failed or ended."""
-        self._answered_at = -inf
+        self._answered_at = self._awaited_until = -inf
 
     def connect(
         self,
@@ -64,18 +68,21 @@ class Dialer:
         proxy = proxy_for(endpoint.host, endpoint.port) if may_proxy else None
         ways = [None] if proxy is None else [proxy, None] if self.uses_proxy else [None, proxy]
         errors: dict[str | None, LinkError] = {}
+        if (address := (endpoint.host, endpoint.port)) in self._abandoned:
+            self._abandoned.discard(address)
+            self._awaited_until = time.monotonic() + len(ways) * (TCP_SECONDS + HANDSHAKE_SECONDS)
         for way in ways:
             try:
                 result = shake_hands(partial(self._open, endpoint, way, stopping))
             except (LinkError, OSError, ValueError) as error:
                 errors[way] = link_error(error, endpoint)
-                if errors[way].is_refusal or proxy is None:
-                    raise errors[way] from None
-                if stopping is not None and stopping.is_set():
-                    self.uses_proxy = way is None  # The next connection begins with the other way.
+                if is_stopped := stopping is not None and stopping.is_set():
+                    self._abandoned.add(address)
+                if is_stopped or errors[way].is_refusal or proxy is None:
                     raise errors[way] from None
             else:
                 self.uses_proxy, self.connected_at = way is not None, self._note_answer()
+                self._awaited_until = -inf
                 return result
         raise _combined(errors[None], errors[proxy])
 

@@ -316,7 +316,7 @@ def _honest_answers() -> dict[str, Plain]:
     return {
         "Authority": {"certificate": authority},
         "Enrolment": enrolled | {"broker": broker, "jobs": [JOB]},
-        "Renewal": enrolled,
+        "Renewal": enrolled | {"broker": broker | {"ca": authority}},
         "Instructions": {
             "is_to_drain": False,
             "jobs": [

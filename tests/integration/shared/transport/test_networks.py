@@ -2,6 +2,8 @@
 
 import base64
 import queue
+import threading
+import time
 from dataclasses import replace
 
 import pytest
@@ -108,7 +110,7 @@ def test_a_firewall_that_accepts_and_breaks_connections_leads_to_the_proxy(hoste
 
 def test_each_deadline_allows_a_round_trip_of_ten_seconds(hosted):
     client = mqtt.Connection(hosted, (), print)._client
-    assert min(dialer.TCP_SECONDS, TIMEOUT_SECONDS, KEEPALIVE_SECONDS / 2) > 10
+    assert min(dialer.TCP_SECONDS, TIMEOUT_SECONDS / 2, KEEPALIVE_SECONDS / 2) > 10
     assert client.connect_timeout > 20
     assert min(single_instance.CONNECT_SECONDS, checks_link.NETWORK_SECONDS_MAX) > 100
 
@@ -133,3 +135,18 @@ def test_a_handshake_that_outlasts_its_connection_starts_no_session(hosted, monk
     monkeypatch.setattr(mqtt.paho.Client, "_send_connect", lambda *_: pytest.fail("CONNECT"))
     connection.run()
     assert "stopped" in events.get_nowait().reason
+
+
+def test_an_attempt_that_was_abandoned_is_awaited_once(hosted):
+    own, stopping, awaited = dialer.Dialer(), threading.Event(), []
+
+    def shake_hands(_open):
+        awaited.append(own.is_under_way(time.monotonic()))
+        raise TimeoutError
+
+    stopping.set()
+    for event in (stopping, None, None):
+        with pytest.raises(LinkError):
+            own.connect(replace(hosted, host="localhost"), shake_hands, event)
+        own.hang_up()
+    assert awaited == [False, True, False]

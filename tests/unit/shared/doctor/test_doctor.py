@@ -83,7 +83,7 @@ def test_a_doctor_waits_minutes_for_code_or_a_slow_link_and_half_a_minute_for_th
         local = [each for each in checks if each.layers[0] in ("disk", "certificate")]
         assert max(each.seconds for each in local) + START_SECONDS < 30.0
         assert all(60 < each.seconds < 180 for each in checks if each not in loading + local)
-        assert all(each.seconds > TIMEOUT_SECONDS for each in checks), "as long as enrolment has"
+        assert all(each.seconds > TIMEOUT_SECONDS for each in checks if each not in local)
         assert all("overloaded" in each.silence for each in checks if each not in loading)
         layers = {layer.removeprefix("south ") for each in checks for layer in each.layers}
         assert layers <= EXIT_CODES.keys()
