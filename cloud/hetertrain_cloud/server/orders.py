@@ -1,7 +1,8 @@
 """What the control plane tells nodes: each job's order, each vehicle's assignment, and the list of
 cells.
 
-All are signed and numbered, and the broker retains them. Only what has changed is sent.
+All are signed and numbered, and the broker retains them. They are sent when they change, and again
+where the broker may have failed to retain them (``repeats``).
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from hetertrain_cloud.control.plane import BATCH, ControlPlane
 from hetertrain_cloud.control.training.jobs import order_to_nodes, record_frames, wanted_jobs
 from hetertrain_cloud.control.upkeep.cell_list import CellWatch
 from hetertrain_cloud.server.leader_link import LeaderLink
+from hetertrain_cloud.server.repeats import Repeats
 from hetertrain_cloud.server.splitter import Splitter
 
 
@@ -43,6 +45,7 @@ class Orders:
         """By job, the number of the code that all its vehicles were sent."""
         self._cells, self._splitter = CellWatch(plane), Splitter(plane)
         self._listed: CellList | None = None
+        self._repeats = Repeats(plane.live)
         self._assigned: dict[str, tuple[tuple[WantedJob, ...], tuple[bytes, ...], str]] = {}
         """What each vehicle was told last: its jobs, its releases, and through which gateway."""
         self._numbers: tuple[dict[str, int], dict[str, str]] | None = None
@@ -87,18 +90,20 @@ class Orders:
         for job in jobs:
             order = order_to_nodes(job)
             before = self._announced.get(job.name)
-            if before is not None and _is_same(before, order):
-                continue
+            is_new = before is None or not _is_same(before, order)
             if order.trains and job.assigned_code != self._codes.get(job.name, 0):
                 continue  # Until ``assign`` has sent it, or they would train with the old code.
+            if not self._repeats.should_broadcast(topic := topics.order(job.name), is_new=is_new):
+                continue
             order = signed(order, job.name, topics.CLOUD_CELL, self._sign)
-            frame = pack(order)
-            self._connection.publish((Outgoing(topics.order(job.name), frame, retain=True),))
+            self._connection.publish((Outgoing(topic, pack(order), retain=True),))
             self._announced[job.name] = order
 
     def _list_cells(self) -> None:
         cells = self._cells.poll()
-        if cells is not None and cells != self._listed and not self._live.broker_error:
+        if cells is None or self._live.broker_error:
+            return
+        if self._repeats.should_broadcast(topics.CELLS, is_new=cells != self._listed):
             frame = pack(signed(cells, "", "", self._sign))
             self._connection.publish((Outgoing(topics.CELLS, frame, retain=True),))
             self._listed = cells
@@ -152,14 +157,22 @@ class Orders:
             for name, number in numbered:
                 jobs_of, releases_of, gateway = wanted[name]
                 order = Assignment(node=name, number=number, jobs=jobs_of, releases=releases_of)
-                frame = pack(signed(order, "", "", self._sign))
-                sent = [Outgoing(topics.jobs(name), frame, retain=True)]
-                if gateway:  # The node may hear no other broker than its cell's.
-                    sent.append(Outgoing(topics.inbox(gateway), frame))
-                self._connection.publish(tuple(sent))
+                order = signed(order, "", "", self._sign)
+                self._publish(order, gateway)
+                self._repeats.add_assignment(order)
                 assigned[name] = wanted[name]
         self._numbers, self._change = (numbers, gateways), change
         self._codes = {job.name: job.assigned_code for job in jobs}
+        for order in self._repeats.due_assignments():
+            if order.node in self._splitter.vehicles:  # It has not been revoked since.
+                self._publish(order, gateways.get(order.node, ""))
+
+    def _publish(self, order: Assignment, gateway: str) -> None:
+        frame = pack(order)
+        sent = [Outgoing(topics.jobs(order.node), frame, retain=True)]
+        if gateway:  # The node may hear no other broker than its cell's.
+            sent.append(Outgoing(topics.inbox(gateway), frame))
+        self._connection.publish(tuple(sent))
 
 
 def _changed_nodes(transaction: Transaction, after: int, last: int) -> set[str]:

@@ -1,0 +1,69 @@
+"""Decides which retained messages the control plane publishes again.
+
+A broker under load may acknowledge a retained message without storing it. Connected nodes still
+receive it, but a parked vehicle would find the previous one. Agents do not acknowledge orders, so
+delivery is inferred from heartbeats, which works with agents of every version.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from hetertrain.core.messages import Assignment
+from hetertrain_cloud.control.nodes.live import LiveFleet
+
+DELIVERY_SECONDS = 60.0
+"""A vehicle that stays connected for this long after a publication has received it."""
+SCAN_SECONDS, REPEATS_PER_SCAN = 2.0, 400
+"""Repeats stay far below the rate at which brokers stop storing."""
+BROADCAST_PAUSES_SECONDS = (30.0, 300.0, 3000.0)
+"""The pauses before the repeats of a message to all nodes, each of which pays for every repeat."""
+
+
+@dataclass(slots=True)
+class _Unconfirmed:
+    order: Assignment
+    sent_at: float
+
+
+class Repeats:
+    """The messages that nodes may have missed; the upkeep thread owns it."""
+
+    def __init__(self, live: LiveFleet) -> None:
+        self._live = live
+        self._assignments: dict[str, _Unconfirmed] = {}
+        self._broadcasts: dict[str, tuple[float, tuple[float, ...]]] = {}
+        """By topic, the time of the last publication and the pauses that remain."""
+        self._scan_at = 0.0
+
+    def add_assignment(self, order: Assignment) -> None:
+        """Note that a signed assignment was published, which replaces the vehicle's last one."""
+        self._assignments[order.node] = _Unconfirmed(order, self._live.clock())
+
+    def due_assignments(self) -> list[Assignment]:
+        """Return the unconfirmed assignments of vehicles that have connected since they were sent.
+
+        The caller publishes them unchanged, so a vehicle that has them does nothing.
+        """
+        now = self._live.clock()
+        if now < self._scan_at:
+            return []
+        self._scan_at = now + SCAN_SECONDS
+        due: list[Assignment] = []
+        for name, (connected_at, heard_at) in self._live.connections(self._assignments).items():
+            each = self._assignments[name]
+            if connected_at <= each.sent_at <= heard_at - DELIVERY_SECONDS:
+                del self._assignments[name]
+            elif connected_at > each.sent_at and len(due) < REPEATS_PER_SCAN:
+                each.sent_at = now
+                due.append(each.order)
+        return due
+
+    def should_broadcast(self, topic: str, *, is_new: bool) -> bool:
+        """Tell whether to publish a message to all nodes now: it is new, or a repeat is due."""
+        now = self._live.clock()
+        sent_at, pauses = self._broadcasts.get(topic, (now, ()))
+        if not is_new and (not pauses or now < sent_at + pauses[0]):
+            return False
+        self._broadcasts[topic] = now, BROADCAST_PAUSES_SECONDS if is_new else pauses[1:]
+        return True
