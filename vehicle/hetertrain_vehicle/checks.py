@@ -53,12 +53,10 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
     Raises:
         SettingsError: settings do not go together.
     """
+    settings = _with_agents_flags(settings)
     is_assigned = not settings.job or settings.fleet_key is not None
     takes_code = settings.fleet_key is not None and not settings.job and not settings.task
     choice = None
-    if not settings.job and (running := running_settings(settings)) and running.job:
-        own = {"job": running.job, "task": settings.task or running.task}  # From the agent's flags.
-        settings, takes_code = settings.model_copy(update=own), False
     if not settings.job:
         choice = Choice.of_agent(settings)
         settings = choice.settings()
@@ -87,6 +85,17 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
         *_unit_checks(settings),
         *_default_checks(settings),
     ]
+
+
+def _with_agents_flags(given: VehicleSettings) -> VehicleSettings:
+    """Fill in what decides about training, and only the running agent was given."""
+    if (running := running_settings(given)) is None:
+        return given
+    names = running.model_fields_set - given.model_fields_set
+    wanted = (
+        n for n in names if n in ("job", "task", "labels", "seed") or n.startswith("trainer_")
+    )
+    return given.model_copy(update={name: getattr(running, name) for name in wanted})
 
 
 def _statistics_checks(settings: VehicleSettings) -> list[Check]:

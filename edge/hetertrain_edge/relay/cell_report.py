@@ -91,7 +91,8 @@ class CellReport:
         if len(groups) > MEMBER_PARTS_MAX:
             # Who is there matters more than what each waits for.
             brief = [
-                replace(member, waiting_for="", reasons=None, refused_jobs={}) for member in members
+                replace(member, waiting_for="", reasons=None, refused_jobs={}, skip_cause="")
+                for member in members
             ]
             groups = list(parts_of(brief))[:MEMBER_PARTS_MAX]
         ends = self.presented.expires_at
@@ -144,6 +145,8 @@ def member_of(state: NodeState, seconds_ago: float) -> Member:
         recording=state.recording,
         spans=state.spans,
         refused_jobs=state.refused_jobs,
+        skipped_batches=state.skipped_batches,
+        skip_cause=state.skip_cause[:WAITING_CHARACTERS],
         reasons=state.reasons and {code: _cut(each) for code, each in state.reasons.items()},
         agent=software_of(state),
         releases=tuple(replace(release, metrics={}) for release in state.releases),

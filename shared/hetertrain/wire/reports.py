@@ -127,6 +127,8 @@ class Member(Message):
         default_factory=dict, metadata=SPARSE
     )
     """As in ``NodeState``."""
+    skipped_batches: Count = field(default=0, metadata=SPARSE)
+    skip_cause: Text = field(default="", metadata=SPARSE)
 
 
 @message(33)
