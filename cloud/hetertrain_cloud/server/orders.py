@@ -137,13 +137,15 @@ class Orders:
         found = [(name, self._splitter.vehicles[name]) for name in sorted(self._splitter.settle())]
         newest = [job.name for job in sorted(jobs, key=lambda job: job.created_at, reverse=True)]
         labels_of = cache(json.loads)  # Many vehicles have the same.
-        wanted_for = cache(lambda labels, order: wanted_jobs(labels_of(labels), jobs, order))
-        records_for = cache(lambda labels, order: record_frames(wanted_for(labels, order), jobs))
+        wanted_for = cache(
+            lambda labels, share: wanted_jobs(labels_of(labels), jobs, share.order, share.declined)
+        )
+        records_for = cache(lambda labels, share: record_frames(wanted_for(labels, share), jobs))
         wanted = {
             name: (
-                wanted_for(each.labels, each.share.order),
+                wanted_for(each.labels, each.share),
                 self._rollouts.frames(
-                    name, labels_of(each.labels), newest, records_for(each.labels, each.share.order)
+                    name, labels_of(each.labels), newest, records_for(each.labels, each.share)
                 ),
                 gateways.get(name, ""),
             )

@@ -341,7 +341,10 @@ def precedence(job: Job) -> tuple[bool, bool, bool, float, int]:
 
 
 def wanted_jobs(
-    labels: Mapping[str, str], jobs: Sequence[Job], order: Sequence[str] = ()
+    labels: Mapping[str, str],
+    jobs: Sequence[Job],
+    order: Sequence[str] = (),
+    declined: Collection[str] = (),
 ) -> tuple[WantedJob, ...]:
     """Return the jobs for which a vehicle is wanted, in the order in which it is to try them.
 
@@ -350,11 +353,13 @@ def wanted_jobs(
         jobs: all jobs.
         order: the vehicle's ``Share.order``, which decides among jobs of equal ``precedence``.
             Jobs that it lacks follow, the oldest first.
+        declined: the vehicle's ``Share.declined``. Such a job comes last unless it runs, because
+            trying it again would only cost the vehicle two reconnections.
     """
 
     def place(job: Job) -> tuple[object, ...]:
         own = order.index(job.name) if job.name in order else len(order)
-        return precedence(job), own, job.created_at
+        return job.name in declined and not job.trains, precedence(job), own, job.created_at
 
     able = sorted((job for job in jobs if not job.missing(labels)), key=place)
     return tuple(

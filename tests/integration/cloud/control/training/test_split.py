@@ -59,7 +59,7 @@ class Fleet:
     def jobs(self):
         """Return the job that each vehicle takes: the first that it does not refuse."""
         return {
-            car: next(job for job in jobs if job not in self.refused.get(car, ()))
+            car: next((job for job in jobs if job not in self.refused.get(car, ())), "none")
             for car, jobs in self.lists.items()
         }
 
@@ -217,3 +217,14 @@ def test_vehicles_get_the_rights_for_a_new_job_once_and_before_they_hear_of_it(f
 
     assert heard_before == [{"a"}]
     assert all("b" in jobs for jobs in fleet.lists.values())
+
+
+def test_a_vehicle_does_not_leave_a_completed_job_for_a_stopped_one_that_it_declined(fleet):
+    fleet.refused["car-0"] = ["a"]
+    fleet.settle()
+    fleet.post("jobs/a/stop")
+    fleet.start("b")
+    assert fleet.settle() == {"b": 4}
+    fleet.change("b", state="completed")
+    fleet.settle()
+    assert fleet.lists["car-0"] == ["b", "a"]
