@@ -489,8 +489,9 @@ class JobDriver:
         for refused in ready.refused:
             self.cell.note(refused)
         for notice in ready.copied:
-            self._log.warning("state_copied", node=notice.node, detail=notice.detail)
-            self._note_refusal(notice)
+            if notice.node not in self.cell.exclusions.forgotten:
+                self._log.warning("state_copied", node=notice.node, detail=notice.detail)
+                self._note_refusal(notice)
 
     def _adapt_weights(self) -> None:
         machine, weights = self.machine, self._weights

@@ -39,6 +39,11 @@ EXPLANATIONS: dict[str, Explanation] = {
         "frequent.",
         is_usual=True,
     ),
+    "state_copied": Explanation(
+        "The node has used a sequence number again, so its state was reflashed, restored or "
+        "cloned. Its updates are merged, unless they contain unsent work from the image.",
+        "If several machines share the name, enrol each under a name of its own.",
+    ),
     "counts": Explanation(
         "The update reports no examples or no steps, or implausibly many.",
         "Check the number of examples that the node's task or training loop reports.",
@@ -101,7 +106,8 @@ EXPLANATIONS: dict[str, Explanation] = {
     ),
     "repeated": Explanation(
         "The vehicle has already sent a report with this number.",
-        "Expected once after a restore. Otherwise the vehicle's privacy ledger was reset.",
+        "Expected once after a restore of the cloud. Otherwise the vehicle was reflashed or "
+        "cloned, or its privacy ledger was reset, and it may have exceeded its owner's budget.",
     ),
     "ended": Explanation(
         "The report came after the private job's last batch.", "Nothing.", is_usual=True

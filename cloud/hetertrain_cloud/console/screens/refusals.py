@@ -18,6 +18,8 @@ SECONDS = 5.0
 OUTCOMES = {
     "rejected": "rejected, will be resent",
     "quarantined": "set aside",
+    "merged": "merged",
+    "duplicate": "dropped",
     "frame": "dropped",
 }
 

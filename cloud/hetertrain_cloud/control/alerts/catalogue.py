@@ -309,6 +309,15 @@ CATALOGUE = {
         "Whoever has that key can act as each of these vehicles. On each, stop the agent, delete "
         "`node.key`, and enrol again with a token from `hetertrain claim create --node NAME`.",
     ),
+    "state_copied": Entry(
+        "job",
+        "warning",
+        "In the last 7 days, a node has used its sequence numbers again, so its state was "
+        "reflashed, restored or cloned.",
+        "If one machine was reflashed, its new work counts, but its owner's budgets and its "
+        "privacy ledger may have forgotten what was spent since the image. If several machines "
+        "share the name, enrol each under a name of its own, and revoke this one.",
+    ),
     "package_damaged": Entry(
         "node",
         "warning",

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from statistics import median
 
+from hetertrain.core.aggregation.newest_work import STATE_COPIED
 from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, Severity, raised
 from hetertrain_cloud.control.alerts.coverage import check as check_coverage
@@ -26,6 +27,7 @@ from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.text.refusal_help import explanation
 
+COPIED = timedelta(days=7)
 REFUSALS_MAX = 1000
 TIMES = 21
 """Versions whose intervals say what is usual."""
@@ -78,6 +80,7 @@ def check(
         yield from _outliers(plane, job, now)
         yield from mismatch_alerts(job.name, plane.history(job.name), now)
         yield from refusal_alerts(job.name, plane.history(job.name), now)
+        yield from _copied(job.name, plane.history(job.name), now)
     if not jobs:
         yield raised("no_job", "There is no job yet.")
 
@@ -202,6 +205,14 @@ def mismatch_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Al
             yield raised("journal_mismatch", text, name=job, since=since)
 
 
+def _copied(job: str, history: JobHistory, now: datetime) -> Iterator[Alert]:
+    rows, since = history.refusals(REFUSALS_MAX, reason=STATE_COPIED), (now - COPIED).timestamp()
+    if names := sorted({row["node"] for row in rows if row["at"] >= since} - {""}):
+        count = many(len(names), "node works", "nodes work")
+        text = f"{count} on {job} from copied or reflashed state: {some_names(names)}."
+        yield raised("state_copied", text, name=job)
+
+
 def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Alert]:
     """Look at what a job refused lately; in a flood, at what the newest rows say of it."""
     counts: Counter[tuple[str, str]] = Counter()
@@ -219,7 +230,7 @@ def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Ale
             nodes[key] |= {row["node"]} - {""}
     for (reason, detail), count in counts.most_common():
         means = explanation(reason)
-        if not means.is_usual:
+        if not means.is_usual and reason != STATE_COPIED:  # That has its own alert.
             names = sorted(nodes[reason, detail])
             of = f" of {some_names(names)}" if names else ""
             text = f"{job} refused {many(count, 'message')}{of} in the last 10 minutes ({reason})."

@@ -316,7 +316,8 @@ class RefusalShown(Body):
     reason: str = Field(examples=["norm"])
     outcome: str = Field(
         description="rejected: the node may send its work again; quarantined: it is not to be "
-        "trusted; frame: a message that could not be used",
+        "trusted; frame: a message that could not be used; merged or duplicate: the update has "
+        "revealed copied state",
         examples=["quarantined"],
     )
     detail: str = Field(examples=["sums of norm 812.4 on base 7, where its updates give 61.5"])

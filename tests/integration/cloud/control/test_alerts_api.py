@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from hetertrain_cloud.aggregator.refusals import RefusalLog
+from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.training import jobs
 from hetertrain_cloud.store.history import open_store
-from tests.support.builders import refusal
+from tests.support.builders import make_update, refusal
 from tests.support.cloud.control import JOB, Bench, control_plane
+from tests.support.cloud.job_driver import LAYOUT, make_versions, start
 
 
 @pytest.fixture
@@ -137,3 +140,20 @@ def test_ten_thousand_nodes_are_counted_and_a_few_named(bench: Bench) -> None:
 
 def test_alerts_need_the_right_to_see_what_they_are_about(bench: Bench) -> None:
     assert bench.client(None).get("/api/v1/alerts").status_code == 401
+
+
+def test_a_reflashed_vehicle_raises_an_alert_for_a_week(bench):
+    bench.client().post("/api/v1/jobs", json=JOB)
+    driver = start(folder := bench.directory / "jobs" / "fleet", keep_journal=True)
+    driver._wall_seconds = bench.plane.now().timestamp
+    make_versions(driver, 3)
+    again = make_update("n0", 1, base_version=3)
+    driver._take_cell(replace(again, layout=LAYOUT.digest, run_id=driver.machine.gate.run_id), 4.0)
+    driver.close(5.0)
+
+    assert driver.machine.checkpoint.version == 4
+    assert replay(folder, LAYOUT).is_clean
+    assert codes(bench) == {"state_copied"}
+    assert "reflashed state: n0." in str(asked(bench))
+    bench.clock.move(days=8)
+    assert "state_copied" not in codes(bench)

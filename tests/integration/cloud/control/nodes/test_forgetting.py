@@ -58,9 +58,9 @@ FORGET = f"/api/v1/nodes/{CAR}/forget"
 MANUAL = (ROOT / "docs/how-to/forgetting.md").read_text()
 
 
-def send_update(driver, seq):
+def send_update(driver, seq, **changed):
     version = driver.machine.checkpoint.version
-    update = make_update(CAR, seq, base_version=version)
+    update = replace(make_update(CAR, seq, base_version=version), **changed)
     driver._take_cell(replace(update, layout=LAYOUT.digest, run_id=driver.newest[0]), version)
     driver.tick(version)
 
@@ -215,11 +215,13 @@ def test_what_still_arrives_of_it_is_neither_merged_nor_recorded(bench, sold):
     supervise(bench)
     leader.tick()
     driver = start(folder)
-    send_update(driver, 0)
+    send_update(driver, 0, base_version=0)
     assert driver.machine.checkpoint.version == 12, "it is known as a duplicate"
     with bench.plane.database.read() as transaction:
         driver.leave_out(exclusions_of(transaction, transaction.get(Job, "fleet")), 20.0)
 
+    send_update(driver, 0, saved_on=0)
+    send_update(driver, 0)
     send_update(driver, 1)
     driver.take(mqtt.Received(topics.state(CAR, "fleet", "cloud"), b""), 20.0)
     driver.close(30.0)
