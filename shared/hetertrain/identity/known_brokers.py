@@ -59,7 +59,7 @@ class BrokerAddress(BaseModel, frozen=True, defer_build=True):
     """The broker's own CA, which is trusted for MQTT only."""
 
     @classmethod
-    def of(cls, endpoint: Endpoint) -> Self:
+    def of(cls, endpoint: Endpoint) -> BrokerAddress:
         """Return an endpoint's address."""
         return cls.model_construct(
             host=endpoint.host,

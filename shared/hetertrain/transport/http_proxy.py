@@ -17,9 +17,11 @@ from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 from hetertrain.errors import LinkError
 
 URL_ADVICE = "write http://HOST:PORT or http://USER:PASSWORD@HOST:PORT, with percent-encoding"
+_LOGIN_ADVICE = f"check the credentials in HTTPS_PROXY (Basic authentication only): {URL_ADVICE}"
 _ADVICE = {
+    401: _LOGIN_ADVICE,  # Tinyproxy's answer to a wrong password.
     403: "ask its administrator to allow CONNECT to that address, or serve MQTT on port 443",
-    407: f"check the credentials in HTTPS_PROXY (Basic authentication only): {URL_ADVICE}",
+    407: _LOGIN_ADVICE,
 }
 
 

@@ -67,6 +67,7 @@ def test_every_client_passes_a_proxy_without_a_name_server(hosted, monkeypatch):
     [
         ("HTTP/1.1 403 s3cret", "403 Forbidden"),
         ("HTTP/1.1 407 s3cret", "credentials in HTTPS_PROXY"),
+        ("HTTP/1.1 401 s3cret", "credentials in HTTPS_PROXY"),
         ("s3cret", "does not answer in HTTP"),
     ],
 )
