@@ -163,7 +163,8 @@ def _declined(choice: Choice | None) -> Finding | None:
     text = printable("; ".join(f"it declines {j}: {why}" for j, why in choice.refused.items()))
     if all(why.startswith(INTENDED) for why in choice.refused.values()):
         return warning(f"not tested: {text}", "nothing, if that is intended")
-    remedy = f"install it for {sys.executable}" if " missing" in text else "remove that cause"
+    install = f"install it for {sys.executable} or check PYTHONPATH"
+    remedy = install if " missing" in text else "remove that cause"
     return failed(text, f"{remedy}, unless the vehicle is not meant to train")
 
 

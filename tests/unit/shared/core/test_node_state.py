@@ -62,7 +62,7 @@ def test_a_heartbeat_says_what_waits_how_training_failed_and_what_is_used(tmp_pa
     pending = outbox.pending()
     assert pending is not None
     assert (said.backlog_updates, said.backlog_bytes) == (1, len(pending.content))
-    assert (said.train_failures, len(said.failure)) == (1, 200)
+    assert (said.train_failures, len(said.failure)) == (1, 240)
     assert said.failure.startswith("MemoryError: x")
     assert said.failure.endswith("x rss")
     assert (said.month_bytes, said.rss_mib) == (7, 50)

@@ -68,9 +68,12 @@ def test_nodes_are_counted_and_filtered_by_version_behind_gateways_and_while_par
     hear(bench, pack(replace(STATE, agent="0.1.0")), topics.first_state("car"))
     say(bench, "new", agent="0.4.0")
     say(bench, "odd", agent="\0<b>")
-    member = member_of(replace(STATE, node="behind", agent="0.1.0", plan=""), 0.0)
+    member = member_of(
+        replace(STATE, node="behind", agent="0.1.0", plan="", skipped_batches=3), 0.0
+    )
     report = CellMembers(job="fleet", cell="gate", number=1, part=0, parts=1, members=(member,))
     bench.plane.live.on_members(unpack(pack(report)), {"behind"})
+    assert client.get("/api/v1/nodes/behind").json()["live"]["skipped_batches"] == 3
     bench.plane.save_seen()
     bench.plane.live = bench.plane.fleet._live = LiveFleet()  # As after a restart.
 
