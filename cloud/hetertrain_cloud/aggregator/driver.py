@@ -143,10 +143,11 @@ class JobDriver:
         self.updates_by_lag: Counter[int] = Counter()
         self._machine_wakes_at = 0.0
         frozen = {} if evaluation is None else evaluation.frozen
+        torch_version = "" if evaluation is None else evaluation.torch_version
         asks_agreement = evaluation is not None and evaluation.options.compares_nodes
         self.versions = versions = JobVersions(
             directory,
-            ModelDescription(layout, frozen, strategy.proximal_mu, asks_agreement),
+            ModelDescription(layout, frozen, strategy.proximal_mu, asks_agreement, torch_version),
             downlink,
             run_id=run_id,
             keep_journal=keep_journal,

@@ -16,7 +16,7 @@ from hetertrain.core.description import Fingerprint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.results.evaluation import Direction
 from hetertrain.errors import TaskError
-from hetertrain.ota.task_process import start_warm
+from hetertrain.ota.task_process import TORCH_KEY, start_warm
 from hetertrain.task import FROZEN_KEY, frozen_of
 from hetertrain.task.private import recorded_in, with_frozen
 from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
@@ -33,6 +33,7 @@ class InitialModel:
     frozen: Mapping[str, Fingerprint]
     headline: tuple[str | None, Direction | None]
     """What the task declares of it."""
+    torch_version: str = ""
 
 
 def from_task(
@@ -89,6 +90,7 @@ def from_task(
         Evaluator(task, model, layout, on_result),
         frozen_of(task, model),
         (task.headline_metric, task.headline_direction),
+        str(torch.__version__),
     )
 
 
@@ -105,4 +107,5 @@ def from_file(path: Path) -> InitialModel:
     if (found := recorded_in(metadata)) is not None:
         layout = replace(layout, frozen=frozenset(found.frozen))
     initial = Checkpoint(0, *layout.flatten(arrays))
-    return InitialModel(layout, initial, None, frozen, (name, direction))
+    torch_version = metadata.get(TORCH_KEY, "")
+    return InitialModel(layout, initial, None, frozen, (name, direction), torch_version)

@@ -169,6 +169,7 @@ class AggregatorService:
             first_model.frozen,
             in_cloud,
             against=None if self._evaluator is None else self._evaluator.compare_with,
+            torch_version=first_model.torch_version,
         )
         self._fence = None if fence is None else fence(settings.directory)
         self._connection = self._connect()

@@ -58,6 +58,8 @@ class EvaluationSetup:
     """Asks for an evaluation on the cloud's data, which comes to ``take_cloud``."""
     against: Callable[[Sequence[Checkpoint], int, bool], None] | None = None
     """Names the models that the cloud evaluates again, as ``Evaluator.compare_with`` does."""
+    torch_version: str = ""
+    """The version of PyTorch that built the ``frozen`` tensors; empty: it is not known."""
 
 
 class JobEvaluation:
