@@ -66,7 +66,7 @@ def job_findings(job: Mapping[str, Any]) -> list[Alert]:
         finding("node_differs", each["text"], each["advice"], node=each["node"])
         for each in job["outliers"]
     ]
-    for cause in job.get("dropouts", ()):
+    for cause in (each for each in job.get("dropouts", ()) if each["kind"] != "exempt"):
         is_failure, node = cause["kind"] == "failed", cause["nodes"][0]
         code = "trainers_failing" if is_failure else "job_declined"
         text = f"{'Failed on' if is_failure else 'Declined by'} {cause['text']}"

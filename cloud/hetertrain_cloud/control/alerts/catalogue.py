@@ -164,7 +164,8 @@ CATALOGUE = {
         "After the job's end, it lasts while its release is in use, or else for 7 days unless "
         "another job's release replaces the model.",
         "Run `hetertrain node show NODE` for details, and correct the data or the task. To go "
-        "without the vehicle, run `hetertrain job exclude JOB NODE`.",
+        "without the vehicle, run `hetertrain job exclude JOB NODE`. For many, narrow the job's "
+        "eligible_labels or needs.",
     ),
     "job_declined": Entry(
         "job",
@@ -172,7 +173,8 @@ CATALOGUE = {
         "An eligible vehicle declines a job, for example because it lacks a library or does not "
         "trust the package. It lasts as long as trainers_failing does.",
         "Run `hetertrain node show NODE` for details, and give the vehicle what it lacks. To go "
-        "without it, run `hetertrain job exclude JOB NODE`, or narrow the job's eligible_labels.",
+        "without it, run `hetertrain job exclude JOB NODE`. For many, narrow the job's "
+        "eligible_labels.",
     ),
     "nodes_held": Entry(
         "job",
@@ -210,7 +212,8 @@ CATALOGUE = {
         "release",
         "warning",
         "On over a tenth of the vehicles that report, a release's error is not finite, or over "
-        "three times its held-out error. It needs no --watch rule.",
+        "three times its held-out error (nine times for a squared error in a small fleet). "
+        "It needs no --watch rule.",
         "`hetertrain release field NAME` gives the error by label. Check that such vehicles took "
         "part in the job, and that the application prepares inputs as the task does. Then release "
         "a better model, or run `hetertrain release take-back NAME REASON`.",

@@ -15,7 +15,7 @@ from sqlalchemy import Text, cast, delete, insert, select, update
 
 from hetertrain.core.messages import NOT_ELIGIBLE
 from hetertrain_cloud.control.coverage.reports import LOST, Part, Report
-from hetertrain_cloud.control.coverage.tally import Tally, causes_of, tally_of
+from hetertrain_cloud.control.coverage.tally import ENOUGH_VEHICLES, Tally, causes_of, tally_of
 from hetertrain_cloud.control.db.tables import AuditHead, Job, Node, Participation
 from hetertrain_cloud.control.nodes.events import AT_WORK
 from hetertrain_cloud.control.nodes.fleet import doing_now
@@ -76,9 +76,10 @@ class Ledger:
         for start in range(0, len(names), BATCH):
             with self._plane.database.read() as transaction:
                 rows = transaction.execute(known.where(Node.name.in_(names[start : start + BATCH])))
-                changed = [node for node, row in rows if _is_news(job, row, reports[node])]
+                heard = ((node, row, _softened(job, row, reports[node])) for node, row in rows)
+                changed = {node: each for node, row, each in heard if _is_news(job, row, each)}
             if changed:
-                new = [same | {"node": node} | reports[node]._asdict() for node in changed]
+                new = [same | {"node": node} | each._asdict() for node, each in changed.items()]
                 old = delete(Participation).where(mine, Participation.node.in_(changed))
                 with self._plane.database.begin() as transaction:
                     if transaction.get(Job, job.name, with_for_update=True) is not None:
@@ -103,7 +104,17 @@ class Ledger:
                 kind = "starting"
             counts[kind or self._without_report(job, node, Share.read(share), running)] += 1
             if kind in LOST:
-                lost[node] = Report(Part(part), reason)
+                lost[node] = part, reason
+        # With fewer vehicles left, the operator should decide, and can label them one by one.
+        has_enough = counts[Part.TRAINED] + counts[Part.READY] >= ENOUGH_VEHICLES
+        shown: dict[str, str] = {
+            Part.INTERRUPTED: "failed",
+            Part.UNSUITED: "exempt",
+            Part.OPTED_OUT: "exempt" if has_enough else "declined",
+        }
+        for part, kind in shown.items():
+            counts[kind] += counts.pop(part, 0)
+        lost = {node: (shown.get(part, part), reason) for node, (part, reason) in lost.items()}
         eligible, silent = counts.total(), counts.pop("", 0)
         if not job.trains:  # The split of the fleet has changed since.
             counts["elsewhere"] = min(tally_of(job).elsewhere, silent)
@@ -141,6 +152,16 @@ class Ledger:
                 transaction.execute(same.values(tally=plain))
 
 
+def _softened(job: Job, row: Participation | None, report: Report) -> Report:
+    """Take a failure for an interruption if the vehicle has trained with the same code."""
+    is_proven = (
+        row and row.part in (Part.TRAINED, Part.INTERRUPTED) and row.code == job.assigned_code
+    )
+    if is_proven and report.part == Part.FAILED:
+        return Report(Part.INTERRUPTED, report.reason)
+    return report
+
+
 def _is_news(job: Job, row: Participation | None, report: Report) -> bool:
     if row is None:
         return True
@@ -150,7 +171,7 @@ def _is_news(job: Job, row: Participation | None, report: Report) -> bool:
     if before.part in LOST and row.code != job.assigned_code:
         return True
     # A vehicle declines a private job when it has sent all of its reports.
-    is_done = (before.part, report.part) == (Part.TRAINED, Part.DECLINED)
+    is_done = before.part == Part.TRAINED and report.part in (Part.DECLINED, Part.OPTED_OUT)
     if is_done and job.specification.get("privacy") is not None:
         return False
     return report != before and report.replaces(before)

@@ -4,7 +4,9 @@
 
     (nothing) --> ready --sends an update--> trained
     any --its task fails--> failed --sends an update, or is ready with other code--> ...
+    trained --its task fails--> interrupted --is ready, or sends an update--> ...
     any but failed --refuses the job--> declined --is ready, or sends an update--> ...
+    any --refuses it on purpose--> unsuited, or opted out --as from declined--> ...
 
 Going offline, loading and moving to another job change nothing, because an agent forgets its
 failures at each start.
@@ -18,7 +20,9 @@ from threading import Lock
 from typing import NamedTuple
 
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, NodeState
+from hetertrain.core.private import PRIVATE_FACT
 from hetertrain.core.reasons import Code
+from hetertrain.ota.package_outline import FORMAT_FACT
 from hetertrain_cloud.control.nodes.events import TRAIN_FAILED, TRAIN_FAILED_PREFIX, printable
 from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 
@@ -26,6 +30,16 @@ PENDING_MAX = 1_000_000
 LOOP_ENDED = "it closed its pipe"
 """Agents may report the normal end of a ``hetertrain.join`` loop as this failure, without a code.
 An exception in the loop has its own text."""
+REPAIRING = "; the package is fetched again"
+"""The end of a failure that the agent repairs itself. If it cannot, it declines the job."""
+NEEDS = "the job needs "
+CHOICES = (
+    "its owner",
+    "it has no data, and its owner",
+    "its nodes train in loops",
+    "task_unsupported: torch is missing",
+)
+"""How the refusals begin that follow from a vehicle's setup. Refusals have no codes."""
 
 
 class Part(StrEnum):
@@ -35,10 +49,17 @@ class Part(StrEnum):
     """It has accepted the job, and waits for its first turn."""
     TRAINED = "trained"
     FAILED = "failed"
+    INTERRUPTED = "interrupted"
+    """Its first failure since an update. On a plateau, the next turn may be months away."""
     DECLINED = "declined"
+    UNSUITED = "unsuited"
+    """It lacks what the operator has put into the job's ``needs``."""
+    OPTED_OUT = "opted_out"
+    """Its owner's settings rule the job out, or it only predicts."""
 
 
-LOST = (Part.FAILED, Part.DECLINED)
+ON_PURPOSE = (Part.UNSUITED, Part.OPTED_OUT)
+LOST = (Part.FAILED, Part.INTERRUPTED, Part.DECLINED, *ON_PURPOSE)
 
 
 class Report(NamedTuple):
@@ -49,8 +70,10 @@ class Report(NamedTuple):
 
     def replaces(self, before: Report | None) -> bool:
         """Tell whether this report counts in place of an earlier one about the same code."""
-        if before is None:
+        if before is None or self.part in ON_PURPOSE:
             return True
+        if before.part == Part.INTERRUPTED:
+            return self.part != Part.DECLINED
         if before.part == Part.FAILED:  # An agent that gives up then declines the job.
             return self.part in (Part.FAILED, Part.TRAINED)
         return (before.part, self.part) != (Part.TRAINED, Part.READY)
@@ -94,9 +117,9 @@ def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, 
         return
     if state.doing == TRAIN_FAILED or Code.MODEL_MISMATCH in reasons_of(state):
         why = state.failure or state.waiting_for.removeprefix(TRAIN_FAILED_PREFIX)
-        if why != LOOP_ENDED:
+        if why != LOOP_ENDED and not why.endswith(REPAIRING):
             yield state.job, Report(Part.FAILED, printable(why))
-        elif state.updates:
+        elif why == LOOP_ENDED and state.updates:
             yield state.job, Report(Part.TRAINED)
     elif not state.is_online:
         return
@@ -105,7 +128,14 @@ def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, 
     elif state.doing == STANDBY:
         yield state.job, Report(Part.READY)
     for job, why in state.refused_jobs.items():
-        yield job, Report(Part.DECLINED, printable(why))
+        yield job, Report(_refusal(why), printable(why))
+
+
+def _refusal(why: str) -> Part:
+    """Tell deliberate refusals from faults. An agent that is too old for the job is a fault."""
+    if why.startswith(NEEDS) and not why.startswith((FORMAT_FACT, PRIVATE_FACT), len(NEEDS)):
+        return Part.UNSUITED
+    return Part.OPTED_OUT if why.startswith(CHOICES) else Part.DECLINED
 
 
 def _has_trained(before: NodeState | None, state: NodeState) -> bool:

@@ -11,7 +11,13 @@ from sqlalchemy import select
 from hetertrain.core.results.evaluation import Result
 from hetertrain.text import many
 from hetertrain_cloud.control.coverage.reports import LOST, Part, Report
-from hetertrain_cloud.control.coverage.tally import Cause, Tally, causes_of, tally_of
+from hetertrain_cloud.control.coverage.tally import (
+    ENOUGH_VEHICLES,
+    Cause,
+    Tally,
+    causes_of,
+    tally_of,
+)
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.tables import Job, Node, Participation
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
@@ -19,8 +25,6 @@ from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.survivors import are_too_many, failure_of
 
-ENOUGH_VEHICLES = 16
-"""This many stand for a fleet of any size, as in the smallest complete sample."""
 RECENT_VERSIONS = 8
 """Their contributors count as having trained, even before their heartbeats say so."""
 
@@ -36,6 +40,7 @@ class Coverage(Body):
     covered: int
     failed: int = Field(description="in training or in this evaluation, and not recovered")
     declined: int
+    exempt: int = Field(0, description="by the job's `needs`, or by their owners' choice")
     excluded: int = Field(description="by an operator")
     elsewhere: int = Field(description="they work on other jobs")
     is_biased: bool = Field(description="over a tenth of the vehicles failed or declined")
@@ -59,7 +64,7 @@ def coverage_of(
     if record is not None and record.is_complete:
         coverage, causes = _of_evaluation(plane, job, tally, record)
         if record.summary.figures or causes:  # Otherwise the task evaluates nothing.
-            return coverage, [*tally.causes, *causes]
+            return coverage, sorted([*tally.causes, *causes], key=lambda c: c.kind == "exempt")
     recent = _able(plane, job, history.contributors(RECENT_VERSIONS))
     trained = tally.trained + sum(part != Part.TRAINED for part in recent.values())
     return _coverage(tally, "training", trained), tally.causes
@@ -125,13 +130,14 @@ def _coverage(
 ) -> Coverage:
     """Describe a result; the last two arguments are about vehicles whose evaluation failed."""
     failed = tally.failed + num_crashed
-    able = max(tally.eligible - failed - tally.declined - tally.excluded, 0)
+    able = max(tally.eligible - failed - tally.declined - tally.exempt - tally.excluded, 0)
     covered = min(covered, able)
     elsewhere = min(tally.elsewhere, able - covered)
     rest = {"evaluation": "without a result", "sample": "not sampled", "training": "not trained"}
     others = {
         "failed": failed,
         "declined": tally.declined,
+        "exempt": tally.exempt,
         "excluded": tally.excluded,
         "on other jobs": elsewhere,
         rest[basis]: able - covered - elsewhere,
@@ -146,6 +152,7 @@ def _coverage(
         covered=covered,
         failed=failed,
         declined=tally.declined,
+        exempt=tally.exempt,
         excluded=tally.excluded,
         elsewhere=elsewhere,
         is_biased=is_biased,
@@ -169,8 +176,9 @@ def why_not_stopping(plane: ControlPlane, job: Job, newest: Record | None) -> st
     )
     if coverage.is_biased:
         return (
-            f"{met}. Fix them, exclude them (`hetertrain job exclude {job.name} NODE`), narrow "
-            f"eligible_labels, or end the job with `hetertrain job stop {job.name}`"
+            f"{met}. Fix them, exclude a few (`hetertrain job exclude {job.name} NODE`), narrow "
+            f"eligible_labels or needs (`hetertrain job change {job.name} FILE`), or end the job "
+            f"with `hetertrain job stop {job.name}`"
         )
     if tally.starting and tally.blocks_stop:
         return f"{met}. {many(tally.starting, 'vehicle is', 'vehicles are')} still starting"

@@ -9,12 +9,16 @@ from collections.abc import Mapping
 from pydantic import Field
 
 from hetertrain.text import first_of
-from hetertrain_cloud.control.coverage.reports import LOST, Report
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.store.survivors import are_too_many
 
 CAUSES_MAX = NAMES_MAX = 3
+ENOUGH_VEHICLES = 16
+"""This many stand for a fleet of any size, as in the smallest complete sample."""
+TRIED_SHARE_MIN = 0.2
+"""Failures are set against at least this share of the vehicles that were heard. A task that fails
+as it loads shows on all of them, although few may have had a turn, as on a plateau."""
 _PARTICULARS = re.compile(r"(?<![\w.])/[^\s:,]+|\d+")
 """Absolute paths and numbers, which differ between vehicles with the same fault."""
 
@@ -22,7 +26,7 @@ _PARTICULARS = re.compile(r"(?<![\w.])/[^\s:,]+|\d+")
 class Cause(Body):
     """Vehicles that fail in a job, or decline it, for the same reason."""
 
-    kind: str = Field(description="failed or declined", examples=["failed"])
+    kind: str = Field(description="failed, declined or exempt", examples=["failed"])
     vehicles: int
     nodes: list[str] = Field(description=f"the first {NAMES_MAX} of them")
     reason: str = Field(description="in the words of the first")
@@ -38,6 +42,7 @@ class Tally(Body):
     starting: int = Field(0, description="online, and yet to show whether they can train")
     failed: int = 0
     declined: int = 0
+    exempt: int = 0
     excluded: int = 0
     elsewhere: int = 0
     causes: list[Cause] = Field([])
@@ -46,7 +51,7 @@ class Tally(Body):
     @property
     def num_wanted(self) -> int:
         """How many vehicles are meant to take part."""
-        return self.eligible - self.excluded - self.elsewhere
+        return self.eligible - self.exempt - self.excluded - self.elsewhere
 
     @property
     def lost_share(self) -> float:
@@ -54,7 +59,8 @@ class Tally(Body):
         may fail only when it gets a turn.
         """
         declining = self.declined / self._num_heard
-        return declining + (1 - declining) * self.failed / max(self.failed + self.trained, 1)
+        tried = max(self.failed + self.trained, TRIED_SHARE_MIN * self._num_heard)
+        return declining + (1 - declining) * self.failed / tried
 
     @property
     def _num_heard(self) -> int:
@@ -73,18 +79,19 @@ def tally_of(job: Job) -> Tally:
     return Tally.model_validate(job.tally or {})
 
 
-def causes_of(reports: Mapping[str, Report]) -> list[Cause]:
-    """Group vehicles by their reasons, and return the most frequent of each kind."""
+def causes_of(reports: Mapping[str, tuple[str, str]]) -> list[Cause]:
+    """Group vehicles by kind and reason, and return the most frequent of each kind."""
     found = []
-    for part in LOST:
+    for kind in ("failed", "declined", "exempt"):
         groups = defaultdict[str, list[str]](list)
-        for node in sorted(node for node, each in reports.items() if each.part == part):
-            groups[_PARTICULARS.sub("", reports[node].reason)].append(node)
+        reasons = {node: why for node, (own, why) in reports.items() if own == kind}
+        for node in sorted(reasons):
+            groups[_PARTICULARS.sub("", reasons[node])].append(node)
         for nodes in sorted(groups.values(), key=len, reverse=True)[:CAUSES_MAX]:
-            reason = reports[nodes[0]].reason or "no reason given"
+            reason = reasons[nodes[0]] or "no reason given"
             text, named = f"{first_of(nodes, NAMES_MAX)}: {reason}", nodes[:NAMES_MAX]
             found.append(
-                Cause(kind=part.value, vehicles=len(nodes), nodes=named, reason=reason, text=text)
+                Cause(kind=kind, vehicles=len(nodes), nodes=named, reason=reason, text=text)
             )
     return found
 

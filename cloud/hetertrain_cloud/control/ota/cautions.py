@@ -17,9 +17,10 @@ from hetertrain.ota.rollout import measured_vehicles
 from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
 from hetertrain.text import first_of
+from hetertrain_cloud.control.coverage.reports import ON_PURPOSE
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.problems import many
-from hetertrain_cloud.control.db.tables import Release, ReleaseVerdict
+from hetertrain_cloud.control.db.tables import Job, Participation, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota.releases import (
     active_vehicles,
     earlier_records,
@@ -47,7 +48,7 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
     """Say where a release is less protected than its creator may think."""
     found = [UNWATCHED] if not release.watch and release.state not in ENDED else []
     if release.state not in ENDED and release.tally is None:
-        found += _beyond_job(transaction, release)
+        found += _beyond_job(transaction, release) + _left_out(transaction, release)
         if (declared := input_of(release)) is not None:
             found += _beyond_predictions(release, declared) + _held_back(transaction, release)
     if release.state in UNDER_WAY:
@@ -184,6 +185,23 @@ def _beyond_job(transaction: Transaction, release: Release) -> list[str]:
         f"{num:,} of its {many(len(reached), 'vehicle')} {'is' if num == 1 else 'are'} outside the "
         f"job's eligible_labels ({', '.join(map('='.join, eligible))}). To leave them out, take it "
         "back and create it with --eligible-only"
+    ]
+
+
+def _left_out(transaction: Transaction, release: Release) -> list[str]:
+    """Warn of vehicles that get the model although they were deliberately left out of its job."""
+    query = select(Participation.node).filter_by(job=release.job)
+    nodes = set(transaction.scalars(query.where(Participation.part.in_(ON_PURPOSE))))
+    nodes.update(transaction.scalar(select(Job.excluded).filter_by(name=release.job)) or ())
+    if not nodes:
+        return []
+    fits = rollout_of(release).fits
+    reached = {node for node, labels in active_vehicles(transaction).items() if fits(labels)}
+    if not (num := len(nodes & reached)):
+        return []
+    return [
+        f"the model does not cover {num:,} of its {many(len(reached), 'vehicle')}, which the job "
+        "has excluded or exempted, and may be far worse there. --to limits a release by label"
     ]
 
 

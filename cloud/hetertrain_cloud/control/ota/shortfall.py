@@ -6,6 +6,7 @@ never removes a model.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from math import inf, isfinite
 
@@ -20,6 +21,10 @@ from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.store.survivors import are_too_many
 
 ERROR_FACTOR = 3.0
+FEW_VEHICLES = 30
+_SQUARED = re.compile(r"(?<![a-z])(n?msl?e|l2)|(?<!root.mean.)squared|loss", re.IGNORECASE)
+"""Some sound cars have three times the fleet's squared error. Among few vehicles they can make up a
+tenth, so the factor is squared there too. A loss is often a squared error."""
 SCORE_DROP_MIN, SCORE_DROP_MAX = 0.05, 0.25
 """A score's error is its distance from a perfect value. Tripling that means little for 0.999, and
 is impossible for 0.6, so the drop is kept within these shares."""
@@ -72,7 +77,9 @@ def find_shortfall(
         if not sign:  # Only a rule makes vehicles compute a detector's score from its counts.
             values |= _detector_scores(metric, records)
         held_out, worse = _held_out(origin, metric), _direction(origin, metric, sign)
-        limit = inf if held_out is None or not worse else _limit(metric, held_out, worse)
+        limit = (
+            inf if held_out is None or not worse else _limit(metric, held_out, worse, len(values))
+        )
         far = {
             node: worse * value if isfinite(value) else inf
             for node, (value, noise) in values.items()
@@ -121,10 +128,11 @@ def _direction(origin: Origin, metric: str, sign: str) -> int:
     )
 
 
-def _limit(metric: str, held_out: float, worse: int) -> float:
+def _limit(metric: str, held_out: float, worse: int, num_reporting: int) -> float:
     """Return the worst acceptable value, multiplied by the direction ``worse``."""
     if worse > 0:
-        return held_out + (ERROR_FACTOR - 1) * abs(held_out)
+        power = 2 if num_reporting < FEW_VEHICLES and _SQUARED.search(metric) else 1
+        return held_out + (ERROR_FACTOR**power - 1) * abs(held_out)
     perfect = perfect_value(metric, held_out, is_maximised=True)
     drop = (ERROR_FACTOR - 1) * abs(perfect - held_out)
     if held_out > 0:

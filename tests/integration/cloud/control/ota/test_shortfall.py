@@ -42,6 +42,15 @@ def test_a_part_of_300_vehicles_is_enough(metric, direction, held_out, value, nu
     assert (found and found.vehicles) == (num if is_found else None)
 
 
+@pytest.mark.parametrize(
+    ("metric", "value", "num", "is_found"),
+    [("val_MSE", 5, 3, False), ("mse", 25, 3, True), ("mse", 5, 30, True), ("rmse", 5, 3, True)],
+)
+def test_a_squared_error_may_differ_more_among_few_vehicles(metric, value, num, is_found):
+    windows = {f"car-{i}": Window(1, 1 if i % 3 else value, 0, None) for i in range(num)}
+    assert bool(find_shortfall(origin(metric, 1.0), (metric, ""), windows, {}, num)) == is_found
+
+
 def test_the_headline_is_judged_although_the_window_is_of_another_metric():
     records = {"a": SimpleNamespace(metrics={"latency": 1.0, "mae": 9.0}, reports=50)}
     assert find_shortfall(origin("mae", 1.0), ("latency", ""), {}, records, 1).worst == {"a": 9.0}

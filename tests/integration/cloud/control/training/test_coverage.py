@@ -6,6 +6,7 @@ import pytest
 from sqlalchemy import select
 
 from hetertrain.core.frames import normal
+from hetertrain.core.messages import WantedJob
 from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.console.screens import compare
 from hetertrain_cloud.control.coverage.ledger import Ledger
@@ -16,6 +17,8 @@ from hetertrain_cloud.control.ota.provenance import facts_of
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.store.survivors import block_reader
 from hetertrain_edge.relay.cell_report import member_of
+from hetertrain_vehicle.ota import assignment
+from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import make_state, make_status
 from tests.support.cloud.comparisons import Rounds
 from tests.support.cloud.control import TASK, code, control_plane, enrol, say
@@ -107,13 +110,65 @@ def test_parked_and_stuck_vehicles_do_not_block_a_job_for_ever(fleet):
     [
         ({"trained": 3, "failed": 1}, False),
         ({"trained": 80, "ready": 2500, "declined": 30, "failed": 2, "starting": 40}, False),
-        ({"trained": 40, "ready": 2500, "failed": 20}, True),
+        ({"trained": 120, "ready": 2500, "failed": 60}, True),
+        ({"trained": 10, "ready": 2960, "failed": 30}, False),
         ({"trained": 60, "declined": 30}, True),
         ({"trained": 1, "starting": 80}, True),
     ],
 )
 def test_a_large_fleet_is_judged_by_the_vehicles_that_were_heard(counts, blocks):
     assert Tally(eligible=3000, is_running=True, **counts).blocks_stop == blocks
+
+
+def refusal(needs=(), task="a:B", **settings):
+    """Return the heartbeat of an agent that refuses the job, in its own words."""
+    wanted = WantedJob(job="fleet", task=task, needs=needs)
+    why = assignment.job_refusal(VehicleSettings.model_construct(**settings), wanted)
+    return DECLINES | {"refused_jobs": {"fleet": why}}
+
+
+def test_the_jobs_own_needs_exempt_vehicles_even_after_a_failure(fleet, printed):
+    fleet.hear(TRAINS, FAILS, {})
+    job = fleet.hear(TRAINS, *[refusal(("cores >= 9999",))] * 2)
+    assert job["coverage"]["text"] == "1 of 3 eligible vehicles; 2 exempt"
+    assert "the job needs cores" in printed("job status", "fleet", job)
+    assert not fleet.is_blocked
+    assert not alerts(fleet.bench)
+    release = fleet.client.post(PATH, json={"job": "fleet", "if_better": 0}).json()
+    assert "2 of its 3 vehicles" in str(release["warnings"])
+    fleet.hear(TRAINS, TRAINS, refusal(("package_format >= 99",)))
+    assert fleet.is_blocked
+
+
+def test_owners_choices_block_only_a_job_that_few_vehicles_take(fleet, monkeypatch):
+    monkeypatch.setattr(assignment, "find_spec", lambda _: None)
+    fleet.hear(refusal(accept_jobs=()), refusal(key_holder_fingerprint="0"), refusal())
+    assert fleet.is_blocked
+    enrol(fleet.bench, fleet.client, vans := [f"van-{i}" for i in range(16)])
+    for van in vans:
+        say(fleet.bench, van, **TRAINS)
+    assert "3 exempt" in fleet.job()["coverage"]["text"]
+    assert not fleet.is_blocked
+    assert not alerts(fleet.bench)
+
+
+def test_a_single_failure_after_an_update_clears_without_a_turn(fleet):
+    rests = {"doing": "standby"}
+    repairs = FAILS | {"failure": "package_damaged: a.py; the package is fetched again"}
+    fleet.hear(TRAINS, rests, rests)
+    fleet.hear(FAILS, FAILS, repairs)
+    assert fleet.hear(FAILS, FAILS, repairs)["dropouts"][0]["nodes"] == CARS[:2]
+    assert fleet.hear(rests, rests, rests)["coverage"]["failed"] == 1
+    fleet.hear(FAILS, rests, rests)
+    assert fleet.hear(rests, rests, rests)["coverage"]["failed"] == 2
+
+
+@pytest.mark.parametrize(("labels", "warns"), [({}, True), ({"kind": "van"}, False)])
+def test_a_release_warns_of_the_excluded_vehicles_that_it_reaches(fleet, labels, warns):
+    fleet.client.post(f"{JOB}/exclude", json={"nodes": CARS[1:]})
+    fleet.hear(TRAINS, FAILS, DECLINES)
+    release = fleet.client.post(PATH, json={"job": "fleet", "labels": labels}).json()
+    assert ("excluded" in str(release["warnings"])) == warns
 
 
 def test_a_loop_that_ends_normally_has_not_failed():
