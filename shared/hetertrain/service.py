@@ -150,7 +150,7 @@ class ConnectionSettings(Settings):
     tls_ca_file: str | None = Field(
         None,
         description="PEM file of the CA that issued the broker's and the API's certificates; turns "
-        "TLS on; for the cloud, the same as broker_ca_file",
+        "TLS on; the cloud ignores it",
     )
     tls_certificate_file: str | None = Field(None, description="PEM file of the client certificate")
     tls_key_file: str | None = Field(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, SecretStr, model_validator
 
-from hetertrain.config import is_secret, variable_name
+from hetertrain.config import is_secret, variable_name, warn
 from hetertrain.errors import SettingsError
 from hetertrain.identity.known_brokers import read_broker_ca
 from hetertrain.service import ConnectionSettings
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 CONTROL_DIRECTORY = "control"
 MANAGED_PORT = 8883
+_TLS_FILES = ("tls_ca_file", "tls_certificate_file", "tls_key_file")
 _LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # binds nothing
 
 
@@ -306,32 +307,29 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
         )
 
     def check_broker_files(self) -> None:
-        """Insist that each given file for the broker's TLS takes effect.
+        """Check the broker's CA. A node's TLS files get only a warning, because a cloud may share
+        its settings file or its environment with a node.
 
         Raises:
-            SettingsError: one would not, or cannot be read.
+            SettingsError: ``broker_ca_file`` cannot be read, or would have no effect.
         """
-        for name in ("tls_certificate_file", "tls_key_file"):
-            if getattr(self, name):
-                raise SettingsError(f"the cloud issues its own client certificates: unset {name}")
-        if self.broker_ca_file and self.tls_ca_file not in (None, self.broker_ca_file):
-            raise SettingsError("for the cloud, tls_ca_file means broker_ca_file: set only one")
-        for name in ("broker_ca_file", "tls_ca_file"):
-            if (file := getattr(self, name)) is None:
-                continue
+        if self.broker_ca_file is not None:
             if self.broker == "embedded":
-                raise SettingsError(f"the embedded broker has no TLS: unset {name}, or set broker")
-            if Path(file).resolve() != (self.authority / "authority.crt").resolve():  # Made later.
-                read_broker_ca(file, name)
+                raise SettingsError("the embedded broker has no TLS: unset broker_ca_file")
+            read_broker_ca(self.broker_ca_file)
+        warn(
+            f"{name}: the cloud uses its own certificates, and broker_ca_file for a broker's own CA"
+            for name in _TLS_FILES
+            if getattr(self, name)
+        )
 
-    def credential(self, user: str) -> dict[str, str]:
+    def credential(self, user: str) -> dict[str, str | None]:
         """Return the settings by which a part of ours logs in at the broker."""
         if self.broker == "embedded":
-            return {}
+            return dict.fromkeys(_TLS_FILES)
         own = self.directory / "credentials"
-        broker_ca = self.broker_ca_file or self.tls_ca_file
         return {
-            **({"broker_ca_file": broker_ca} if broker_ca else {}),
+            "broker_ca_file": self.broker_ca_file,
             "tls_ca_file": str(self.authority / "authority.crt"),
             "tls_certificate_file": str(own / f"{user}.crt"),
             "tls_key_file": str(own / f"{user}.key"),

@@ -73,6 +73,8 @@ class BrokerSearch:
     def choose(self) -> Endpoint:
         """Return the broker whose turn it is."""
         now, candidates = time.monotonic(), self._candidates()
+        if self._known.is_unconfirmed and not self._was_connected:
+            candidates.sort(key=lambda each: BrokerAddress.of(each).place != self._known.enrolled)
         due = [each for each in candidates if now >= self._refusals.get(each, (0, -inf))[1]]
         chosen = min(due or candidates, key=lambda each: self._tried_at.get(each, -inf))
         self._tried_at = {e: at for e, at in self._tried_at.items() if e in candidates}
@@ -89,7 +91,7 @@ class BrokerSearch:
         if self._is_following:
             if address.place != (known.working or own).place:
                 self._log.warning("broker_moved", address=str(address))
-            known = known.model_copy(update={"enrolled": own.place})
+            known = known.with_enrolled(own.place)
         else:  # An address from a flag must not outlast the flag.
             address = (known.working or address).model_copy(update={"ca": address.ca})
         if self._configured.ca_pem is not None:  # Nor must a CA.

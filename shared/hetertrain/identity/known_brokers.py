@@ -83,6 +83,8 @@ class KnownBrokers(BaseModel, frozen=True, defer_build=True):
 
     enrolled: Place | None = None
     """What the settings say unless their owner has changed them."""
+    is_unconfirmed: bool = False
+    """The cloud has never advertised ``enrolled``, so the owner may have chosen it."""
     advertised: BrokerAddress | None = None
     working: BrokerAddress | None = None
     """Where the node was last connected."""
@@ -101,8 +103,19 @@ class KnownBrokers(BaseModel, frozen=True, defer_build=True):
         """Add what the API advertises now. A node never gives up TLS at the cloud's word."""
         if address == self.advertised or not address.is_tls:
             return self
-        has_moved = self.advertised is not None
-        return self.model_copy(update={"advertised": address, "has_moved": has_moved})
+        changes = {
+            "advertised": address,
+            "has_moved": self.advertised is not None,
+            "is_unconfirmed": self.is_unconfirmed and address.place != self.enrolled,
+        }
+        return self.model_copy(update=changes)
+
+    def with_enrolled(self, place: Place) -> Self:
+        """Note the address in the settings of a node that follows the cloud."""
+        if place == self.enrolled:
+            return self
+        is_unconfirmed = self.advertised is None or self.advertised.place != place
+        return self.model_copy(update={"enrolled": place, "is_unconfirmed": is_unconfirmed})
 
     def endpoints(self, configured: Endpoint, *, follows: bool) -> list[Endpoint]:
         """Return what to try, the most promising first. Unless the node ``follows`` the cloud, only
@@ -126,14 +139,14 @@ def brokers_file(certificate_file: str | Path) -> Path:
     return path.parent / f"{path.stem}.brokers.json"
 
 
-def read_broker_ca(file: str, setting: str = "broker_ca_file") -> str:
+def read_broker_ca(file: str) -> str:
     """Return the certificates in a broker's CA file.
 
     Raises:
         SettingsError: it cannot be read, or has none or too many.
     """
-    text = read_text(Path(file), setting)
+    text = read_text(Path(file), "broker_ca_file")
     try:
         return _certificates(text)
     except ValueError as error:
-        raise SettingsError(f"cannot use {setting} {file}: {error}") from error
+        raise SettingsError(f"cannot use broker_ca_file {file}: {error}") from error

@@ -89,7 +89,7 @@ class Mosquitto(ChildProcess[Program]):
         port: int,
         prepare: Callable[[float], str],
         port_flag: str,
-        credential: Callable[[], Mapping[str, str]],
+        credential: Callable[[], Mapping[str, str | None]],
     ) -> None:
         """Find the program. Before each start, ``prepare`` writes its files into ``folder`` and
         returns its options; ``port_flag`` is named if it does not start. ``credential`` returns the

@@ -15,6 +15,7 @@ from hetertrain.identity import broker_search
 from hetertrain.identity.enrolment import note_advertised, write_enrolment
 from hetertrain.identity.known_brokers import BrokerAddress
 from hetertrain.identity.security import load_or_make_key, utc_now
+from hetertrain.service import ConnectionSettings
 from hetertrain.transport import mqtt
 from hetertrain.transport.search import Failure
 from hetertrain_cloud.control.pki.authority import Authority
@@ -92,8 +93,22 @@ def test_a_moved_broker_is_found_once_and_remembered(world, file):
         world.known.write_bytes(b"\0\xff")
     assert world.drive(30) == "new"
     assert world.link.bytes_down == broker_search.REQUEST_BYTES
-    assert world.drive(0.1) == "new"
+    assert world.drive(0.1 if file == "enrolled" else 1) == "new"
     assert len(world.asked) == 1
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_an_outage_does_not_replace_an_address_that_may_be_the_owners(world, is_confirmed):
+    enrolled = world.settings().known_brokers().advertised
+    world.known.unlink()  # An earlier version has enrolled it.
+    world.up = both = {"broker": 0.0, "new": 0.0}
+    assert world.drive() == "broker"
+    if is_confirmed:
+        note_advertised(enrolled, world.folder / "node.crt")
+    world.up = {"new": 0.0}
+    assert world.drive() == "new"
+    world.up = both
+    assert world.drive() == ("new" if is_confirmed else "broker")
 
 
 def test_a_renewals_address_needs_no_request(world):
@@ -189,17 +204,28 @@ def test_a_delivered_ca_stays_apart_and_never_replaces_the_owners(world):
 def test_the_clouds_files_take_effect_or_are_refused(world):
     file, key = world.folder / "both.pem", world.folder / "node.key"
     file.write_text(key.read_text() + world.authority.pem)
-    for name in ("tls_ca_file", "broker_ca_file"):
-        cloud = CloudSettings(broker="external", **{name: str(file)})
-        own = cloud.model_copy(update=cloud.credential("control") | {"tls_key_file": None})
-        assert own.endpoint("control").ca_pem == world.authority.pem, "and never the key"
+    cloud = CloudSettings(broker="external", broker_ca_file=str(file))
+    own = ConnectionSettings(**cloud.credential("control") | {"tls_key_file": None})
+    assert own.endpoint("control").ca_pem == world.authority.pem, "and never the key"
     (large := world.folder / "large.pem").write_text(world.authority.pem * 100)
     for wrong, words in (
         ({"broker_ca_file": str(key)}, "must hold certificates"),
         ({"broker_ca_file": str(large)}, "root CAs"),
-        ({"tls_ca_file": str(file), "broker": "embedded"}, "no TLS"),
-        ({"tls_ca_file": str(file), "broker_ca_file": str(key)}, "only one"),
-        ({"tls_key_file": str(key)}, "unset tls_key_file"),
+        ({"broker_ca_file": str(file), "broker": "embedded"}, "no TLS"),
     ):
         with pytest.raises(SettingsError, match=words):
             CloudSettings(**{"broker": "external"} | wrong).check_broker_files()
+
+
+@pytest.mark.parametrize("broker", ["embedded", "managed", "external"])
+@pytest.mark.parametrize("ca", ["", "missing.crt"])
+def test_a_cloud_ignores_the_files_of_a_node_that_shares_its_settings(
+    world, monkeypatch, caplog, broker, ca
+):
+    monkeypatch.setenv("HETERTRAIN_TLS_CA_FILE", ca)
+    cloud = load(CloudSettings, {"broker": broker}, world.file).settings
+    cloud.check_broker_files()
+    own = cloud.model_copy(update=cloud.credential("control") | {"tls_key_file": None})
+    assert own.endpoint("control").ca_pem is None
+    assert (own.endpoint("control").ca_file is None) == (broker == "embedded")
+    assert "ignored tls_ca_file" in caplog.text
