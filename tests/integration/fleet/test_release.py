@@ -16,10 +16,15 @@ from safetensors.numpy import load_file, save_file
 
 from hetertrain.ota.released import Released, find_release
 from hetertrain.ota.sandbox import weaknesses
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.events import Outgoing
+from hetertrain_cloud.control.broker.access import CONTROL
+from hetertrain_cloud.control.settings import CloudSettings
 from tests.support.processes.over_the_air import create, write_data
 from tests.support.processes.production import Production
 from tests.support.tasks.exports import EXPORTS
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [
     pytest.mark.slow,
@@ -144,6 +149,40 @@ def test_a_good_release_reaches_all_in_stages_and_a_bad_one_is_gone_without_hand
     wait_until(lambda: programs.numbers() == [2] * len(CARS), "the way back")
     assert sum(3 in used for used in programs.used.values()) == 1
     assert "failed its rule" in fleet.json("release", "show", "slope-3")["reason"]
+
+    roll_back_while_the_broker_loses_an_assignment(fleet, programs, CARS[-1])
+
+
+def roll_back_while_the_broker_loses_an_assignment(
+    fleet: Production, programs: Programs, car: str
+) -> None:
+    fleet.processes[car].terminate()
+    fleet.processes[car].wait(WAIT_SECONDS)
+    earlier = retained_assignment(fleet, car)
+    fleet.run("release", "take-back", "slope-2", "too slow")
+    wait_until(lambda: programs.numbers().count(1) == len(CARS) - 1, "the others' rollback")
+    wait_until(lambda: retained_assignment(fleet, car) != earlier, "the parked one's assignment")
+
+    state = fleet.directory / "cloud"
+    cloud = CloudSettings(broker="managed", broker_port=fleet.broker_port, state_directory=state)
+    endpoint = cloud.model_copy(update=cloud.credential(CONTROL)).endpoint("loss")
+    connection = mqtt.Connection(endpoint, (), lambda _: None)
+    connection.start()
+    connection.publish((Outgoing(topics.jobs(car), earlier, retain=True),))
+    wait_until(lambda: retained_assignment(fleet, car) == earlier, "the loss")
+    connection.stop()
+
+    settings = fleet.directory / car / "hetertrain.toml"
+    fleet.spawn(car, "vehicle", "--config", str(settings), "--accept-jobs", "none")
+    wait_until(lambda: programs.numbers() == [1] * len(CARS), "the parked one's rollback")
+
+
+def retained_assignment(fleet: Production, car: str) -> bytes:
+    connection, events = fleet.connect(car, topics.jobs(car))
+    while not isinstance(event := events.get(timeout=WAIT_SECONDS), mqtt.Received):
+        pass
+    connection.stop()
+    return event.frame
 
 
 def spoil(fleet: Production, version: int) -> None:
