@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from math import isfinite
 from typing import TYPE_CHECKING
@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hetertrain.core.results.metrics import EXAMPLES, check_metrics, examples_in, pooled_examples
+from hetertrain.errors import TrainError
+from hetertrain.task.failures import code_of, summarise
 from hetertrain.task.interface import Node, Task
 from hetertrain.task.tensors import (
     MODEL_SEED,
@@ -58,6 +60,13 @@ def evaluate(
     else:
         examples = pooled_examples(returned)
     return metrics, examples
+
+
+def not_finite(task: Task, metrics: Mapping[str, float]) -> str:
+    """Name the metrics that are not finite, and the line of ``evaluate``; empty: all are."""
+    text = ", ".join(f"{name} is {value}" for name, value in metrics.items() if not isfinite(value))
+    kind = type(task)
+    return text and summarise(TrainError(text), code_of(kind.__module__), kind.evaluate)
 
 
 @contextmanager

@@ -10,6 +10,7 @@ A car's trips may all be shorter than an epoch, so no start may begin with the s
 from __future__ import annotations
 
 import time
+import traceback
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
@@ -216,7 +217,15 @@ def repeated(data: Iterable[Batch], batches: Iterator[Batch]) -> Iterator[Batch]
 def _take(batches: Iterator[Batch]) -> list[Batch]:
     """Return the next batch or an ``Unreadable``, and nothing at the end."""
     try:
-        return list(islice(batches, 1))
+        return [next(batches)]
+    except StopIteration as end:
+        # ``next`` on an empty file raises it in a data set, and a loader passes it on as its end.
+        calls = {frame.f_code.co_name for frame, _ in traceback.walk_tb(end.__traceback__)}
+        if "__getitem__" not in calls and "in __getitem__" not in str(end):
+            return []
+        unreadable = EOFError("__getitem__ raised StopIteration, as on an empty file")
+        unreadable.__cause__ = end
+        return [Unreadable(unreadable)]
     except Exception as error:  # the user's code may raise anything
         return [Unreadable(error)]
 

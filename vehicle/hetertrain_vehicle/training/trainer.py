@@ -56,6 +56,7 @@ from hetertrain.task import (
     write_tensors,
 )
 from hetertrain.task.device import called_from_processor, device_of, find_device, forked_rng
+from hetertrain.task.evaluating import not_finite
 from hetertrain.task.failures import code_of, message_of, summarise
 from hetertrain.task.private import private_sgd, with_frozen
 from hetertrain.task.proximal import ProximalTerm
@@ -352,6 +353,8 @@ class Trainer:
             text, kind = f"evaluate raised {type(error).__name__}: {cause}", type(self.task)
             failure = summarise(error, code_of(kind.__module__), kind.evaluate, text=text)
             return Trained(steps=0, seconds=0.0, failure=failure)
+        if examples != 0 and (cause := not_finite(self.task, metrics)):
+            get_logger().warning("metric_not_finite", cause=cause)
         return Trained(
             steps=0,
             seconds=0.0,

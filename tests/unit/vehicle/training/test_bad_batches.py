@@ -7,6 +7,7 @@ from math import inf, nan
 import numpy as np
 import pytest
 import torch
+from structlog.testing import capture_logs
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -18,6 +19,7 @@ from hetertrain.task import Node
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.trainer import Trainer
 from hetertrain_vehicle.training.trainer_loop import train_privately
+from hetertrain_vehicle.training.trial_steps import evaluate
 
 ROWS = torch.rand(1000, 3, generator=torch.Generator().manual_seed(0))
 GOOD = list(ROWS[:64].split(8))
@@ -170,11 +172,38 @@ def test_frequent_bad_batches_fail():
         trained(Plain([GOOD[0], spoiled(2, RAISES)]), 100)
 
 
-def test_a_model_that_has_diverged_fails_in_that_step():
-    trainer = trained(Plain(GOOD), 2)
+def left_out(logs):
+    return {each["index"] for each in logs if each["event"] == "example_left_out"}
+
+
+@pytest.mark.parametrize("data", [GOOD, DataLoader(ROWS[:8], 8)])
+def test_a_model_that_has_diverged_fails_in_that_step_and_blames_no_example(data):
+    trainer = trained(Plain(data), 2)
     trainer.model[0].weight.data.fill_(3e38)
-    with pytest.raises(TrainError, match="lower the learning rate"):
+    with capture_logs() as logs, pytest.raises(TrainError, match=r"in a row.*the learning rate"):
         trainer.step_skipping()
+    assert not left_out(logs)
+
+
+@pytest.mark.parametrize(("size", "shuffle"), [(400, False), (128, False), (128, True)])
+def test_several_bad_examples_are_left_out_and_no_sound_one(size, shuffle):
+    rows = ROWS[:400].clone()
+    rows[[3, 100, 333], 0] = nan
+    with capture_logs() as logs:
+        trained(Plain(DataLoader(rows, size, shuffle)), 100)
+    assert left_out(logs) == {3, 100, 333}
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize("error", [StopIteration, OSError])
+def test_a_bad_file_is_taken_neither_for_the_end_nor_for_a_fault_of_the_gpu(error, workers):
+    class Damaged(Files):
+        def __getitem__(self, index):
+            if index == 0:
+                raise error("DOOR_STATUS_1.csv")
+            return ROWS[index]
+
+    assert trained(Plain(DataLoader(Damaged(), 8, num_workers=workers)), 2).pop_skipped()[0] == 1
 
 
 @pytest.mark.parametrize("error", [MemoryError(), RuntimeError("can't allocate memory")])
@@ -207,6 +236,16 @@ def test_a_bad_held_out_example_gives_its_line_and_no_metric():
     report = trainer.evaluate(command, trainer.vector()[0])
     assert not report.metrics
     assert "test_bad_batches.py:" in report.failure
+
+
+def test_a_metric_that_is_not_finite_is_reported_and_logged_with_its_line():
+    class Unlucky(Plain):
+        def evaluate(self, _model, _node):
+            return {"mae": inf}
+
+    with capture_logs() as logs:
+        assert evaluate(trained(Unlucky(GOOD), 1)).metrics == {"mae": inf}
+    assert logs[-1]["cause"].endswith(f".py:{Unlucky.evaluate.__code__.co_firstlineno})")
 
 
 def test_a_private_turn_neither_reports_nor_makes_up_for_a_bad_batch():

@@ -33,6 +33,7 @@ class StepGuard:
         self._buffers = BufferCopy(nn.Module())
         self._weights: list[tuple[Tensor, Tensor]] = []
         self._is_compiled = False
+        self.has_own_step = type(task).local_step is not Task.local_step
 
     @contextmanager
     def applied(self, *, is_private: bool) -> Iterator[None]:
@@ -62,7 +63,7 @@ class StepGuard:
 
     def copy_weights(self) -> None:
         """Prepare for a step that will probably fail, and may write to the weights by itself."""
-        if type(self._task).local_step is not Task.local_step and not self._weights:
+        if self.has_own_step and not self._weights:
             self._weights = [(each, each.detach().clone()) for each in self._trained()]
 
     def undo(self) -> bool:
@@ -104,8 +105,8 @@ class StepGuard:
 def _find_fault(loss: object, buffers: BufferCopy) -> str:
     if torch.compiler.is_compiling() or not isinstance(loss, Tensor) or loss.numel() != 1:
         return ""
-    if not are_finite([loss]):
-        return f"the loss is {float(loss.detach())}"
+    if not loss.is_meta and not isfinite(abs(value := loss.item())):
+        return f"the loss is {value}"
     name = buffers.spoiled()
     return name and f"buffer {name!r} is not finite"
 
@@ -118,12 +119,18 @@ def _never_compiled() -> Any:
 
 def _check_gradients(optimizer: Optimizer) -> None:
     """Check the norm, which also overflows where Adam's second moment would."""
-    norms: dict[torch.device, list[Tensor]] = {}
+    alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for group in optimizer.param_groups:
-        for gradient in (each.grad for each in group["params"] if each.grad is not None):
-            values = gradient._values() if gradient.is_sparse else gradient
-            wide = torch.promote_types(values.dtype, torch.float32)
-            norm = torch.linalg.vector_norm(values.detach(), dtype=wide)
-            norms.setdefault(norm.device, []).append(norm)
-    if not all(isfinite(torch.stack(each).sum()) for each in norms.values()):
-        raise TrainError(f"a gradient is not finite: {ADVICE}")
+        for parameter in group["params"]:
+            if (gradient := parameter.grad) is not None:
+                values = gradient._values() if gradient.is_sparse else gradient
+                alike.setdefault((values.device, values.dtype), []).append(values)
+    for (device, dtype), gradients in alike.items():
+        if dtype is torch.float16:  # Its own range is too small for a sound norm.
+            norms = [torch.linalg.vector_norm(each, dtype=torch.float32) for each in gradients]
+        else:
+            norms = list(torch._foreach_norm(gradients))
+        if device.type != "cpu":  # Each ``item`` waits for the device.
+            norms = [torch.stack(norms).sum()]
+        if not isfinite(sum(each.item() for each in norms)):
+            raise TrainError(f"a gradient is not finite: {ADVICE}")

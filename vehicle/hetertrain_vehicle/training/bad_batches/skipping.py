@@ -23,7 +23,7 @@ from hetertrain.logging import get_logger
 from hetertrain.task import Batch, Task
 from hetertrain.task.buffer_copy import are_finite
 from hetertrain.task.device import device_of, move
-from hetertrain.task.failures import cause_of, causes, code_of, summarise
+from hetertrain.task.failures import cause_of, causes, code_of, message_of, summarise
 from hetertrain_vehicle.training.bad_batches.guard import StepGuard
 from hetertrain_vehicle.training.batches import Batches, Unreadable
 
@@ -35,7 +35,8 @@ PATTERNS_MAX = 256
 REST_LOST = "the data's iterator died, so what follows is not trained on"
 _OF_THE_MACHINE = re.compile(
     r"out of memory|allocate memory|unable to allocate|bad_alloc|could not create a primitive"
-    r"|shared memory|CUDA error|_STATUS_|DataLoader worker \(pid|DataLoader timed out",
+    r"|shared memory|CUDA error|(?-i:\bCU[A-Z]+_STATUS_)"
+    r"|DataLoader worker \(pid|DataLoader timed out",
     re.IGNORECASE,
 )
 
@@ -116,7 +117,9 @@ class Skipping:
                 return batch
 
     def _admit(self, batch: Batch) -> bool:
-        tensors = () if self._is_private else _tensors(batch)
+        # The default step needs no copy of the weights, so sound data need not be looked at.
+        is_checked = not self._is_private and (self._count or self._guard.has_own_step)
+        tensors = _tensors(batch) if is_checked else ()
         pattern = tuple(place for place, each in enumerate(tensors) if not are_finite([each]))
         if pattern not in self._harmless:
             if self._has_trained and (self._harmful[pattern] + 1).bit_count() > 1:
@@ -148,7 +151,8 @@ class Skipping:
         if self._credit < 1 or is_last:
             if not self._has_trained:
                 raise error  # Nothing says that the batches are at fault.
-            raise TrainError(f"too many bad batches, the latest: {cause_of(error)}") from error
+            what = f"{ATTEMPTS_MAX} steps in a row failed" if is_last else "too many bad batches"
+            raise TrainError(f"{what}, the latest: {cause_of(error)}") from error
         kind = type(self._task)
         cause = summarise(error, code_of(kind.__module__), kind.loss)
         self._cause = f"{REST_LOST}: {cause}" if ends_pass else cause
@@ -163,7 +167,7 @@ def _is_skippable(error: Exception) -> bool:
     """Tell whether another batch may work: the fault is neither the task's nor the machine's."""
     return not isinstance(error, TaskError) and not any(
         isinstance(each, MemoryError | torch.cuda.OutOfMemoryError)
-        or _OF_THE_MACHINE.search(str(each))
+        or _OF_THE_MACHINE.search(message_of(each))
         for each in causes(error)
     )
 

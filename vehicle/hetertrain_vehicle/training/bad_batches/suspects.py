@@ -2,8 +2,9 @@
 
 With batches of 256, one bad example in 1,000 would cost a quarter of them, and in a fixed order its
 255 neighbours would never be trained on. The search reads nothing itself. A bad batch gives each of
-its examples a strike, and a good one clears them. Where several of a batch lead with two strikes or
-more, half of them sit out, which is a bisection. Others of the batch take their places.
+its examples a strike, and a good one clears them. Those with two strikes are suspects, and sit out
+while others of the batch take their places. Only half of those with the most strikes take part,
+which is a bisection. No other suspect is present, so a second bad example cannot mislead it.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from torch.utils.data import BatchSampler, DataLoader
 from hetertrain.logging import get_logger
 from hetertrain.task import Batch
 
-STRIKES_MIN = 3
-"""An example is left out when it alone leads a bad batch, with so many strikes."""
+STRIKES_MIN = 2
+"""Of a suspect. One is left out when it is the only suspect in a bad batch."""
 LEFT_OUT_SHARE_MAX = 0.01
 SUSPECTS_MAX = 100_000
 
@@ -31,6 +32,8 @@ class Suspects:
         self._sampler = sampler
         self._strikes = Counter[int]()
         self._left_out: set[int] = set()
+        self._unconfirmed: list[int] = []
+        """Left out since the last good batch; a model that has diverged has none any more."""
         self.issued: deque[Sequence[int]] = deque()
         """The indices of the batches that the loader has yet to deliver, the next one first."""
         self.loader = copy(loader)
@@ -46,8 +49,10 @@ class Suspects:
                 self.issued.append(())
                 yield batch
                 continue
-            leaders = self._leaders(batch, STRIKES_MIN - 1)
-            absent = self._left_out.union(leaders[: len(leaders) // 2])
+            suspects = self._among(batch)
+            most = max((self._strikes[index] for index in suspects), default=0)
+            leaders = sorted(index for index in suspects if self._strikes[index] == most)
+            absent = self._left_out | suspects.difference(leaders[len(leaders) // 2 :])
             if kept := [index for index in batch if index not in absent]:
                 self.issued.append(kept)
                 others = cycle(kept)
@@ -57,19 +62,20 @@ class Suspects:
         """Note that these examples were trained on."""
         for index in indices:
             self._strikes.pop(index, None)
+        while self._unconfirmed:
+            get_logger().warning("example_left_out", index=self._unconfirmed.pop())
 
     def blame(self, indices: Sequence[int]) -> None:
         """Note that at least one of these examples is bad."""
         if len(self._strikes) > SUSPECTS_MAX:
             self._strikes.clear()
-        self._strikes.update(set(indices) - self._left_out)
-        leaders = self._leaders(indices, STRIKES_MIN)
+        suspects = self._among(indices)
+        self._strikes.update(suspects or set(indices))
         most = LEFT_OUT_SHARE_MAX * len(self) * self._sampler.batch_size
-        if len(leaders) == 1 and len(self._left_out) < most and len(self) + len(indices) > 2:
-            self._left_out.update(leaders)
-            self.clear(indices)
-            get_logger().warning("example_left_out", index=leaders[0])
+        is_only_example = len(self) == 1 and len(next(iter(self._sampler))) == 1
+        if len(suspects) == 1 and len(self._left_out) < most and not is_only_example:
+            self._left_out |= suspects
+            self._unconfirmed += suspects
 
-    def _leaders(self, indices: Sequence[int], strikes_min: int) -> list[int]:
-        most = max([strikes_min, *(self._strikes.get(index, 0) for index in indices)])
-        return sorted({index for index in indices if self._strikes.get(index) == most})
+    def _among(self, indices: Sequence[int]) -> set[int]:
+        return {i for i in indices if self._strikes.get(i, 0) >= STRIKES_MIN} - self._left_out
