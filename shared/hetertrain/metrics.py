@@ -3,9 +3,10 @@
 The mean of the nodes' RMSE, R², F1, AUC or quantiles is not the fleet's value. Return a ``Metric``
 from ``evaluate`` in place of a number, and the cloud computes the value for all examples together.
 
-Arguments are tensors, arrays or lists, with the examples along the first axis. If an argument holds
-NaN, infinity or a magnitude above 1e100, the metric is NaN, and the node is left out of the fleet's
-value.
+Arguments are tensors, arrays or lists, with the examples along the first axis. An example whose
+target holds NaN, infinity or a magnitude above 1e100 is left out, and is not counted. If a
+prediction holds such a value, or more than a tenth of the targets do, the metric is NaN, and the
+node is left out of the fleet's value.
 
 Example:
     >>> from hetertrain import metrics
@@ -16,7 +17,7 @@ Example:
 
 from __future__ import annotations
 
-from math import nan
+from math import inf, nan
 from typing import Any, Literal
 
 import numpy as np
@@ -27,6 +28,8 @@ from hetertrain.core.results.pooling import Floats, Kind, Statistic
 from hetertrain.errors import TrainError
 
 __all__ = ["Metric", "auc", "f1", "quantile", "r2", "rmse"]
+
+_UNLABELLED_SHARE_MAX = 0.1
 
 
 class Metric(Poolable):
@@ -71,20 +74,28 @@ class Metric(Poolable):
     @property
     def examples(self) -> int:
         """The number of examples that the metric was computed on."""
-        return sum(map(len, self._batches))
+        return len(self._rows())
 
     @property
     def binary_classes(self) -> Floats | None:
         """The predicted and the true classes of a binary F1, in two rows; otherwise None."""
-        return np.concatenate(self._batches).T if self._kind is Kind.F1 else None
+        return self._rows().T if self._kind is Kind.F1 else None
 
     def reading(self) -> float:
         """Return the metric's value with its statistics, or NaN without usable examples."""
-        rows = np.concatenate(self._batches)
+        rows = self._rows()
         if not len(rows) or np.isnan(rows).any():
             return nan
         statistic = self._statistic(rows)
         return Reading(pooling.pool([statistic]).value(), statistic.to_bytes())
+
+    def _rows(self) -> Floats:
+        """Return the examples that count. Infinity marks a bad target, and NaN a bad prediction."""
+        rows = np.concatenate(self._batches)
+        is_unlabelled = np.isinf(rows).any(tuple(range(1, rows.ndim)))
+        if np.isnan(rows).any() or is_unlabelled.sum() > _UNLABELLED_SHARE_MAX * len(rows):
+            return np.where(np.isinf(rows), nan, rows)
+        return np.compress(~is_unlabelled, rows, 0)
 
     def _statistic(self, rows: Floats) -> Statistic:
         kind, argument, sizes = self._kind, self._argument, None
@@ -204,20 +215,20 @@ def quantile(values: Any, level: float) -> Metric:
     return Metric(Kind.QUANTILE, level, _numbers("quantile", values).ravel())
 
 
-def _numbers(name: str, values: Any) -> Floats:
-    """Copy values as float64, with NaN for each that cannot be pooled."""
+def _numbers(name: str, values: Any, unusable: float = nan) -> Floats:
+    """Copy values as float64, with ``unusable`` for each that cannot be pooled."""
     try:
         if hasattr(values, "detach"):
             values = values.detach().cpu().double().numpy()
         found = np.atleast_1d(np.asarray(values, np.float64))
     except (TypeError, ValueError, RuntimeError) as error:  # the last is torch's
         raise TrainError(f"{name} takes a tensor, an array or a list of numbers") from error
-    return np.where(np.abs(found) <= pooling.MAGNITUDE_MAX, found, nan)
+    return np.where(np.abs(found) <= pooling.MAGNITUDE_MAX, found, unusable)
 
 
 def _pair(name: str, outputs: Any, targets: Any) -> tuple[Floats, Floats]:
     """Return both with a row for each example. Nothing is broadcast."""
-    first, second = _numbers(name, outputs), _numbers(name, targets)
+    first, second = _numbers(name, outputs), _numbers(name, targets, inf)
     if len(first) != len(second) or first.squeeze().shape != second.squeeze().shape:
         raise TrainError(
             f"{name} takes two arguments of the same shape, not {first.shape} and {second.shape}"
@@ -229,5 +240,5 @@ def _pair(name: str, outputs: Any, targets: Any) -> tuple[Floats, Floats]:
 
 
 def _check_classes(values: Floats, count: int, problem: str) -> None:
-    if not np.isin(values[~np.isnan(values)], np.arange(count)).all():
+    if not np.isin(values[np.isfinite(values)], np.arange(count)).all():
         raise TrainError(problem)

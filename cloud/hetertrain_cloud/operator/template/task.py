@@ -3,12 +3,14 @@
 This file is sent to the vehicles. Each finds its own trips.csv in ``node.data_directory``.
 """
 
+import warnings
+
 import torch
 from pydantic import BaseModel, Field
 from torch import nn
 
 from hetertrain import Node, Task, is_held_out, read_table
-from hetertrain.errors import NoDataError
+from hetertrain.errors import NoDataError, TableError
 
 FEATURES = {"speed_kmh": (70.0, 25.0), "slope_percent": (0.0, 3.0), "load_kg": (250.0, 150.0)}
 """The input columns, each with its rough mean and standard deviation in the whole fleet."""
@@ -87,4 +89,14 @@ def read_rows(node: Node, *, held_out: bool) -> torch.Tensor:
     rows = [row for row in table if is_held_out(str(row[TRIP])) == held_out]
     if not rows and not held_out:
         raise NoDataError("there is no trip to train on yet")  # The vehicle tries again later.
-    return torch.tensor([[row.number(name) for name in (*FEATURES, TARGET)] for row in rows])
+    values, errors = [], []
+    for row in rows:
+        try:
+            values.append([row.number(name) for name in (*FEATURES, TARGET)])
+        except TableError as error:  # A cell is empty, or has no finite number.
+            errors.append(error)
+    if len(errors) > len(rows) / 10:  # That is a broken sensor or a wrong column, and no glitch.
+        raise errors[0]
+    if errors:
+        warnings.warn(f"rows left out: {len(errors)}; the first: {errors[0]}", stacklevel=1)
+    return torch.tensor(values)

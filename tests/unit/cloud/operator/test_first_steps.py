@@ -11,7 +11,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from hetertrain import cli, read_table
-from hetertrain.errors import ControlError, SettingsError, TaskError
+from hetertrain.errors import ControlError, SettingsError, TableError, TaskError
 from hetertrain.identity.enrolment import Enrolled
 from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.operator import job_requests, publishing
@@ -55,6 +55,21 @@ def test_a_new_task_holds_out_the_same_trips_after_old_rows_are_deleted() -> Non
         held = {tuple(row) for row in read_rows(node, held_out=True).tolist()}
         assert 40 <= len(held) <= 120
         assert not held & trained
+
+
+@pytest.mark.parametrize("held_out", [False, True])
+def test_a_new_task_leaves_out_rare_bad_rows_and_fails_on_frequent_ones(held_out) -> None:
+    from hetertrain_cloud.operator.template.task import FEATURES, TARGET, read_rows
+
+    def read(speeds: list[str]) -> int:
+        rows = (f"{trip},{speed},0,0,8\n" for trip in range(20) for speed in speeds)
+        Path("trips.csv").write_text(f"trip,{','.join(FEATURES)},{TARGET}\n{''.join(rows)}")
+        return len(read_rows(MagicMock(data_directory=Path()), held_out=held_out))
+
+    with pytest.warns(UserWarning, match="rows left out.*line"):
+        assert read(["50"] * 30 + ["nan", "inf", ""]) == read(["50"] * 30)
+    with pytest.raises(TableError, match="speed_kmh"):
+        read(["50", "nan"])
 
 
 @pytest.mark.slow

@@ -197,6 +197,17 @@ def test_a_node_with_one_nan_example_is_named_and_left_out():
     assert (summary.metrics, summary.figures["m"].nodes) == ({"m": 1}, 2)
 
 
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("metric", [metrics.rmse, metrics.r2, metrics.f1, metrics.auc])
+@pytest.mark.parametrize("bad", [nan, -np.inf])
+def test_a_rare_bad_target_costs_only_itself_and_a_bad_prediction_all(metric, bad):
+    sound = metric([0, 1, 1] * 4, [0, 1, 0] * 4)
+    rare = sound + metric([1], [bad])
+    assert (float(rare), rare.examples) == (float(sound), 12)
+    for batch in (([bad], [1]), ([bad], [bad]), ([1, 1], [bad, bad])):
+        assert isnan(float(sound + metric(*batch)))
+
+
 def test_a_fleet_with_one_class_has_no_auc_and_says_so():
     summary = summarise(results(metrics.auc, [[1], [2]], [[0], [0]]))
     assert (summary.figures, summary.num_problems) == ({}, 2)
