@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import tempfile
 import time
-from math import isfinite
 from pathlib import Path
 
 from hetertrain import hardware
@@ -14,13 +13,13 @@ from hetertrain.doctor import obstacles
 from hetertrain.doctor.checks_link import link_check
 from hetertrain.doctor.checks_node import node_checks
 from hetertrain.doctor.run import BUSY, Check, Finding, Status, failed, ok, skipped, warning
-from hetertrain.errors import PrivacyError, TaskError
+from hetertrain.errors import NoDataError, PrivacyError, TaskError
 from hetertrain.ota.sandbox import Sandbox, weaknesses
 from hetertrain.ota.stages import GRACE_SECONDS
 from hetertrain.task.failures import without_remedy
 from hetertrain.text import printable
 from hetertrain.wire.node.uplink import Uplink
-from hetertrain_vehicle.ota.assignment import Choice, against_sandbox
+from hetertrain_vehicle.ota.assignment import WITHOUT_TORCH, Choice, against_sandbox
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.probes import END_SECONDS, WITHOUT_CUDA, Outcome, run_probe
 from hetertrain_vehicle.running_settings import running_settings
@@ -37,7 +36,7 @@ SLOW = (
 UNIT = "hetertrain-vehicle.service"
 OR_INSTALL = "or install the task on the vehicle and set task, which needs no sandbox"
 OR_CPU = "or set trainer_device to cpu"
-INTENDED = ("its owner", "its nodes train in loops")
+INTENDED = ("its owner", "its nodes train in loops", "the job needs")
 """How the reasons begin for which a sound vehicle declines a job."""
 ADVICE = {
     Outcome.FAILED: "fix the reported error",
@@ -150,7 +149,7 @@ def _check_task(settings: VehicleSettings, choice: Choice | None, seconds: float
             advice = "restart the agent, which fetches it again; check the disk"
             return failed(f"the package of {task} is damaged: {damage}", advice)
         advice = "let the agent run, and try again; hetertrain node show says what it waits for"
-        return failed(f"not tested: the agent has yet to fetch the package of {task}", advice)
+        return warning(f"not tested: the agent has yet to fetch the package of {task}", advice)
     found = _check_step(settings, None if choice is None else choice.code, seconds)
     if declined and declined.status is Status.FAILED and found.status is Status.OK:
         return warning(f"{found.found}; {declined.found}", declined.advice)
@@ -161,9 +160,12 @@ def _declined(choice: Choice | None) -> Finding | None:
     if choice is None or not choice.refused:
         return None
     text = printable("; ".join(f"it declines {j}: {why}" for j, why in choice.refused.items()))
-    if all(why.startswith(INTENDED) for why in choice.refused.values()):
-        return warning(f"not tested: {text}", "nothing, if that is intended")
     install = f"install it for {sys.executable} or check PYTHONPATH"
+    if WITHOUT_TORCH in choice.refused.values():
+        advice = f"nothing, if the vehicle only predicts; to train with PyTorch, {install}"
+        return warning(f"does not train: {text}", advice)
+    if all(why.startswith(INTENDED) for why in choice.refused.values()):
+        return warning(f"does not train: {text}", "nothing, if that is intended")
     remedy = install if " missing" in text else "remove that cause"
     return failed(text, f"{remedy}, unless the vehicle is not meant to train")
 
@@ -174,6 +176,8 @@ def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) ->
         trial = try_on_vehicle(settings, code, steps=1, seconds=seconds, is_brief=True)
     except TaskError as error:
         cause = without_remedy(str(error))
+        if isinstance(error, NoDataError) and settings.record_signals:
+            return warning(f"not tested: {cause}", "try again once the vehicle has recorded a trip")
         if cause.startswith(("task_unsupported", "ModuleNotFoundError")):
             return failed(cause, ADVICE[Outcome.NOT_INSTALLED])
         is_late = cause.startswith("it took longer")
@@ -182,10 +186,7 @@ def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) ->
     if trial.trained.skipped_batches:
         cause = printable(trial.trained.skip_cause)
         return warning(f"{found}, after skipping a bad batch: {cause}", "check the training data")
-    bad = (
-        f"{n} is {value}" for n, value in trial.evaluation.metrics.items() if not isfinite(value)
-    )
-    if cause := printable(trial.evaluation.failure or next(bad, "")):
+    if cause := printable(trial.evaluation.failure):
         return warning(f"{found}, but has no evaluation: {cause}", "check the held-out data")
     return ok(found)
 

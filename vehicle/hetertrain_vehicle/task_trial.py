@@ -15,7 +15,7 @@ from pathlib import Path
 
 from hetertrain.core.frames import unpack_as
 from hetertrain.core.messages import Trained
-from hetertrain.errors import FrameError, TaskError
+from hetertrain.errors import FrameError, NoDataError, TaskError
 from hetertrain.ota import stages
 from hetertrain.ota.rehearsal import FAILURE_CHARACTERS_MAX, Stage
 from hetertrain.text import printable
@@ -76,7 +76,7 @@ def try_on_vehicle(
         outcome = stages.run(confined, PROGRAM, question, seconds=seconds)
         failure = printable(outcome.failure[:FAILURE_CHARACTERS_MAX])
         if failure and outcome.stage != Stage.EVALUATE:
-            raise TaskError(failure)
+            raise (NoDataError if outcome.answer == NoDataError.code else TaskError)(failure)
         try:
             return _results(scratch, failure)
         except (OSError, FrameError) as error:

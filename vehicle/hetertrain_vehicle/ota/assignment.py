@@ -40,6 +40,7 @@ from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
 from hetertrain_vehicle.ota.trust import SIGNER, check_trust, is_still_trusted, record_signer
 from hetertrain_vehicle.settings import VehicleSettings
 
+WITHOUT_TORCH = "task_unsupported: torch is missing"
 DECLINED = "declined.json"
 """Tells the doctor why packages were not installed, because their downloads are deleted."""
 JOBS_KEPT = 8
@@ -194,10 +195,13 @@ class Choice(StoredAssignment):
         assert self.job is not None, "a job was tried"
         self._failed[self.job.job] = reason
         if self.lacks:
-            jobs = {job: (why, self._missing.get(job, ())) for job, why in self._failed.items()}
+            packages = {
+                each.package: (self._failed[each.job], self._missing.get(each.job, ()))
+                for each in self.order.jobs
+                if each.job in self._failed
+            }
             with suppress(OSError):
-                text = json.dumps([self.order.number, jobs])
-                (self._settings.directory / DECLINED).write_text(text, encoding="utf-8")
+                (self._settings.directory / DECLINED).write_text(json.dumps(packages), "utf-8")
         self._choose()
 
     @classmethod
@@ -211,9 +215,9 @@ class Choice(StoredAssignment):
 
     def _recall_declined(self) -> None:
         with suppress(OSError, LookupError, TypeError, ValueError):
-            number, jobs = json.loads((self._settings.directory / DECLINED).read_bytes())
-            while number == self.order.number and self.job is not None and self.lacks:
-                reason, libraries = jobs[self.job.job]
+            packages = json.loads((self._settings.directory / DECLINED).read_bytes())
+            while self.job is not None and self.lacks:
+                reason, libraries = packages[self.lacks]
                 if not reason or (libraries and not missing_libraries(libraries)):
                     return
                 self._failed[self.job.job] = str(reason)
@@ -330,7 +334,7 @@ def job_refusal(settings: VehicleSettings, wanted: WantedJob) -> str:
     if not task:
         return "its nodes train in loops of their own: hetertrain.join"
     if find_spec("torch") is None:  # Such a vehicle still receives releases, and predicts.
-        return "task_unsupported: torch is missing"
+        return WITHOUT_TORCH
     if not settings.task and (reason := _against_task(wanted, settings.directory)):
         return f"task_unsupported: {reason}"
     if wanted.package and not settings.task:

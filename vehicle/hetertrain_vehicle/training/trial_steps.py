@@ -19,10 +19,12 @@ import torch
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.frames import Message, pack
 from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain.errors import NoDataError
 from hetertrain.logs import cache_files
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import Stages, serve
 from hetertrain.task import Node, find_task, job_layout_of
+from hetertrain.task.evaluating import not_finite
 from hetertrain.task.failures import code_of
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
 from hetertrain_vehicle.training.trainer import Trainer
@@ -93,16 +95,25 @@ def _serve(stages: Stages) -> None:
         (scratch / name).write_bytes(pack(said))
 
     with cache_files.using(scratch / cache_files.FOLDER, asked["cache_bytes"]):
-        trainer = load(asked["task"], node)
-        stages.method = type(trainer.task).loss
-        keep("ready", trainer.ready())
-        keep("initial", train(trainer, 0))
-        keep("trained", train(trainer, asked["steps"]))
+        try:
+            trainer = load(asked["task"], node)
+            stages.method = type(trainer.task).loss
+            keep("ready", trainer.ready())
+            keep("initial", train(trainer, 0))
+            keep("trained", train(trainer, asked["steps"]))
+        except NoDataError as error:
+            stages.answer(error.code)
+            raise
         stages.begin(Stage.EVALUATE)
         if asked["is_brief"]:
             signal.setitimer(signal.ITIMER_REAL, EVALUATION_SECONDS)
             stages.asked = {**asked, "seconds": EVALUATION_SECONDS}
-        keep("evaluation", evaluate(trainer))
+        report = evaluate(trainer)
+        if asked["is_brief"] and not report.failure:
+            cause = not_finite(trainer.task, report.metrics)
+            is_empty = report.evaluated_examples == 0
+            report = replace(report, failure="no examples are held out yet" if is_empty else cause)
+        keep("evaluation", report)
 
 
 if __name__ == "__main__":

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import hetertrain_cloud
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.doctor.run import Finding, Status
 from hetertrain.errors import TaskError
@@ -90,10 +93,30 @@ def test_a_vehicle_without_a_job_is_not_called_good(tmp_path: Path) -> None:
 def test_a_declined_package_fails_and_names_what_is_still_missing(
     tmp_path: Path, name: str, text: str
 ) -> None:
-    assigned(tmp_path).await_libraries((name,))
+    (made := assigned(tmp_path)).await_libraries((name,))
+    made.take(replace(made.order, number=2))  # As after a release.
     found = finding("task", tmp_path)
-    assert found.status is Status.FAILED
+    assert found.status is (Status.FAILED if name == "absent" else Status.WARNING)
     assert text in found.found
+
+
+@pytest.mark.parametrize(
+    ("needs", "text"), [((), "only predicts"), (("cores > 9999",), "intended")]
+)
+def test_a_vehicle_that_is_not_meant_to_train_is_sound(tmp_path, monkeypatch, needs, text) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)
+    jobs = (WantedJob(job="air", task="whole:Whole", needs=needs),)
+    choice(tmp_path, fleet_key=FINGERPRINT).take(Assignment(node="car-1", number=1, jobs=jobs))
+    found = finding("task", tmp_path)
+    assert (found.status, text in found.advice) == (Status.WARNING, True)
+
+
+def test_a_vehicle_that_has_yet_to_record_is_sound(tmp_path: Path) -> None:
+    task = str(Path(hetertrain_cloud.__file__).parent / "operator/template/signals/task.py")
+    found = finding(
+        "task", tmp_path, job="air", task=task, signals="file:signals.json", record_signals=("*",)
+    )
+    assert (found.status, "has recorded" in found.advice) == (Status.WARNING, True)
 
 
 @needs_sandbox
