@@ -290,7 +290,8 @@ class NodeState(_KeepsPeer):
     skipped_batches: Count = field(default=0, metadata=SPARSE)
     """How many bad batches its trainers have skipped since its agent's start."""
     skip_cause: Text = field(default="", metadata=SPARSE)
-    """What was wrong with the latest of them."""
+    """What was wrong with the latest of them. Most heartbeats leave it out, and the last cause
+    then still holds."""
 
     @property
     def peer(self) -> Peer:

@@ -10,9 +10,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 from hetertrain import codec
 from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
+from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import pack, unpack, unpack_as
 from hetertrain.core.messages import (
     Begin,
@@ -28,14 +30,19 @@ from hetertrain.core.recipe import RECIPE
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import LayoutError
 from hetertrain.logging import silent_logger
+from hetertrain.ota.task_process import TORCH_KEY
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
+from hetertrain.task import FROZEN_KEY
 from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import TrainerReady
 from hetertrain.wire import topics
 from hetertrain.wire.model_content import head_of
+from hetertrain.wire.node.heartbeat import Heartbeat
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.transfer import Sender
+from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
+from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_vehicle.driver import FAILURE_CHARACTERS_MAX, VehicleDriver
 from tests.support.builders import LAYOUT, report
 from tests.support.nodes.vehicle import CONFIG, NONE, SIZE, Wire, at_work
@@ -378,3 +385,35 @@ def test_the_heartbeat_counts_skipped_batches_and_keeps_their_cause(tmp_path: Pa
         driver.trained(Trained(steps=1, seconds=0.1, skipped_batches=count, skip_cause=cause), 2.0)
     driver.report()
     assert (driver.uplink.state.skipped_batches, driver.uplink.state.skip_cause) == (3, "latest")
+
+
+def test_few_heartbeats_carry_the_cause_of_skips_and_the_cloud_remembers_it(tmp_path: Path) -> None:
+    first = at_work(tmp_path, Wire())[0].uplink.state
+    heartbeat, fleet, sent = Heartbeat(2.0), LiveFleet(), []
+    for now in range(1, 600):
+        state = replace(first, skipped_batches=now, skip_cause=f"{now}.png", bytes_down=now << 20)
+        fleet.see(trimmed := heartbeat.trimmed(state, now))
+        sent += filter(None, [trimmed.skip_cause])
+    fleet.see(replace(first, is_online=False, doing="offline"))
+    assert len(sent) == 70
+    assert [(s.skipped_batches, s.skip_cause) for s in fleet.states()] == [(599, sent[-1])]
+    assert heartbeat.trimmed(state, 700).skip_cause
+    assert not heartbeat.trimmed(state, 9000).skip_cause
+    heartbeat.connected()
+    assert heartbeat.trimmed(state, 9001).skip_cause
+
+
+def test_a_mismatch_names_the_pytorch_that_built_the_aggregators_model(tmp_path: Path) -> None:
+    file, metadata = tmp_path / "model.safetensors", {FROZEN_KEY: '{"base": [1, 2, 3]}'}
+    save_file({"w": np.zeros(SIZE, np.float32)}, file, metadata | {TORCH_KEY: "2.13.0+cpu"})
+    settings = AggregatorSettings(job="job", state_directory=tmp_path / "cloud", initial_model=file)
+    served = AggregatorService(settings)._driver.versions.files.description.to_bytes()
+    driver, _ = at_work(tmp_path, Wire(), has_trainer=False)
+    driver.introduce(
+        TrainerReady(examples=7, layout=LAYOUT, size=SIZE, label="", torch_version="2.4.1")
+    )
+    driver.trainer_replaced(1.0)
+    driver._matched = ModelDescription.from_bytes(served)
+    driver.trained(Trained(steps=1, seconds=0.1, differing=("base",)), 2.0)
+    driver.report()
+    assert "PyTorch is 2.4.1 here, 2.13.0 in the job" in driver.uplink.state.failure

@@ -367,7 +367,8 @@ def _trainer(case: Case) -> str | Fault:
     if Code.TRAINER_STARTING in reasons_of(said):
         return Fault("The gateway's own training is starting", "wait a moment", None, "waiting")
     if said.skipped_batches:
-        return f"bad batches skipped: {said.skipped_batches:,}; the latest: {said.skip_cause}"
+        latest = said.skip_cause and f"; the latest: {said.skip_cause}"
+        return f"bad batches skipped: {said.skipped_batches:,}{latest}"
     return own
 
 

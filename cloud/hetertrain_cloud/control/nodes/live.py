@@ -48,6 +48,7 @@ LEFT_MAX = 256
 FIGURES = (
     *("steps", "step_seconds", "updates", "version", "metrics", "measured", "budgets"),
     *("bytes_up", "bytes_down", "received", "month_bytes", "backlog_updates", "backlog_bytes"),
+    *("skipped_batches", "skip_cause"),
 )
 """The fields of a heartbeat that a last will would set back to the start of its connection."""
 
@@ -213,6 +214,8 @@ class LiveFleet:
             # A clean stop looks like a last will, but its figures are the newest.
             if state.bytes_down < last.bytes_down and state.job == last.job:
                 state = replace(state, **{name: getattr(last, name) for name in FIGURES})
+        if state.skipped_batches and before is not None and state.job == before.state.job:
+            state = replace(state, skip_cause=state.skip_cause or before.state.skip_cause)
         budget = _budget(state, before)
         seen = Seen(state, at, self._change, via, doing, when_away, rule, *budget, *recorded)
         self._nodes[state.node] = seen

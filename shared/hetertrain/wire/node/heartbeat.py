@@ -16,6 +16,8 @@ PACED_STEPS_MAX = 10
 """A period of more steps than this does not lengthen the heartbeat interval any further."""
 WINDOW_REPEAT_SECONDS = 35.0
 """Heartbeats repeat a release's window for so long; a gateway forwards them each 30 seconds."""
+SKIP_PAUSE_SECONDS = 300.0
+"""The cause of skipped batches is repeated likewise, and after further skips at most so often."""
 _NO_NUMBERS = str.maketrans("", "", "0123456789.,-")
 
 
@@ -33,14 +35,22 @@ class Heartbeat:
     _unanswered_since: float = inf
     _windows: tuple[bytes, ...] = ()
     _windows_at: float = 0.0
+    _skipped: int = 0
+    _skipped_at: float = -inf
 
     def connected(self) -> None:
-        """Start a new connection, on which the releases' windows are sent again."""
-        self._windows = ()
+        """Start a new connection, on which all that ``trimmed`` leaves out is sent again."""
+        self._windows, self._skipped, self._skipped_at = (), 0, -inf
         self.answered()
 
     def trimmed(self, state: NodeState, now: float) -> NodeState:
-        """Return the state to send: without the releases' windows, once they have been repeated."""
+        """Return the state to send: without the cause of skipped batches and the releases' windows,
+        once they have been repeated.
+        """
+        if state.skipped_batches != self._skipped and now >= self._skipped_at + SKIP_PAUSE_SECONDS:
+            self._skipped, self._skipped_at = state.skipped_batches, now
+        if state.skip_cause and now >= self._skipped_at + WINDOW_REPEAT_SECONDS:
+            state = replace(state, skip_cause="")
         windows = tuple(each.recent for each in state.releases if each.recent)
         if windows != self._windows:
             self._windows, self._windows_at = windows, now
