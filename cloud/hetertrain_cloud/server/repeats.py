@@ -13,7 +13,7 @@ from hetertrain.core.messages import Assignment
 from hetertrain_cloud.control.nodes.live import LiveFleet
 
 DELIVERY_SECONDS = 60.0
-"""A vehicle that stays connected for this long after a publication has received it."""
+"""A vehicle that stays connected for this long after a repeat has received it."""
 SCAN_SECONDS, REPEATS_PER_SCAN = 2.0, 400
 """Repeats stay far below the rate at which brokers stop storing."""
 BROADCAST_PAUSES_SECONDS = (30.0, 300.0, 3000.0)
@@ -24,6 +24,8 @@ BROADCAST_PAUSES_SECONDS = (30.0, 300.0, 3000.0)
 class _Unconfirmed:
     order: Assignment
     sent_at: float
+    is_repeated: bool = False
+    """The first publication proves nothing: a vehicle in a tunnel still counts as online."""
 
 
 class Repeats:
@@ -41,7 +43,7 @@ class Repeats:
         self._assignments[order.node] = _Unconfirmed(order, self._live.clock())
 
     def due_assignments(self) -> list[Assignment]:
-        """Return the unconfirmed assignments of vehicles that have connected since they were sent.
+        """Return the unconfirmed assignments of vehicles that were heard since they were sent.
 
         The caller publishes them unchanged, so a vehicle that has them does nothing.
         """
@@ -52,10 +54,12 @@ class Repeats:
         due: list[Assignment] = []
         for name, (connected_at, heard_at) in self._live.connections(self._assignments).items():
             each = self._assignments[name]
-            if connected_at <= each.sent_at <= heard_at - DELIVERY_SECONDS:
+            is_back = connected_at > each.sent_at
+            has_lasted = heard_at >= each.sent_at + DELIVERY_SECONDS
+            if each.is_repeated and has_lasted and not is_back:
                 del self._assignments[name]
-            elif connected_at > each.sent_at and len(due) < REPEATS_PER_SCAN:
-                each.sent_at = now
+            elif (is_back or has_lasted) and len(due) < REPEATS_PER_SCAN:
+                each.sent_at, each.is_repeated = now, True
                 due.append(each.order)
         return due
 

@@ -312,6 +312,13 @@ CATALOGUE = {
         "Whoever has that key can act as each of these vehicles. On each, stop the agent, delete "
         "`node.key`, and enrol again with a token from `hetertrain claim create --node NAME`.",
     ),
+    "batches_skipped": Entry(
+        "node",
+        "info",
+        "A vehicle that is online has skipped bad batches since its agent started.",
+        "Training continues without them. `hetertrain node show NODE` gives their number, and the "
+        "latest cause with the task's line.",
+    ),
     "state_copied": Entry(
         "job",
         "warning",

@@ -46,7 +46,9 @@ def _nodes(
 
     is_expiring = (Node.state == "active") & (Node.expires_at < now + EXPIRING)
     is_gateway = Node.role == GATEWAY_ROLE
-    damaged = (s.node for s in plane.live.states() if s.failure.startswith("package_damaged"))
+    states = plane.live.states()
+    skipping = (s.node for s in states if s.skipped_batches)
+    damaged = (s.node for s in states if s.failure.startswith("package_damaged"))
     groups: dict[str, tuple[Sequence[str], str, str]] = {
         "nodes_pending": (
             find(Node.state == "pending") if counts.by_state()["pending"] else (),
@@ -72,6 +74,11 @@ def _nodes(
             vehicles_sharing_keys(transaction),
             "vehicle has the same key as another node",
             "vehicles have the same key as another node",
+        ),
+        "batches_skipped": (
+            sorted(filter(plane.live.is_online, skipping)),
+            "vehicle has skipped bad batches",
+            "vehicles have skipped bad batches",
         ),
         "package_damaged": (
             sorted(filter(plane.live.is_online, damaged)),

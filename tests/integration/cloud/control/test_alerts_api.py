@@ -15,7 +15,7 @@ from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.training import jobs
 from hetertrain_cloud.store.history import open_store
-from tests.support.builders import make_update, refusal
+from tests.support.builders import make_state, make_update, refusal
 from tests.support.cloud.control import JOB, Bench, control_plane
 from tests.support.cloud.job_driver import LAYOUT, make_versions, start
 
@@ -157,3 +157,9 @@ def test_a_reflashed_vehicle_raises_an_alert_for_a_week(bench):
     assert "reflashed state: n0." in str(asked(bench))
     bench.clock.move(days=8)
     assert "state_copied" not in codes(bench)
+
+
+def test_skipped_batches_are_reported(bench):
+    for car, count in (("car-1", 0), ("car-2", 3)):
+        bench.plane.live.see(make_state(car, skipped_batches=count))
+    assert "1 vehicle has skipped bad batches: car-2." in str(asked(bench))

@@ -51,9 +51,12 @@ def test_an_assignment_is_repeated_on_each_trip_until_one_has_lasted(leader):
     assert leader.hear("car-1") == []
 
 
-@pytest.mark.parametrize(("bytes_up", "count"), [(10, 0), (0, 1)], ids=["stays", "restarts"])
-def test_a_vehicle_that_seemed_online_gets_a_repeat_only_if_it_was_away(leader, bytes_up, count):
-    assert len(leader.hear("car-3", after=70, bytes_up=bytes_up)) == count
+def test_a_vehicle_that_seemed_online_gets_one_repeat(leader):
+    assert [len(leader.hear("car-3", after=40, bytes_up=9)) for _ in range(6)] == [0, 1, 0, 0, 0, 0]
+
+
+def test_a_restart_without_a_last_will_is_a_new_connection(leader):
+    assert leader.hear("car-3", bytes_up=0) == [leader.first["car-3"]]
 
 
 def test_repeats_are_paced(leader, monkeypatch):
