@@ -71,6 +71,8 @@ BROKER_FAULTS = frozenset({0x80, 0x83, 0x97})
 """PUBACK reason codes that are not about rights: unspecified, implementation specific, quota."""
 CLOSING_SECONDS = 2.0
 """A connection that ends so soon after a refused subscription was closed because of it."""
+ABANDON_SECONDS = 0.5
+"""How long ``stop`` waits for a handshake or a search, which then ends by its own deadline."""
 RENEWED_POLL_SECONDS = 1.0
 
 
@@ -198,7 +200,7 @@ class Connection(threading.Thread):
         """What this connection has sent, by paho's number."""
         self._is_handing_over = False
         self._window = INFLIGHT_MAX
-        self._is_ready = self._is_answered = self._is_revoked = False
+        self._is_ready = self._is_answered = self._is_revoked = self._is_serving = False
         self._is_taken_over = self._is_aborted = self._respells_will = False
         self._backoff = Backoff(is_prompt=endpoint.is_prompt)
         self._ready_at = 0.0
@@ -257,7 +259,8 @@ class Connection(threading.Thread):
             self._stopping.wait(0.02)
         self._stopping.set()
         self._wake()
-        self.join(max(0.1, deadline - time.monotonic()))
+        left = deadline - time.monotonic()
+        self.join(max(0.1, left if self._is_serving else min(left, ABANDON_SECONDS)))
 
     def abort(self) -> None:
         """End the thread without a goodbye, as a power cut does: the broker publishes the will."""
@@ -271,7 +274,9 @@ class Connection(threading.Thread):
             while not self._stopping.is_set() and not self._is_taken_over:
                 certificate = self._certificate_stamp()
                 if self._connect():
+                    self._is_serving = True
                     self._serve()
+                    self._is_serving = self._stopping.is_set()  # Then the goodbye is still to come.
                     if self._is_ready:  # Its certificate was not why it ended.
                         certificate = self._certificate_stamp()
                 if not (self._stopping.is_set() or self._is_taken_over):

@@ -151,3 +151,16 @@ def test_an_attempt_that_was_abandoned_is_awaited_once(hosted):
             own.connect(replace(hosted, host="localhost"), shake_hands, event)
         own.hang_up()
     assert awaited == [False, True, False]
+
+
+@pytest.mark.parametrize("step", ["_shake_hands", "_search_on"])
+def test_stopping_does_not_wait_for_a_silent_broker_or_api(hosted, monkeypatch, step):
+    hangs, ends, waits = threading.Event(), threading.Event(), []
+    connection = mqtt.Connection(replace(hosted, host="localhost", port=reserve_port()), (), print)
+    monkeypatch.setattr(connection, step, lambda *_: hangs.set() or ends.wait(WAIT_SECONDS))
+    monkeypatch.setattr(connection, "join", waits.append)
+    connection.start()
+    assert hangs.wait(WAIT_SECONDS)
+    connection.stop(WAIT_SECONDS)
+    ends.set()
+    assert waits[0] <= 1
