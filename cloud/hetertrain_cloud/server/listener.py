@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 
@@ -44,6 +45,7 @@ class Listener:
         self._log = get_logger(part="control")
         self._mailbox: Mailbox[mqtt.Event] = Mailbox()
         self._returned: set[str] = set()
+        self._refused: set[str] = set()
         self.returned_orders = returned_orders
         self.num_connections = 0
         """How often the broker was reached; each time, it may have lost what it retained."""
@@ -60,6 +62,10 @@ class Listener:
     def take_returned(self) -> set[str]:
         """Return the gateways that are back since the last call, and may have missed orders."""
         return {self._returned.pop() for _ in range(len(self._returned))}
+
+    def take_refused(self) -> set[str]:
+        """Return the vehicles whose assignments the broker has refused since the last call."""
+        return {self._refused.pop() for _ in range(len(self._refused))}
 
     def run(self) -> None:
         """Take events until ``stop``.
@@ -86,6 +92,8 @@ class Listener:
                         raise TransportError(reason)
                 case mqtt.Denied(what, reason):
                     self._log.error(event.log_event, what=what, reason=reason)
+                    if found := re.fullmatch(f"publish on {topics.jobs('([^/]+)')}", what):
+                        self._refused.add(found[1])
                     if self._plane.broker_kind == "mosquitto":
                         self._connection.publish(complete_role(what))
                 case _:

@@ -45,7 +45,7 @@ class Orders:
         """By job, the number of the code that all its vehicles were sent."""
         self._cells, self._splitter = CellWatch(plane), Splitter(plane)
         self._listed: CellList | None = None
-        self._repeats = Repeats(plane.live)
+        self.repeats = Repeats(plane.live)
         self._assigned: dict[str, tuple[tuple[WantedJob, ...], tuple[bytes, ...], str]] = {}
         """What each vehicle was told last: its jobs, its releases, and through which gateway."""
         self._numbers: tuple[dict[str, int], dict[str, str]] | None = None
@@ -93,7 +93,7 @@ class Orders:
             is_new = before is None or not _is_same(before, order)
             if order.trains and job.assigned_code != self._codes.get(job.name, 0):
                 continue  # Until ``assign`` has sent it, or they would train with the old code.
-            if not self._repeats.should_broadcast(topic := topics.order(job.name), is_new=is_new):
+            if not self.repeats.should_broadcast(topic := topics.order(job.name), is_new=is_new):
                 continue
             order = signed(order, job.name, topics.CLOUD_CELL, self._sign)
             self._connection.publish((Outgoing(topic, pack(order), retain=True),))
@@ -103,7 +103,7 @@ class Orders:
         cells = self._cells.poll()
         if cells is None or self._live.broker_error:
             return
-        if self._repeats.should_broadcast(topics.CELLS, is_new=cells != self._listed):
+        if self.repeats.should_broadcast(topics.CELLS, is_new=cells != self._listed):
             frame = pack(signed(cells, "", "", self._sign))
             self._connection.publish((Outgoing(topics.CELLS, frame, retain=True),))
             self._listed = cells
@@ -161,11 +161,11 @@ class Orders:
                 order = Assignment(node=name, number=number, jobs=jobs_of, releases=releases_of)
                 order = signed(order, "", "", self._sign)
                 self._publish(order, gateway)
-                self._repeats.add_assignment(order)
+                self.repeats.add_assignment(order)
                 assigned[name] = wanted[name]
         self._numbers, self._change = (numbers, gateways), change
         self._codes = {job.name: job.assigned_code for job in jobs}
-        for order in self._repeats.due_assignments():
+        for order in self.repeats.due_assignments():
             if order.node in self._splitter.vehicles:  # It has not been revoked since.
                 self._publish(order, gateways.get(order.node, ""))
 

@@ -7,6 +7,7 @@ delivery is inferred from heartbeats, which works with agents of every version.
 
 from __future__ import annotations
 
+from collections.abc import Set
 from dataclasses import dataclass
 
 from hetertrain.core.messages import Assignment
@@ -41,6 +42,12 @@ class Repeats:
     def add_assignment(self, order: Assignment) -> None:
         """Note that a signed assignment was published, which replaces the vehicle's last one."""
         self._assignments[order.node] = _Unconfirmed(order, self._live.clock())
+
+    def note_refused(self, nodes: Set[str]) -> None:
+        """Note that the broker has refused these vehicles' assignments, and so delivered none."""
+        for node in nodes:
+            if each := self._assignments.get(node):
+                each.is_repeated = False
 
     def due_assignments(self) -> list[Assignment]:
         """Return the unconfirmed assignments of vehicles that were heard since they were sent.

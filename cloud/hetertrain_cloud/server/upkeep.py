@@ -193,6 +193,7 @@ class Reconciler:
             self._num_losses = num_losses
             self.orders.forget()
         self.orders.forget_cells(self._listener.take_returned())
+        self.orders.repeats.note_refused(self._listener.take_refused())
         nodes, jobs = self._listener.returned_orders.catch_up()
         self.orders.forget_nodes(nodes)
         self.orders.forget_jobs(jobs)

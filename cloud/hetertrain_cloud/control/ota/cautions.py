@@ -200,8 +200,8 @@ def _left_out(transaction: Transaction, release: Release) -> list[str]:
     if not (num := len(nodes & reached)):
         return []
     return [
-        f"the model does not cover {num:,} of its {many(len(reached), 'vehicle')}, which the job "
-        "has excluded or exempted, and may be far worse there. --to limits a release by label"
+        f"the model does not cover {num:,} of its {many(len(reached), 'vehicle')}, which were "
+        "deliberately left out of its job, and may be far worse there. --to limits a release by label"
     ]
 
 

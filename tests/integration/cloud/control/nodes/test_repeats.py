@@ -4,9 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.server import repeats
+from hetertrain_cloud.server.listener import Listener
 from hetertrain_cloud.server.orders import Orders
 from tests.support.builders import make_state
 from tests.support.cloud.control import JOB, enrol
@@ -57,6 +59,16 @@ def test_a_vehicle_that_seemed_online_gets_one_repeat(leader):
 
 def test_a_restart_without_a_last_will_is_a_new_connection(leader):
     assert leader.hear("car-3", bytes_up=0) == [leader.first["car-3"]]
+
+
+def test_a_repeat_that_the_broker_refuses_does_not_count(bench, leader):
+    assert leader.hear("car-1")
+    listener = Listener(bench.plane, SimpleNamespace(publish=len), None, None, None)
+    listener.put(mqtt.Denied(f"publish on {topics.jobs('car-1')}", "Quota exceeded"))
+    listener.stop()
+    listener.run()
+    leader.orders.repeats.note_refused(listener.take_refused())
+    assert [len(leader.hear("car-1", after=seconds)) for seconds in (5, 70, 70)] == [0, 1, 0]
 
 
 def test_repeats_are_paced(leader, monkeypatch):
