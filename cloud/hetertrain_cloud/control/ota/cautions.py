@@ -201,7 +201,8 @@ def _left_out(transaction: Transaction, release: Release) -> list[str]:
         return []
     return [
         f"the model does not cover {num:,} of its {many(len(reached), 'vehicle')}, which were "
-        "deliberately left out of its job, and may be far worse there. --to limits a release by label"
+        "deliberately left out of its job, and may be far worse there. "
+        "--to limits a release by label"
     ]
 
 
