@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
+from unittest.mock import Mock
 
-from hetertrain.transport import mqtt
 from hetertrain_vehicle.link import LOOK_SECONDS, RETURN_SECONDS, VehicleLink
 
 NUM_VEHICLES = 200
@@ -12,9 +12,9 @@ SPREAD_SECONDS = 100.0
 
 
 def link() -> VehicleLink:
-    """One whose connections find nobody; none is made here but by who listens."""
-    endpoint = mqtt.Endpoint(host="127.0.0.1", port=1, client_id="n0")
-    made = VehicleLink(lambda put, _: mqtt.Connection(endpoint, (), put), lambda _: None)
+    """Its connections never dial, because a dialer's deadlines are in real time."""
+    connection = Mock(["start", "stop"], bytes_up=0, bytes_down=0)
+    made = VehicleLink(lambda *_: connection, lambda _: None)
     made.return_within(SPREAD_SECONDS)
     return made
 

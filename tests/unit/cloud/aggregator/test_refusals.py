@@ -158,7 +158,7 @@ def test_every_reason_is_explained() -> None:
     }
     assert {"frame_signature", "frame_chunk"} <= frames
     frames |= {"frame_unsigned", "frame_results"}  # The job's evaluation refuses these.
-    assert {f"frame_{OUTDATED.reason}"} | frames | set(Reason) == set(EXPLANATIONS)
+    assert {f"frame_{OUTDATED.reason}", "state_copied"} | frames | set(Reason) == set(EXPLANATIONS)
 
 
 class Wire:
