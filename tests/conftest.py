@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from hetertrain.startup import large_imports
+from hetertrain.startup import fork_by_default, large_imports
 from tests.support.marks import SLOW_FILE
 
 pytest_plugins = [
@@ -27,6 +27,9 @@ settings.load_profile("any speed")
 
 # A shell's background commands ignore Ctrl-C, and so would the programs that tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Loading a task does this, but many tests pass theirs as objects.
+fork_by_default()
 
 # Vehicles that trained without a pause would keep the processor from all that tests wait for.
 os.environ["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.04"

@@ -168,7 +168,7 @@ def test_a_release_warns_of_the_excluded_vehicles_that_it_reaches(fleet, labels,
     fleet.client.post(f"{JOB}/exclude", json={"nodes": CARS[1:]})
     fleet.hear(TRAINS, FAILS, DECLINES)
     release = fleet.client.post(PATH, json={"job": "fleet", "labels": labels}).json()
-    assert ("excluded" in str(release["warnings"])) == warns
+    assert ("deliberately left out" in str(release["warnings"])) == warns
 
 
 def test_a_loop_that_ends_normally_has_not_failed():
