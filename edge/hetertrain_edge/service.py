@@ -336,7 +336,7 @@ class EdgeService:
         self._status_at = 0.0
 
     def _hear_north(self, event: mqtt.Event) -> None:
-        """Queue an event. A cell on the cloud's broker goes wherever that is found."""
+        """Queue an event. A cell that uses the cloud's broker follows it when it moves."""
         is_found = isinstance(event, mqtt.Connected) and self._north.search is not None
         if is_found and not self._settings.has_own_broker:
             self._south.move_to(self._settings.south(self._north.endpoint, None))

@@ -20,7 +20,7 @@ from hetertrain.text import without_middle
 CAUSES_MAX, TEXT_CHARACTERS_MAX = 8, 300
 PLACE_CHARACTERS_MAX = 64
 _FROM_WORKER = re.compile(r"Caught (\w+) in [^\n]*\nOriginal Traceback")
-"""A ``DataLoader`` raises its worker's error anew, with the traceback as its message."""
+"""A ``DataLoader`` re-raises its worker's error, with the traceback as its message."""
 _FRAME = re.compile(r'^  File "(.+)", line (\d+), in .*(?:\n    .*)*', re.MULTILINE)
 _INSTALLATIONS = frozenset(("site-packages", "dist-packages"))
 _NETWORK = {"socket", "ssl", "http", "urllib3", "httpx", "httpx2", "requests", "huggingface_hub"}

@@ -118,7 +118,7 @@ class Ledger:
         eligible, silent = counts.total(), counts.pop("", 0)
         if not job.trains:  # The split of the fleet has changed since.
             counts["elsewhere"] = min(tally_of(job).elsewhere, silent)
-        # Without the broker, nobody knows who is starting.
+        # Starting vehicles are found by their heartbeats, so a broker outage blocks stop_when.
         is_running = job.trains and not self._live.broker_error
         return Tally(eligible=eligible, causes=causes_of(lost), is_running=is_running, **counts)
 

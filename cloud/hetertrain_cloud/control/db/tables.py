@@ -390,7 +390,7 @@ class Job(Table):
     parent: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """The ``control.ota.lineage.Parent`` that its model began from; None: no known release."""
     tally: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
-    """Its ``control.coverage.tally.Tally``; None: it has not run since these are kept."""
+    """Its ``control.coverage.tally.Tally``; None: its vehicles were never counted."""
 
     @property
     def trains(self) -> bool:

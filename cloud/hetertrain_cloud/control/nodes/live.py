@@ -238,7 +238,7 @@ class LiveFleet:
         if state.label:
             self._labels[state.node] = state.label
         if state.is_online:
-            # An agent that restarts quickly may leave no last will, but it counts its bytes anew.
+            # A quick restart may publish no last will, but it resets the agent's byte counter.
             has_restarted = before is not None and state.bytes_up < before.state.bytes_up
             if has_restarted or state.node not in self._online:
                 self._online[state.node] = self.clock()
