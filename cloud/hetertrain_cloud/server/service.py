@@ -80,6 +80,11 @@ class _Server(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         self._on_shutdown()
+        # A closed connection stays listed until its peer ends TLS. If it is a WebSocket that the
+        # browser closed, uvicorn would close it again, and the error would abort the shutdown.
+        for connection in self.server_state.connections:
+            if connection.transport.is_closing():
+                connection.shutdown = lambda: None  # type: ignore[method-assign]
         await super().shutdown(sockets)
 
 
