@@ -7,13 +7,14 @@ models with 5,000 to 11 million values.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, replace
 from math import inf
 
 from hetertrain.codec.planes import MODEL_VALUES_MIN
 from hetertrain.core.pacing.budget import CANDIDATES
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.text import many
+from hetertrain.text import size as size_text
 from hetertrain.wire.node.heartbeat import PACED_SECONDS_MAX
 from hetertrain_cloud.forecast.activity import RULES, Day, Learner, Prices, Projection, Workload
 from hetertrain_cloud.forecast.presence import Presence
@@ -78,6 +79,20 @@ class Costs:
     trains_continuously: bool
     may_be_held: bool = False
     """Whether the job's ``megabytes_per_month`` binds anywhere in the range."""
+    package_bytes: int = 0
+
+    def with_package(self, num_bytes: int) -> Costs:
+        """Add the download of a package, of this compressed size, to the first month."""
+        first = Span(*(each + num_bytes / 1e6 for each in astuple(self.first_megabytes)))
+        return replace(self, first_megabytes=first, package_bytes=num_bytes)
+
+    @property
+    def package_text(self) -> str:
+        """A sentence that says which downloads are counted."""
+        if not self.package_bytes:
+            return "Packages and releases come on top."
+        package = size_text(self.package_bytes)
+        return f"The first month includes the package ({package} compressed), but no release."
 
     @property
     def traffic_text(self) -> str:

@@ -15,12 +15,13 @@ from hetertrain.cli.progress import working
 from hetertrain.config import read_text, read_toml
 from hetertrain.core.rules.eligibility import RULES_MAX
 from hetertrain.errors import SettingsError, TaskError
-from hetertrain.ota.package_outline import FORMAT_NEED
+from hetertrain.ota.package_outline import BUNDLE_NEED, FORMAT_NEED
 from hetertrain.text import printable, size, suggestion
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.control.db.json_values import TOO_DEEP, first_unfit
+from hetertrain_cloud.operator.library_report import library_lines
 from hetertrain_cloud.operator.scaling import scaling_parameters
-from hetertrain_cloud.operator.task_package import prepare
+from hetertrain_cloud.operator.task_package import Prepared, prepare
 from hetertrain_cloud.operator.traffic import count_values, traffic_lines
 
 POLL_SECONDS = 1.0
@@ -87,26 +88,30 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
             "Leave out --start: vehicles record from now on. When they have driven enough, run "
             f"hetertrain job start {a.name}"
         )
-    num_values = _add_code(client, a, specification)
+    num_values, made = _add_code(client, a, specification)
     job = client.post("/jobs", {"name": a.name, "specification": specification})
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
-    sys.stderr.writelines(f"{line}\n" for line in traffic_lines(job, num_values))
+    traffic = traffic_lines(job, num_values, made.download_bytes if made else 0)
+    sys.stderr.writelines(f"{line}\n" for line in traffic)
     if starts_privately and job.get("record") and job["wanted"] != "running":
         raise SettingsError(
             f"{a.name} was created but not started: a private job would spend its budget on "
             "vehicles that have recorded nothing yet. If they have logs, or when they have driven "
             f"enough, run hetertrain job start {a.name}"
         )
-    return client.post(url_path("jobs", a.name, "start")) if a.start else job
+    job = client.post(url_path("jobs", a.name, "start")) if a.start else job
+    if made and made.declares_libraries:
+        sys.stderr.writelines(f"{line}\n" for line in library_lines(client, job))
+    return job
 
 
 def _add_code(
     client: Any, a: argparse.Namespace, specification: Any, from_cloud: Collection[str] = ()
-) -> int | None:
+) -> tuple[int | None, Prepared | None]:
     """Check and upload the task and the initial model of the command line, and name them in a
-    specification. Return the number of the model's values, or None if neither was given.
+    specification. Return the number of the model's values and the task, each None if not given.
     """
-    num_values = None
+    num_values, made = None, None
     given, source = specification["parameters"], getattr(a, "scaling", None)
     given |= scaling_parameters(source, given, client)
     if a.initial_model is not None and not a.initial_model.is_file():
@@ -135,7 +140,7 @@ def _add_code(
             from_cloud=from_cloud,
         ) as made:
             num_values = count_values(made.initial_model)
-            _set_format_need(specification, is_needed=not made.suits_older_agents)
+            _set_format_need(specification, made.format_need)
             if is_private:
                 _check_private_metric(specification, made.metrics)
             _check_release_metrics(specification, made.metrics, is_private=is_private)
@@ -145,7 +150,7 @@ def _add_code(
                 "initial_model": _upload(client, made.initial_model, "initial model"),
             }
         specification.setdefault("evaluate_on_nodes", specification.get("privacy") is None)
-    return num_values
+    return num_values, made
 
 
 def _upload(client: Any, file: Path, what: str) -> Any:
@@ -153,13 +158,15 @@ def _upload(client: Any, file: Path, what: str) -> Any:
         return client.upload(file)
 
 
-def _set_format_need(specification: Any, *, is_needed: bool) -> None:
+def _set_format_need(specification: Any, need: str) -> None:
     """Have older agents decline a package that they could not use, before they download it."""
     needs = specification.get("needs", [])
-    if isinstance(needs, list) and is_needed != (FORMAT_NEED in needs):
-        if is_needed and len(needs) >= RULES_MAX:
-            raise SettingsError(f"this package adds {FORMAT_NEED!r} to needs: leave out one rule")
-        specification["needs"] = [n for n in needs if n != FORMAT_NEED] + [FORMAT_NEED] * is_needed
+    if isinstance(needs, list) and need not in needs:
+        own = [each for each in needs if each not in (FORMAT_NEED, BUNDLE_NEED)]
+        if need and len(own) >= RULES_MAX:
+            raise SettingsError(f"this package adds {need!r} to needs: leave out one rule")
+        if need or own != needs:
+            specification["needs"] = [*own, need] if need else own
 
 
 def _check_initial_model(file: Path, *, has_task: bool) -> None:
@@ -231,8 +238,8 @@ def change_job(client: Any, a: argparse.Namespace) -> Any:
             raise SettingsError("a private job's plan is bound to its model: create another job")
     if a.task is not None and not before.get("package") and "evaluate_on_nodes" not in given:
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
-    if FORMAT_NEED in before.get("needs", ()):
-        _set_format_need(wanted, is_needed=True)  # A file's rules replace only the user's own.
+    for need in sorted({FORMAT_NEED, BUNDLE_NEED}.intersection(before.get("needs", ()))):
+        _set_format_need(wanted, need)  # A file's rules replace only the user's own.
     _add_code(client, a, wanted, sorted(before["parameters"].keys() - given["parameters"].keys()))
     # Checking code takes a while, in which others may have changed other options.
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterable, Iterator
 
 from hetertrain.ota.lifecycle import OFFERED, Phase
-from hetertrain.text import printable
+from hetertrain.text import many, printable
 from hetertrain_cloud.control.db.origin import json_of, origin_of
 from hetertrain_cloud.operator.calls import Row, print_json, show
 from hetertrain_cloud.operator.release_terms import Terms
@@ -66,7 +66,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
     if job["version"] or job.get("dropouts"):
         yield "Coverage", coverage_text(job.get("coverage"))
     for cause in job.get("dropouts", ()):
-        yield cause["kind"].capitalize(), cause["text"]
+        yield cause["kind"].capitalize(), f"{cause['text']} ({many(cause['vehicles'], 'vehicle')})"
     yield from _worsening(job, state)
     for outlier in job.get("outliers", ()):
         yield "Differs", _outlier_text(outlier)

@@ -14,10 +14,12 @@ from typing import Any
 from hetertrain.cli.progress import working
 from hetertrain.errors import SettingsError, TaskError, install_advice
 from hetertrain.logs.signal_task import dbc_files_in
+from hetertrain.ota.compression import compressed_sizes
 from hetertrain.ota.hub_files import check_no_token
-from hetertrain.ota.package_outline import OLDER_BYTES_MAX
+from hetertrain.ota.package_outline import BUNDLE_NEED, FORMAT_NEED, OLDER_BYTES_MAX
 from hetertrain.ota.packages import files_of, import_root, locate, unpack_archive, write_package
 from hetertrain.ota.rehearsal import Rehearsal, fetch_hub_files, rehearse
+from hetertrain.ota.requirements import declared_libraries
 from hetertrain.ota.task_bases import is_signal_task
 from hetertrain.ota.task_imports import needed_libraries
 from hetertrain.ota.task_process import INITIAL_MODEL
@@ -38,7 +40,11 @@ class Prepared:
     initial_model: Path
     metrics: tuple[str, ...] | None = None
     """As in ``Rehearsed``."""
-    suits_older_agents: bool = True
+    format_need: str = ""
+    """The rule that keeps out the agents that are too old for the package; empty: none is."""
+    download_bytes: int = 0
+    """About what the package costs a vehicle, compressed."""
+    declares_libraries: bool = False
 
     @property
     def package(self) -> bytes:
@@ -77,7 +83,8 @@ def prepare(
         )
     source, module, class_name = locate(reference)
     files, signer = files_of(source), Keys.here().signer(publisher)
-    libraries = needed_libraries(files, module, class_name)
+    imported = needed_libraries(files, module, class_name)
+    libraries = declared_libraries(source).model_copy(update={"libraries": imported})
     _check_folder(source, module, files, sample)
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
@@ -115,7 +122,16 @@ def prepare(
         if not exports:
             sys.stderr.write("warning: the export was not checked, so a release may fail\n")
         suits_older = not fetched and package.stat().st_size <= OLDER_BYTES_MAX
-        yield Prepared(found.task, package, scratch / INITIAL_MODEL, found.metrics, suits_older)
+        has_folders = any(each.folder for each in libraries.bundled)
+        yield Prepared(
+            found.task,
+            package,
+            scratch / INITIAL_MODEL,
+            found.metrics,
+            format_need=BUNDLE_NEED if has_folders else "" if suits_older else FORMAT_NEED,
+            download_bytes=sum(compressed_sizes([package])),
+            declares_libraries=bool(libraries.requirements or libraries.bundled),
+        )
 
 
 def _warn_without_sandbox() -> None:

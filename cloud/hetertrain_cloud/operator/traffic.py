@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.errors import SettingsError
+from hetertrain.text import size as size_text
 
 
 def count_values(initial_model: Path) -> int:
@@ -19,12 +20,13 @@ def count_values(initial_model: Path) -> int:
         return sum(prod(opened.get_slice(name).get_shape()) for name in names)
 
 
-def traffic_lines(job: Mapping[str, Any], size: int | None) -> list[str]:
+def traffic_lines(job: Mapping[str, Any], size: int | None, package_bytes: int = 0) -> list[str]:
     """Say what a new job's traffic will be, or why that is not known.
 
     Args:
         job: as the control plane shows it.
         size: the number of values that the fleet shares, or None if only the cloud knows it.
+        package_bytes: the compressed size of its package, or 0 if that is not known.
     """
     # Too slow to import for --help.
     from pydantic import ValidationError
@@ -45,14 +47,17 @@ def traffic_lines(job: Mapping[str, Any], size: int | None) -> list[str]:
     except ValidationError:  # The job exists, so its cloud is newer than this command.
         return ["traffic: not estimated for options that this version does not know"]
     try:
-        costs = estimate(Workload(vehicles=vehicles, size=size, options=options))
+        work = Workload(vehicles=vehicles, size=size, options=options)
+        costs = estimate(work).with_package(package_bytes)
     except SettingsError as error:
         return [f"traffic: {error}"]
-    month = costs.traffic_text
+    month = f"{costs.traffic_text} {costs.package_text}"
     if options.max_versions is not None:
         month = f"The job ends at version {options.max_versions:,}, so no month is estimated."
+        if package_bytes:
+            month += f" Its package costs each vehicle {size_text(package_bytes)}."
     return [
-        f"traffic: {month} Packages and releases come on top. {costs.budget_text}",
+        f"traffic: {month} {costs.budget_text}",
         f"traffic: {costs.continuous_text} These figures assume a second a step; hetertrain try "
         "forecasts your task, for any fleet.",
     ]

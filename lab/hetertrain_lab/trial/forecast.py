@@ -6,13 +6,17 @@ days come from ``duration``.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from math import inf
+from pathlib import Path
 from statistics import fmean
 
 from hetertrain.cli.progress import working
 from hetertrain.core.messages import Need
-from hetertrain.errors import HetertrainError
+from hetertrain.errors import HetertrainError, TaskError
+from hetertrain.ota.compression import compressed_sizes
+from hetertrain.ota.packages import files_of
 from hetertrain.text import duration
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import Costs, estimate, rounded
@@ -44,6 +48,7 @@ class Forecast:
             "later_month_megabytes": asdict(costs.later_megabytes),
             "cloud_first_month_megabytes": asdict(costs.first_megabytes.times(work.vehicles)),
             "cloud_later_month_megabytes": asdict(costs.later_megabytes.times(work.vehicles)),
+            "package_megabytes": costs.package_bytes / 1e6,
             "cpu_minutes_a_day": asdict(costs.cpu_minutes),
             "days_to_95_percent": None if days is None else asdict(days),
             "level": self.duration.level,
@@ -63,7 +68,7 @@ class Forecast:
             f"Traffic and CPU time are projected from the job's rules, for {work.size:,} shared "
             f"values and {duration(work.step_seconds)} a step. The {self.num_simulated} simulated "
             f"vehicles have {work.examples:,} examples on average, and each vehicle {data}. "
-            "Traffic counts both directions and evaluations, but no package or release."
+            f"Traffic counts both directions and evaluations. {costs.package_text}"
         )
         continuous = (costs.continuous_text,) * costs.trains_continuously
         return (*continuous, costs.budget_text, projected, self.duration.basis)
@@ -108,6 +113,10 @@ def forecast(run: FleetRun, vehicles: int) -> Forecast:
             costs = estimate(work, seed)
             reason = f"The days are not known, because the task failed as its data grew: {error}"
             found = Duration(None, reason)
+    # A task that is installed, or cannot be packed, has no package.
+    with suppress(OSError, TaskError):
+        files = files_of(Path(run.probe.settings.task.partition(":")[0]).resolve())
+        costs = costs.with_package(sum(compressed_sizes(files.values())))
     return Forecast(costs, found, run.headline.name, len(run.probe.nodes))
 
 

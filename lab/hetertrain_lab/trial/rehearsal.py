@@ -15,11 +15,23 @@ from hetertrain.errors import TaskError
 from hetertrain.ota.hub_files import FLAG
 from hetertrain.ota.packages import files_of, import_root, locate, unpack_archive, write_archive
 from hetertrain.ota.rehearsal import PASS_FOLDER, Rehearsal, Rehearsed, fetch_hub_files, rehearse
+from hetertrain.ota.requirements import declared_libraries
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain.task import Node
 from hetertrain.text import printable
 
 REFUSED = "job create would refuse this task"
+
+
+def library_warnings(reference: str) -> list[str]:
+    """Check a task's libraries before it is imported, which would fail less clearly."""
+    try:
+        if (source := Path(reference.partition(":")[0])).exists():
+            declared_libraries(source.resolve())
+    except (OSError, TaskError) as error:
+        sys.stderr.write(f"warning: {REFUSED}: {printable(str(error))}\n")
+        return [f"{REFUSED}: {error}"]
+    return []
 
 
 def rehearsal_warnings(
@@ -76,7 +88,7 @@ def _in_sandbox(plan: Rehearsal, folder: Path, original: Path | None) -> Rehears
         found = _packaged(plan, folder, {})
         source, module, class_name = locate(plan.task)
         outside = replace(plan, task=f"{module}:{class_name}", code=import_root(source))
-        if FLAG in found.failure and (fetched := fetch_hub_files(outside)):
+        if FLAG in found.failure and (fetched := fetch_hub_files(replace(outside, source=source))):
             found = _packaged(plan, folder / "with-hub-files", fetched)
             advice = f"the task loads files from a hub: give {FLAG} and --sample to job create"
             found = replace(found, warnings=(advice, *found.warnings))

@@ -57,7 +57,7 @@ from hetertrain_lab.trial.fleet import FLEET, FleetRun, fleet_report, references
 from hetertrain_lab.trial.forecast import forecast
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
 from hetertrain_lab.trial.probe import Probe, probe_task
-from hetertrain_lab.trial.rehearsal import rehearsal_warnings
+from hetertrain_lab.trial.rehearsal import library_warnings, rehearsal_warnings
 from hetertrain_lab.trial.settings import TrialSettings, check_settings
 from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
 
@@ -118,6 +118,7 @@ def _run_on(
     console = Console(quiet=settings.is_quiet)
     if data.summary:
         console.print(data.summary, markup=False)
+    warnings = library_warnings(settings.task)
     if settings.compare:
         comparison, best = compare_values(settings, data, partial(_plan, console=console))
         if best is None:
@@ -126,10 +127,10 @@ def _run_on(
             kind = TrainError if has_run else TaskError
             raise kind(f"no value has trained: {'; '.join(comparison.reasons)}")
         return _conclude(
-            best, data, [*_rehearse(best.probe, data), *skipped()], console, comparison
+            best, data, [*warnings, *_rehearse(best.probe, data), *skipped()], console, comparison
         )
     probe = probe_task(settings, data)
-    warnings = _rehearse(probe, data)
+    warnings += _rehearse(probe, data)
     if privacy is None:
         run = run_fleet(probe, _plan([probe], console))
         return _conclude(run, data, [*warnings, *skipped()], console)

@@ -7,12 +7,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import filterfalse
 from pathlib import Path
 
 from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.errors import FrameError
 from hetertrain.logging import Logger
+from hetertrain.ota.compression import decompress
 from hetertrain.ota.package_reuse import PackageReuse
 from hetertrain.storage.files import sha256_of, sync
 from hetertrain.storage.store import Store
@@ -146,6 +148,8 @@ class Downloads:
         else:
             most = self._prepare(download)
             asked = download.request(state.node, uplink.tier, uplink.packet_bytes_max, now, most)
+            # The files of a release are packed already.
+            asked = replace(asked, accepts_zstd=download.file not in self._expected)
         return (Outgoing(topics.files(state.node, state.cell), pack(asked)),)
 
     def _prepare(self, download: Download) -> int:
@@ -174,7 +178,7 @@ class Downloads:
         if not carries(frame, FileChunk):
             return False
         try:
-            chunk = unpack_as(FileChunk, frame)
+            chunk = decompress(unpack_as(FileChunk, frame))
         except FrameError as error:
             self._log.warning("frame_refused", reason=error.reason, detail=str(error))
             return True

@@ -11,6 +11,7 @@ from pathlib import Path
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.errors import FrameError, StoreError
 from hetertrain.logging import Logger, silent_logger
+from hetertrain.ota.compression import compress
 from hetertrain.storage.stored_files import StoredFile
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
@@ -88,7 +89,7 @@ class FileServer:
         except StoreError as error:
             self._log.error("file_not_served", file=asked.file, error=str(error))
             return []
-        return [
+        chunks = [
             FileChunk(
                 file=asked.file,
                 start=asked.start + start,
@@ -97,3 +98,4 @@ class FileServer:
             )
             for start in range(0, len(content), asked.chunk_bytes)
         ]
+        return list(map(compress, chunks)) if asked.accepts_zstd else chunks

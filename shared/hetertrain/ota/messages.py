@@ -43,7 +43,9 @@ class TaskPackage(Message):
     hexadecimal."""
     payload: Payload = field(default=b"", repr=False)
     """An uncompressed ZIP archive of Python code. The first entry may be
-    ``.hetertrain/outline.json``, with ``libraries`` (the modules that the task needs) and
+    ``.hetertrain/outline.json``, with ``libraries`` (the modules that the task needs),
+    ``requirements`` (as in PEP 508), ``bundled`` (the versions and wheel tags of its own
+    libraries), ``compressed`` (the bytes that travel for each MiB) and
     ``large_files`` (sizes by SHA-256). ``.hetertrain/huggingface`` and ``.hetertrain/torch`` are
     the task's ``HF_HUB_CACHE`` and ``TORCH_HOME``."""
     frame: Payload = field(default=b"", init=False, compare=False, repr=False)

@@ -13,26 +13,61 @@ from typing import Annotated
 from pydantic import BaseModel, Field, NonNegativeInt, ValidationError
 
 from hetertrain.core.frames import HEAD, HEADER_BYTES_MAX, carries
+from hetertrain.ota.compression import SECTION_BYTES
 from hetertrain.ota.messages import TaskPackage
 from hetertrain.ota.package_reuse import ENTRY
 from hetertrain.wire.files import FileName
 
 OUTLINE = ".hetertrain/outline.json"
 OUTLINE_BYTES_MAX = 1 << 19
-FORMAT_FACT, FORMAT = "package_format", 2
-FORMAT_NEED = f"{FORMAT_FACT} >= {FORMAT}"
+FORMAT_FACT, FORMAT = "package_format", 3
+FORMAT_NEED = f"{FORMAT_FACT} >= 2"
 """Makes older agents decline a job whose package has hub files or exceeds ``OLDER_BYTES_MAX``."""
+BUNDLE_NEED = f"{FORMAT_FACT} >= 3"
+"""Does the same for a package with a folder of libraries for one architecture."""
 OLDER_BYTES_MAX = 64 << 20
 
 
-class Outline(BaseModel, frozen=True):
-    """The content of the entry ``OUTLINE``. A package without it has the defaults."""
+class Distribution(BaseModel, frozen=True):
+    """A library, as its metadata describe it."""
+
+    name: str
+    version: str
+    python: str = ""
+    """The versions of Python that it supports."""
+    tags: tuple[str, ...] = ()
+    """Its wheel's compatibility tags, of which a machine must support one."""
+    extras: tuple[str, ...] = ()
+    optional: tuple[str, ...] = ()
+    """The requirements of its extras."""
+    folder: str = ""
+    """The bundle for one architecture that has it; empty: every machine imports it."""
+
+
+class Libraries(BaseModel, frozen=True):
+    """The libraries that a task needs, and those that its package has."""
 
     # A counted repetition of Unicode's \w would compile to 12 MiB in every agent.
     libraries: tuple[Annotated[str, Field(pattern=r"^\w+$", max_length=128)], ...] = ()
     """The top-level modules without which the task cannot train."""
+    requirements: tuple[str, ...] = ()
+    """As in PEP 508."""
+    bundled: tuple[Distribution, ...] = ()
+
+
+class Outline(Libraries, frozen=True):
+    """The content of the entry ``OUTLINE``. A package without it has the defaults."""
+
     large_files: dict[FileName, NonNegativeInt] = Field(default_factory=dict)
     """The sizes, by SHA-256, of the files that a vehicle may have from another package."""
+    compressed: tuple[Annotated[int, Field(ge=0, le=2 * SECTION_BYTES)], ...] = ()
+    """About how many bytes travel for each MiB of the files; empty: as many as they have."""
+
+    def travelling_share(self, rest_bytes: int) -> float:
+        """Estimate the share of the package's last ``rest_bytes`` that compression leaves."""
+        # The last section is a partial one, so the rest may reach into one more.
+        sections = self.compressed[-(rest_bytes // SECTION_BYTES + 2) :]
+        return min(sum(sections) / max(rest_bytes, 1), 1.0) if sections else 1.0
 
 
 def read_outline(part: Path) -> tuple[int, Outline] | None:

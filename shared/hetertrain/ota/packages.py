@@ -29,8 +29,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.core.frames import header_bytes, pack, pack_stream_head, read_head, unpack_as
 from hetertrain.errors import CredentialError, FrameError, TaskError
+from hetertrain.ota.compression import SECTION_BYTES, compressed_sizes
 from hetertrain.ota.messages import Publishers, Release, TaskPackage
-from hetertrain.ota.package_outline import OUTLINE, Outline
+from hetertrain.ota.package_outline import OUTLINE, OUTLINE_BYTES_MAX, Libraries, Outline
 from hetertrain.ota.task_imports import imported_files
 from hetertrain.ota.ways import BASE_BYTES_MIN
 from hetertrain.storage.files import sha256_of, sync, write_whole
@@ -133,7 +134,7 @@ def archive(source: Path) -> bytes:
 
 
 def write_archive(
-    target: IO[bytes], files: Mapping[str, Path], libraries: tuple[str, ...] = ()
+    target: IO[bytes], files: Mapping[str, Path], libraries: Libraries | None = None
 ) -> None:
     """Archive files by name, behind an outline if that has anything to say.
 
@@ -145,9 +146,13 @@ def write_archive(
         _check_sizes("the package", sizes)
         large = {sha256_of(files[n]): size for n, size in sizes.items() if size >= BASE_BYTES_MIN}
         large.pop("", None)  # An unreadable file is reported below.
+        compressed = compressed_sizes(files.values()) if sum(sizes.values()) > SECTION_BYTES else ()
+        described = Outline(**dict(libraries or ()), large_files=large, compressed=compressed)
+        outline = described.model_dump_json(exclude_defaults=True).encode()
+        if len(outline) > OUTLINE_BYTES_MAX:
+            raise TaskError("the package names too many libraries: keep those that the task needs")
         with zipfile.ZipFile(target, "w", zipfile.ZIP_STORED) as made:
-            if libraries or large:
-                outline = Outline(libraries=libraries, large_files=large).model_dump_json().encode()
+            if described != Outline():
                 _check_sizes("the package", sizes | {OUTLINE: len(outline)})
                 made.writestr(zipfile.ZipInfo(OUTLINE, _EPOCH), outline)
             for name, path in files.items():
@@ -265,7 +270,7 @@ def publish(
 def write_package(
     path: Path,
     files: Mapping[str, Path],
-    libraries: tuple[str, ...],
+    libraries: Libraries,
     signer: tuple[str, ec.EllipticCurvePrivateKey, bytes],
 ) -> None:
     """Archive and sign files without holding them in memory; ``signer`` is as in ``publish``.

@@ -15,6 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from hetertrain.bundles import own_bundle
 from hetertrain.errors import TaskError
 from hetertrain.ota import hub_files, stages
 from hetertrain.ota.sandbox import Sandbox
@@ -154,7 +155,8 @@ def fetch_hub_files(
     log = plan.scratch.absolute() / "hub-files"
     question = _question(plan) | {"hub_log": str(log)}
     if plan.code is not None:
-        question["path"] = [str(plan.code.absolute())]
+        bundle = (plan.source or plan.code) / own_bundle()
+        question["path"] = [str(plan.code.absolute()), str(bundle.absolute())]
     outcome = stages.run(None, PROGRAM, question, on_stage, FETCH_SECONDS)
     if outcome.failure:
         cause = outcome.failure.replace(NO_NETWORK, _NO_HUB)[:FAILURE_CHARACTERS_MAX]

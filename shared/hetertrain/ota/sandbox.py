@@ -29,6 +29,7 @@ from itertools import islice
 from pathlib import Path
 
 from hetertrain import hardware
+from hetertrain.bundles import import_path
 from hetertrain.errors import PlatformError, TaskError
 from hetertrain.ota import hub_files, seccomp
 from hetertrain.systems import require_linux, system_name
@@ -140,7 +141,7 @@ class Sandbox:
         _restrict_files(libc, reads, writes)
         seccomp.restrict_calls(libc, _landlock_abi(), connects=self.connects)
         # Only now: a package's module may have the name of one that is imported above.
-        sys.path[:0] = map(str, code)
+        sys.path[:0] = import_path(code[0]) if code else ()
 
 
 def imitate(code: Path, scratch: Path) -> None:
@@ -150,7 +151,7 @@ def imitate(code: Path, scratch: Path) -> None:
     """
     _move_into(scratch)
     hub_files.use_packaged(code)
-    sys.path.insert(0, str(code))
+    sys.path[:0] = import_path(code)
 
 
 def python_command(sandbox: Sandbox | None, module: str, *arguments: str) -> list[str]:

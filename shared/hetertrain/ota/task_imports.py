@@ -11,7 +11,7 @@ from pathlib import Path
 
 from hetertrain.errors import TaskError
 
-_INSTALLATIONS = ("site-packages", "dist-packages")
+INSTALLATIONS = ("site-packages", "dist-packages")
 _NEVER_TRUE = (
     "__name__ == '__main__'",
     "'__main__' == __name__",
@@ -31,7 +31,7 @@ def imported_files(source: Path) -> set[Path]:
         TaskError: one of them is not valid Python.
     """
     root, found, waiting = source.parent, {source}, [source]
-    if root.name in _INSTALLATIONS or source.suffix != ".py":
+    if root.name in INSTALLATIONS or source.suffix != ".py":
         return found  # An installed module's neighbours are libraries, which vehicles install.
     while waiting:
         path = waiting.pop()

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from hetertrain.bundles import own_bundle
 from hetertrain.errors import TaskError
 from hetertrain.startup import fork_by_default
 from hetertrain.task.folders import TASK_FILE, TASK_MODULE, is_script_folder, is_task_folder
@@ -117,6 +118,8 @@ def _is_package_folder(name: str, has_class: bool) -> bool:
 def import_file(name: str) -> ModuleType:
     """Import a file or package as Python does a program: what is beside it can be imported too."""
     path = Path(name).resolve()
+    if (bundle := path / own_bundle()).is_dir() and str(bundle) not in sys.path:
+        sys.path.insert(0, str(bundle))
     if is_script_folder(path):
         path /= TASK_FILE
     if not path.is_file() and not is_task_folder(path):

@@ -6,16 +6,17 @@ nothing in mind: any number of nodes may ask, and a download goes on after a bre
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 from pydantic import Field
 
-from hetertrain.core.frames import Message, Payload, message
+from hetertrain.core.frames import SPARSE, Message, Payload, message
 from hetertrain.core.messages import Count, Name
 from hetertrain.core.tiers import Tier
 from hetertrain.wire.transfer import chunk_bytes_for, transfer_timeout_seconds
 
+CHUNK_BYTES_MAX = 1 << 20
 PIECE_BYTES_MAX = 4 << 20
 FILE_BYTES_MAX = 4 << 30
 FileName = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
@@ -38,8 +39,10 @@ class FileRequest(Message):
     """Where it begins, in bytes."""
     num_bytes: Annotated[int, Field(ge=1, le=PIECE_BYTES_MAX)]
     """The size of the piece."""
-    chunk_bytes: Annotated[int, Field(ge=256, le=1 << 20)]
+    chunk_bytes: Annotated[int, Field(ge=256, le=CHUNK_BYTES_MAX)]
     """It comes in chunks of this size."""
+    accepts_zstd: bool = field(default=False, metadata=SPARSE)
+    """Whether chunks may come compressed. All offsets and sizes still count plain bytes."""
 
 
 @message(22)
@@ -53,6 +56,9 @@ class FileChunk(Message):
     """Of the whole file."""
     payload: Payload
     """The bytes from ``start``."""
+    is_zstd: bool = field(default=False, metadata=SPARSE)
+    """Whether the payload is one zstd frame, which states its content's size. A ``BlobChunk`` is
+    never compressed."""
 
 
 @dataclass(slots=True)

@@ -135,3 +135,8 @@ def test_a_job_that_ends_at_a_version_gets_no_month():
 def test_projected_figures_have_two_digits():
     values = (0, 0.000_012_34, 1.04, 9.99, 123_456)
     assert list(map(rounded, values)) == ["0", "0.000012", "1", "10", "120,000"]
+
+
+def test_the_first_month_counts_the_package():
+    month, _ = traffic_lines({"specification": {}, "nodes_eligible": 2}, 10, 900_000_000)
+    assert "about 900 MB in the first month" in month

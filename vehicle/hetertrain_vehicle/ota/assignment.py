@@ -28,14 +28,14 @@ from hetertrain.core.rules.eligibility import Value, first_unmet, parse_rules, v
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import Logger, silent_logger
 from hetertrain.ota.downloads import is_file_name
-from hetertrain.ota.package_outline import FORMAT, FORMAT_FACT, read_outline
+from hetertrain.ota.package_outline import FORMAT, FORMAT_FACT, Libraries, read_outline
 from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
 from hetertrain.storage.files import sha256_of
 from hetertrain.storage.store import FILE as STORE_FILE
 from hetertrain.task.folders import is_task_folder
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.ota.package_files import PackageFiles
-from hetertrain_vehicle.ota.package_gate import missing_libraries
+from hetertrain_vehicle.ota.package_gate import RECHECK_SECONDS, missing_libraries
 from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
 from hetertrain_vehicle.ota.trust import SIGNER, check_trust, is_still_trusted, record_signer
 from hetertrain_vehicle.settings import VehicleSettings
@@ -66,8 +66,9 @@ class Choice(StoredAssignment):
         self._postponed: Counter[str] = Counter()
         self._retry_at: dict[str, float] = {}
         """When those of them that are only postponed are tried again."""
-        self._missing: dict[str, tuple[str, ...]] = {}
+        self._missing: dict[str, Libraries] = {}
         """The libraries for which others of them wait."""
+        self._recheck_at = 0.0
         self._is_intact: dict[str, bool] = {}
         """By package, as it was last verified."""
         self._repairs: Counter[str] = Counter()
@@ -134,6 +135,8 @@ class Choice(StoredAssignment):
         self._is_intact[self._package] = not damage and is_still_trusted(self.code, self._settings)
         if damage and installed.has_checksums:
             self._note_damage(damage)
+        elif not damage and missing_libraries(needed := installed.libraries()):
+            self.await_libraries(needed)  # The machine has changed since the download.
         elif not damage:
             self._choose()  # Only now is it known whether the package has the task.
 
@@ -195,8 +198,9 @@ class Choice(StoredAssignment):
         assert self.job is not None, "a job was tried"
         self._failed[self.job.job] = reason
         if self.lacks:
+            missing = {job: each.model_dump() for job, each in self._missing.items()}
             packages = {
-                each.package: (self._failed[each.job], self._missing.get(each.job, ()))
+                each.package: (self._failed[each.job], missing.get(each.job))
                 for each in self.order.jobs
                 if each.job in self._failed
             }
@@ -218,17 +222,18 @@ class Choice(StoredAssignment):
             packages = json.loads((self._settings.directory / DECLINED).read_bytes())
             while self.job is not None and self.lacks:
                 reason, libraries = packages[self.lacks]
-                if not reason or (libraries and not missing_libraries(libraries)):
+                if not reason or (libraries and not missing_libraries(Libraries(**libraries))):
                     return
                 self._failed[self.job.job] = str(reason)
                 self._choose()
 
-    def await_libraries(self, names: tuple[str, ...]) -> None:
+    def await_libraries(self, needed: Libraries) -> None:
         """Give up the present job until these libraries are installed."""
         assert self.job is not None, "a job was tried"
-        self._log.error("libraries_missing", job=self.job.job, libraries=names)
-        self._missing[self.job.job] = names
-        self.give_up(f"task_unsupported: {', '.join(names)} {'are' if names[1:] else 'is'} missing")
+        reason = missing_libraries(needed) or "a library is being installed"
+        self._log.error("libraries_missing", job=self.job.job, libraries=reason)
+        self._missing[self.job.job] = needed
+        self.give_up(f"task_unsupported: {reason}")
 
     def postpone(self, reason: str, now: float) -> None:
         """Give up a job whose model does not fit its package, and try it again a few times: after a
@@ -243,9 +248,11 @@ class Choice(StoredAssignment):
 
     def poll(self, now: float) -> None:
         """Take up the postponed jobs whose time has come, or whose libraries have."""
-        for job in [job for job, names in self._missing.items() if not missing_libraries(names)]:
-            del self._missing[job]
-            self._retry_at[job] = now + INSTALLING_SECONDS
+        if self._missing and now >= self._recheck_at:
+            self._recheck_at = now + RECHECK_SECONDS
+            for job in [job for job, each in self._missing.items() if not missing_libraries(each)]:
+                del self._missing[job]
+                self._retry_at[job] = now + INSTALLING_SECONDS
         for job in [job for job, at in self._retry_at.items() if now >= at]:
             del self._retry_at[job], self._failed[job]
             self._choose()

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from importlib.machinery import all_suffixes
 from pathlib import Path
 
+from hetertrain.ota.package_outline import OUTLINE, Libraries
 from hetertrain.storage.files import write_whole
 from hetertrain.task.folders import TASK_FILE
 
@@ -57,6 +58,12 @@ class InstalledPackage:
             OSError, TypeError, ValueError: they are missing or damaged.
         """
         return dict(json.loads(self._checksums.read_bytes()))
+
+    def libraries(self) -> Libraries:
+        """Return the libraries that its outline names, if it has one."""
+        with suppress(OSError, ValueError):
+            return Libraries.model_validate_json((self.folder / OUTLINE).read_bytes())
+        return Libraries()
 
     def against_task(self, task: str) -> str:
         """Say why ``module:Class`` may not run with this package; empty: the package has it.

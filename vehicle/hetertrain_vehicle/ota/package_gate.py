@@ -15,8 +15,9 @@ from pathlib import Path
 
 from hetertrain.core.reasons import Code, Coded
 from hetertrain.ota.downloads import PART, Downloads
-from hetertrain.ota.package_outline import Outline, read_outline
+from hetertrain.ota.package_outline import Libraries, Outline, read_outline
 from hetertrain.ota.ways import span_name
+from hetertrain.text import first_of
 from hetertrain.wire.files import PIECE_BYTES_MAX
 from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.rules.budgets import Ledger
@@ -24,6 +25,8 @@ from hetertrain_vehicle.settings import VehicleSettings
 
 FIRST_BYTES = 1 << 14
 """So much is asked for at a time until the outline has come."""
+RECHECK_SECONDS = 10.0
+"""Between two checks of a package's libraries, each of which reads their metadata."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,8 +35,8 @@ class Admission:
 
     next_bytes: int | None = 0
     """The most to ask for next; None: the file is no package."""
-    missing: tuple[str, ...] = ()
-    """The libraries that the vehicle lacks."""
+    missing: Libraries | None = None
+    """The package's libraries, if the vehicle lacks any of them."""
     held_by: str = ""
     """The budget that the package would exceed."""
 
@@ -44,9 +47,13 @@ class PackageGate:
     def __init__(self, settings: VehicleSettings, downloads: Downloads, ledger: Ledger) -> None:
         self._settings, self._downloads, self._ledger = settings, downloads, ledger
         self._bases = PackageFiles(settings.directory)
+        self._lacks_libraries: dict[str, bool] = {}
+        self._recheck_at = 0.0
 
     def admit(self, packages: list[str], network: str, now: float) -> dict[str, Admission]:
         """Judge the packages that are wanted, and limit their downloads accordingly."""
+        if now >= self._recheck_at:
+            self._lacks_libraries, self._recheck_at = {}, now + RECHECK_SECONDS
         found = {name: self._judge(name, network, now) for name in packages}
         self._downloads.pace(
             {n: a.next_bytes for n, a in found.items() if a.next_bytes is not None}
@@ -65,15 +72,18 @@ class PackageGate:
         size_bytes, outline = read
         if (rest_bytes := size_bytes - _size_of(file)) < 0:
             return Admission(None)
-        if missing := missing_libraries(outline.libraries):
-            return Admission(missing=missing)
+        if package not in self._lacks_libraries:
+            self._lacks_libraries[package] = bool(missing_libraries(outline))
+        if self._lacks_libraries[package]:
+            return Admission(missing=outline)
         own = self._bases.find()
         own_bytes = sum(num for name, num in outline.large_files.items() if span_name(name) in own)
         damaged = (self._settings.directory / "packages" / package).rglob("*")
         disk_bytes = rest_bytes + size_bytes - sum(map(_size_of, damaged))
+        link_bytes = math.ceil((rest_bytes - own_bytes) * outline.travelling_share(rest_bytes))
         if short := self._disk_shortage(disk_bytes, outline, now):
             why = f"needs {math.ceil(2 * size_bytes / (1 << 20))} MiB to install, more than {short}"
-        elif budget := self._ledger.exceeded_by(rest_bytes - own_bytes, network):
+        elif budget := self._ledger.exceeded_by(link_bytes, network):
             why = f"is larger than what {budget} leave for training"
         else:
             return Admission(PIECE_BYTES_MAX)
@@ -95,14 +105,19 @@ class PackageGate:
         return limit if lacking > 0 else ""
 
 
-def missing_libraries(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Return those of these top-level modules that are not installed, without importing any."""
+def missing_libraries(needed: Libraries) -> str:
+    """Say which libraries this vehicle lacks or cannot run, without importing any; empty: none."""
+    if needed.requirements or needed.bundled:
+        from hetertrain.ota.libraries import unmet  # Other agents do without its memory.
+
+        if found := unmet(needed):
+            return first_of(found, 3, "; ")
     missing = []
-    for name in names:
+    for name in needed.libraries:
         with suppress(ValueError):  # It is loaded, and has no specification.
             if find_spec(name) is None:
                 missing.append(name)
-    return tuple(missing)
+    return f"{', '.join(missing)} {'are' if missing[1:] else 'is'} missing" if missing else ""
 
 
 def _size_of(path: Path) -> int:

@@ -258,6 +258,9 @@ class JobShown(Body):
     coverage: Coverage | None = Field(
         None, description="of the best version, or else of the training; null: unknown"
     )
+    nodes_with_libraries: int = Field(
+        0, description="at least this many vehicles have checked the task's libraries and have them"
+    )
     dropouts: list[Cause] = Field(
         [], description="the most frequent reasons why vehicles have failed or declined"
     )

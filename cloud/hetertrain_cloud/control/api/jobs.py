@@ -48,6 +48,7 @@ from hetertrain_cloud.control.api.job_bodies import (
     WaitingFor,
 )
 from hetertrain_cloud.control.coverage.result import caution, coverage_of, why_not_stopping
+from hetertrain_cloud.control.coverage.tally import tally_of
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.fields import Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
@@ -384,6 +385,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         job,
         coverage=coverage,
         dropouts=dropouts,
+        nodes_with_libraries=tally_of(job).with_libraries,
         replaced_by=replaced_by,
         can_continue=can_continue,
         state=standing.state,

@@ -310,6 +310,8 @@ def _assigned(case: Case) -> str | Fault:
         advice = "change what the job needs, or accept_jobs in the node's settings"
         if "task_unsupported" in why and " missing" in why:
             advice = "install what is missing in the Python environment of the node's agent"
+        elif " is bundled for " in why:
+            advice = "bundle the library for this node's architecture, Python and C library"
         return Fault(f"The node declines every job that it is eligible for: {why}", advice)
     job = next((job for job in case.jobs if job.name == said.job), None)
     if job is None:

@@ -14,6 +14,7 @@ import hetertrain_cloud
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.doctor.run import Finding, Status
 from hetertrain.errors import TaskError
+from hetertrain.ota.package_outline import Libraries
 from hetertrain.ota.packages import archive, digest_of, publish
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain_cloud.aggregator.initial_model import from_task
@@ -93,7 +94,7 @@ def test_a_vehicle_without_a_job_is_not_called_good(tmp_path: Path) -> None:
 def test_a_declined_package_fails_and_names_what_is_still_missing(
     tmp_path: Path, name: str, text: str
 ) -> None:
-    (made := assigned(tmp_path)).await_libraries((name,))
+    (made := assigned(tmp_path)).await_libraries(Libraries(libraries=(name,)))
     made.take(replace(made.order, number=2))  # As after a release.
     found = finding("task", tmp_path)
     assert found.status is (Status.FAILED if name == "absent" else Status.WARNING)

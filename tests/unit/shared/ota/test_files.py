@@ -6,15 +6,17 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import zstandard
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.errors import FrameError
 from hetertrain.logging import silent_logger
 from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.file_server import ANSWERS_MAX, FileServer
+from hetertrain.ota.packages import digest_of
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain.wire.files import FileRequest
+from hetertrain.wire.files import CHUNK_BYTES_MAX, FileChunk, FileRequest
 from hetertrain_cloud.aggregator.file_service import FileService
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_edge.relay.cell_files import CellFiles
@@ -83,6 +85,34 @@ def test_files_are_still_served_after_a_broker_has_refused_many_answers(
         answers = wire.take()
         assert len(answers) == 1
         handle(mqtt.Denied("publish", "Quota exceeded", answers[0].token, is_fault=True))
+
+
+@pytest.mark.parametrize("accepts", [False, True])
+def test_only_a_node_that_asks_for_it_gets_compressed_chunks(tmp_path: Path, accepts: bool) -> None:
+    (tmp_path / (name := digest_of(bytes(999)))).write_bytes(bytes(999))
+    sizes, wire = {"start": 0, "num_bytes": 999, "chunk_bytes": 999}, Wire()
+    asked = FileRequest(node="car", file=name, accepts_zstd=accepts, **sizes)
+    FileServer(tmp_path, wire.publish).receive(topics.files("car", "cloud"), pack(asked))
+    assert (wire.num_bytes < 999) == (b"is_zstd" in wire.frames[0].frame) == accepts
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        zstandard.compress(bytes(CHUNK_BYTES_MAX + 1)),
+        zstandard.ZstdCompressor(write_content_size=False).compress(bytes(9)),
+        zstandard.compress(bytes(999))[:-1],
+        b"",
+    ],
+    ids=["large", "no size", "cut", "empty"],
+)
+def test_a_compressed_chunk_that_is_unbounded_or_damaged_is_dropped(tmp_path, payload) -> None:
+    made = Downloads(tmp_path, silent_logger())
+    made.want([NAME])
+    made.tick(uplink(), 0.0)
+    chunk = FileChunk(file=NAME, start=0, size_bytes=1 << 22, payload=payload, is_zstd=True)
+    assert made.take(pack(chunk), 0.0)
+    assert not list(tmp_path.iterdir())
 
 
 def test_what_is_no_longer_wanted_takes_no_room(tmp_path: Path, store: Path) -> None:

@@ -10,7 +10,7 @@ from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Assignment, NodeState, WantedJob
 from hetertrain.logging import silent_logger
 from hetertrain.ota.file_server import FileServer
-from hetertrain.ota.package_outline import FORMAT_NEED, read_outline
+from hetertrain.ota.package_outline import FORMAT_NEED, Libraries, read_outline
 from hetertrain.ota.packages import files_of, write_package
 from hetertrain.storage.files import sha256_of
 from hetertrain.wire.files import FileRequest
@@ -23,13 +23,15 @@ from tests.support.nodes.virtual_agent import JOB, NODE, Data, Run
 SIZE = 6_000_000
 
 
-def make_package(folder, code="A = 1", libraries=(), size_bytes=SIZE):
+def make_package(folder, code="A = 1", size_bytes=SIZE, random_bytes=SIZE, **needed):
     (folder / "code").mkdir(exist_ok=True)
     (folder / "code" / "task.py").write_text(code)
     with (folder / "code" / "weights.bin").open("wb") as file:
-        file.write(Random(0).randbytes(100_000))
+        file.write(Random(0).randbytes(random_bytes))
         file.truncate(size_bytes)
-    write_package(folder / "new", files_of(folder / "code"), libraries, ("anna", ANNA, LIST))
+    write_package(
+        folder / "new", files_of(folder / "code"), Libraries(**needed), ("anna", ANNA, LIST)
+    )
     return (folder / "new").rename(folder / sha256_of(folder / "new"))
 
 
@@ -81,9 +83,38 @@ def test_a_missing_library_is_named_before_the_download_and_awaited(tmp_path, mo
 
     (tmp_path / "lidar_kit.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
-    trip.choice.poll(0.0)
-    trip.choice.poll(INSTALLING_SECONDS)
+    trip.choice.poll(60.0)
+    trip.choice.poll(60.0 + INSTALLING_SECONDS)
     assert trip.choice.job.job == JOB
+
+
+def test_a_version_is_checked_before_the_download_and_at_each_start(tmp_path, monkeypatch):
+    (file := tmp_path / "kit-1.dist-info" / "METADATA").parent.mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    package = make_package(tmp_path, size_bytes=100_000, requirements=("kit>=2",))
+    refused = {JOB: "task_unsupported: kit>=2 is missing (found 1)"}
+    for version, is_fetched in ((1, False), (2, True), (1, False)):
+        file.write_text(f"Name: kit\nVersion: {version}\n")
+        trip = Trip(package).live(10)
+        doctor = Choice.of_agent(trip.choice.owner_settings)
+        assert trip.choice.refused == doctor.refused == ({} if is_fetched else refused)
+        assert (trip.num_bytes > 2 * FIRST_BYTES) == is_fetched
+
+
+def test_a_stored_package_keeps_running_whatever_its_requirements_file_says(tmp_path):
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code" / "requirements.txt").write_text("av==999.0")
+    assert (Trip(make_package(tmp_path, size_bytes=9)).live(10).choice.code / "task.py").exists()
+
+
+def test_a_compressed_download_resumes_and_fits_a_budget_below_its_plain_size(tmp_path):
+    package = make_package(tmp_path, random_bytes=500_000)
+    settings = {"tier": "t2", "megabytes_per_month": {"any": 2}}
+    first, last = (Trip(package, **settings).live(seconds) for seconds in (15, 25))
+    assert last.num_bytes
+    assert (last.choice.code / "weights.bin").stat().st_size == SIZE
+    expected = sum(read_outline(package)[1].compressed)
+    assert first.num_bytes + last.num_bytes == pytest.approx(expected, rel=0.05)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,106 @@
+"""Reads a task's ``requirements.txt`` and finds its bundled libraries, when it is packed.
+
+Vehicles read only the result, in the package's outline. A package that was made without one thus
+keeps running, whatever its ``requirements.txt`` says.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from importlib.metadata import PathDistribution
+from pathlib import Path
+
+from packaging.requirements import InvalidRequirement, Requirement
+
+from hetertrain.bundles import BUNDLE_PREFIX
+from hetertrain.config import read_text
+from hetertrain.errors import SettingsError, TaskError
+from hetertrain.ota.libraries import describe, unmet
+from hetertrain.ota.package_outline import Distribution, Libraries
+from hetertrain.ota.task_imports import INSTALLATIONS
+from hetertrain.task.folders import is_script_folder
+from hetertrain.text import first_of, printable
+
+REQUIREMENTS = "requirements.txt"
+_INCLUDE = re.compile(r"(?:-r|--requirement[=\s])\s*(.+)")
+_FOR_INSTALLERS = re.compile(
+    r"-[icf]|--((extra-)?index-url|no-index|find-links|trusted-host|constraint|pre"
+    r"|(no|only|prefer)-binary|require-hashes|use-feature)\b"
+)
+_NAMED_LOCATION = re.compile(r"[^;]*[#&]egg=([\w.\[\],-]+)[^;]*|(?:[^;\s]*/)?([\w.]+)-[^/\s]+\.whl")
+
+
+def declared_libraries(source: Path) -> Libraries:
+    """Return what a task's file or folder declares and bundles, after checking it on this machine.
+
+    Raises:
+        TaskError: a line is not a requirement, one is not met, or a bundle does not fit.
+    """
+    folder = source if source.is_dir() else source.parent
+    file, bundled = folder / REQUIREMENTS, _bundled(source)
+    lines = list(_read(file, set())) if file.exists() and folder.name not in INSTALLATIONS else []
+    # Machines of other architectures need their own copy of what pip was asked to bundle.
+    named = {Requirement(line).name for line in lines}
+    asked = (each for path, each in bundled.items() if (path / "REQUESTED").exists())
+    lines += [each.name for each in asked if each.folder and each.name not in named]
+    found = Libraries(requirements=tuple(dict.fromkeys(lines)), bundled=tuple(bundled.values()))
+    if lacking := unmet(found):
+        remedy = f"Install what is missing, or correct {file}"
+        if bundled:
+            remedy += f". Bundle for ARM vehicles in {folder / BUNDLE_PREFIX}linux-aarch64"
+        raise TaskError(f"on this machine, {first_of(lacking, 8, '; ')}. {remedy}")
+    return found
+
+
+def _read(file: Path, seen: set[Path]) -> Iterator[str]:
+    try:
+        text = read_text(file, "the requirements")
+    except (SettingsError, ValueError) as error:
+        raise TaskError(printable(str(error))) from error
+    if file.resolve() in seen:
+        return
+    seen.add(file.resolve())
+    text = re.sub(r"\\[ \t]*(\n|\Z)", "", re.sub(r"(?m)(^|[^\S\n])#.*", "", text))
+    for line in (" ".join(each.split()) for each in text.splitlines()):
+        if included := _INCLUDE.fullmatch(line):
+            yield from _read(file.parent / included[1].strip("\"'"), seen)
+        elif line and not _FOR_INSTALLERS.match(line):
+            yield _requirement(re.split(r" --(?:hash|config-settings)\b", line)[0], file)
+
+
+def _requirement(line: str, file: Path) -> str:
+    if named := _NAMED_LOCATION.match(line):
+        line = (named[1] or named[2]) + re.sub(r"^#\S*", "", line[named.end() :])
+    try:
+        found = Requirement(line)
+    except InvalidRequirement:
+        shown = printable(re.sub(r"//[^/]*@", "//", line)[:200])
+        raise TaskError(
+            f"{file} has '{shown}', which is not a requirement: write NAME, NAME>=VERSION or "
+            "NAME @ URL"
+        ) from None
+    found.url = None  # Nothing is fetched, and it may have a password.
+    return str(found)
+
+
+def _bundled(source: Path) -> dict[Path, Distribution]:
+    """Return the distributions that the task can import from its folder, by their metadata."""
+    found: dict[Path, Distribution] = {}
+    beside = source.glob("*.dist-info") if is_script_folder(source) else ()
+    for path in sorted((*beside, *source.glob(f"{BUNDLE_PREFIX}*/*.dist-info"))):
+        try:
+            each = describe(PathDistribution(path), path.parent.name * (path.parent != source))
+        except (OSError, ValueError) as error:
+            raise TaskError(f"{path} is damaged: {error}; bundle the library again") from error
+        if any((each.name, each.folder) == (d.name, d.folder) for d in found.values()):
+            raise TaskError(f"{path.parent} has two versions of {each.name}: delete the old one")
+        machine = each.folder.removeprefix(f"{BUNDLE_PREFIX}linux-")
+        fits = re.compile(rf"(-any|linux\w*_{re.escape(machine)})$").search
+        if each.folder and each.tags and not any(map(fits, each.tags)):
+            raise TaskError(
+                f"{each.name} in {path.parent} is built for {each.tags[-1]}: give pip the "
+                f"vehicles' --platform, and name the folder {BUNDLE_PREFIX}linux-ARCHITECTURE"
+            )
+        found[path] = each
+    return found
