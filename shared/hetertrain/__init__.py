@@ -1,9 +1,9 @@
 """Heter-Train: federated training over a fleet of vehicles, gateways and a cloud.
 
 To train a PyTorch model, subclass ``Task``, or ``SignalTask`` if the model takes windows of vehicle
-signals. A task reads its data with ``read_table`` or ``read_trips``. To keep your own training
-loop, in any framework, call ``join``. To use the trained model in a vehicle's application, call
-``runner``, ``predictions`` or ``release``.
+signals. A task reads its data with ``read_table``, ``read_trips`` or ``read_frames``. To keep your
+own training loop, in any framework, call ``join``. To use the trained model in a vehicle's
+application, call ``runner``, ``predictions`` or ``release``.
 
 ``hetertrain.metrics`` has metrics that are pooled over the fleet, ``hetertrain.site`` lets several
 machines train as one node, and ``hetertrain.errors`` has the error classes. Names that are neither
@@ -28,6 +28,7 @@ if TYPE_CHECKING:  # Editors find the lazy exports and their docstrings here.
     from hetertrain import metrics as metrics
     from hetertrain import task as task
     from hetertrain.arrays import save_initial
+    from hetertrain.camera.reading import read_frames
     from hetertrain.client import Checkpoint, Session, join
     from hetertrain.core.strategies import Strategy
     from hetertrain.inference import ModelRunner, Prediction, predictions, runner
@@ -56,6 +57,7 @@ __all__ = [
     "join",
     "load_model",
     "predictions",
+    "read_frames",
     "read_log",
     "read_table",
     "read_trips",
@@ -81,6 +83,7 @@ _LATER = {
     "join": "hetertrain.client",
     "load_model": "hetertrain.task",
     "predictions": "hetertrain.inference",
+    "read_frames": "hetertrain.camera.reading",
     "read_log": "hetertrain.logs.files",
     "read_table": "hetertrain.tables",
     "read_trips": "hetertrain.logs.reading",

@@ -70,7 +70,7 @@ class ColumnError(TableError, KeyError):
 
 
 class LogError(TableError):
-    """A log file is damaged, ambiguous or too large. ``read_trips`` skips such a file."""
+    """A log or a camera frame is damaged, ambiguous or too large. Readers of folders skip it."""
 
     code = "log_invalid"
 

@@ -1,4 +1,4 @@
-"""What readers of tables and logs left out or doubt, for whoever runs the task to show.
+"""What readers of tables, logs and frames left out or doubt, for whoever runs the task to show.
 
 It depends on the data, so it stays on the machine that read it.
 """
@@ -23,21 +23,23 @@ class Skipped:
     path: str
     """The path of the file that was read or skipped."""
     rows: int = 0
-    """The number of incomplete or damaged rows, frames or messages."""
+    """The number of incomplete or damaged rows, CAN frames or messages."""
     cells: int = 0
     """The number of values that are not numbers, or are marked as invalid."""
     reason: str = ""
     """Why the whole file was skipped. The text is empty if the file was read."""
     warnings: tuple[str, ...] = ()
     """Sentences about what can harm training unnoticed, such as a doubtful unit of time."""
+    frames: int = 0
+    """The number of camera frames that are damaged, deleted or without a time."""
 
     def __bool__(self) -> bool:
-        return bool(self.rows or self.cells or self.reason or self.warnings)
+        return bool(self.rows or self.cells or self.frames or self.reason or self.warnings)
 
     def __str__(self) -> str:
         if self.reason:
             return printable(f"{self.path}: skipped the file: {self.reason}")
-        counts = ((self.rows, "row"), (self.cells, "cell"))
+        counts = ((self.rows, "row"), (self.cells, "cell"), (self.frames, "frame"))
         what = " and ".join(f"{n:,} {noun}{'s' * (n != 1)}" for n, noun in counts if n)
         if not self.warnings:
             return printable(f"{self.path}: skipped {what or 'nothing'}")
@@ -83,8 +85,9 @@ def summary(files: Sequence[Skipped], shown: int = 5) -> list[str]:
     lines, rest = [str(each) for each in files[:shown]], files[shown:]
     if rest:
         rows, cells = sum(each.rows for each in rest), sum(each.cells for each in rest)
-        whole = sum(bool(each.reason) for each in rest)
+        whole, frames = sum(bool(each.reason) for each in rest), sum(each.frames for each in rest)
         lines.append(
             f"in {len(rest):,} more files: skipped {whole:,} files, {rows:,} rows, {cells:,} cells"
+            + f", {frames:,} frames" * bool(frames)
         )
     return lines

@@ -26,12 +26,12 @@ DATED_SECONDS = (1e8, 1e11)
 """Other times count from the start of a trip, or are nonsense."""
 _ARGUMENT = re.compile(
     r"(?<!\S)(time_(column|unit|format)|source_column|header_line|trailing_separator"
-    r"|(?<=pass )(dbc|decimal)|^decimal)(?![\w/]|\.\w)"
+    r"|(?<=pass )(dbc|decimal|camera)|offset_seconds|^decimal)(?![\w/]|\.\w)"
 )
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("path", type=Path, help="a log or a recording, or a folder of them")
+    parser.add_argument("path", type=Path, help="a log, a recording or a video, or a folder")
     parser.add_argument(
         "--dbc",
         type=Path,
@@ -44,6 +44,15 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add_table_arguments(parser)
     parser.add_argument(
+        "--camera", metavar="TEXT", help="only the frames whose path or topic contains this text"
+    )
+    parser.add_argument(
+        "--offset-seconds",
+        type=float,
+        metavar="SECONDS",
+        help="what to add to the camera's times to get those of the logs",
+    )
+    parser.add_argument(
         "--plot", type=Path, metavar="FILE.png", help="plot the signals to this file"
     )
     parser.add_argument("--json", action="store_true", help="print JSON")
@@ -53,7 +62,7 @@ def _run(arguments: argparse.Namespace) -> int:
     if arguments.plot is not None:
         _check_plot(arguments.plot)
     try:
-        survey, skipped = _survey(arguments)
+        survey, skipped, camera = _survey_all(arguments)
     except SettingsError as error:
         error.args = (_with_flags(str(error)),)
         raise
@@ -65,6 +74,7 @@ def _run(arguments: argparse.Namespace) -> int:
         "signals": [each.figures() for _, each in sorted(survey.signals.items())],
         "files": survey.files,
         "skipped_files": skipped,
+        "camera": camera,
         "left_out": list(survey.left_out.values()),
         "assumptions": [
             each | {"text": _with_flags(each["text"])}
@@ -78,6 +88,27 @@ def _run(arguments: argparse.Namespace) -> int:
     if arguments.plot is not None:
         _plot(survey, title, arguments.plot)
     return 0
+
+
+def _survey_all(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str], dict[str, Any]]:
+    """Return the result of ``_survey``, and the camera's frames, which need no log."""
+    from hetertrain.cli.data_frames import survey_frames
+    from hetertrain.logs.survey import Survey
+
+    survey, skipped, failure = Survey(), dict[str, str](), None
+    try:
+        survey, skipped = _survey(arguments)
+    except LogError as error:
+        failure = error
+    # Without --signal, the most frequent signal stands for the labels.
+    ranked = sorted(survey.signals.values(), key=lambda each: -each.samples)
+    units = {each.name: each.unit for each in ranked}
+    names = arguments.signal or list(units)[:1]
+    camera = survey_frames(arguments, {name: units.get(name, "") for name in names})
+    camera["notes"] = [*map(_with_flags, [str(failure)] * bool(failure) + camera["notes"])]
+    if failure and not camera["clips"]:
+        raise LogError(". ".join(camera["notes"][:2])) from failure
+    return survey, skipped, camera
 
 
 def _survey(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str]]:
@@ -203,15 +234,34 @@ def _plot(survey: Survey, title: str, path: Path) -> None:
 def _show(title: str, found: dict[str, Any]) -> None:
     """Print the result on standard output, and how it came about on standard error."""
     files = found["files"]
-    _say([title, ""])
-    heads = ("signal", "unit", "samples", "Hz", "min", "mean", "max", "gaps")
-    print_table(heads, map(_signal_row, found["signals"]))
-    _say([""])
-    print_table(("file", "start (UTC)", "length", "signals"), map(_file_row, files[:FILES_SHOWN]))
-    if len(files) > FILES_SHOWN:
-        _say([f"and {many(len(files) - FILES_SHOWN, 'more file')}; --json lists all"])
+    if files:
+        _say([title, ""])
+        heads = ("signal", "unit", "samples", "Hz", "min", "mean", "max", "gaps")
+        print_table(heads, map(_signal_row, found["signals"]))
+        _show_files(files, "file", ("signals",))
+    if clips := found["camera"]["clips"]:
+        count, labelled = (sum(each[key] for each in clips) for key in ("frames", "labelled"))
+        labels = ", ".join(found["camera"]["labels"]) or "signals"
+        _say(["", f"{many(count, 'camera frame')}, {labelled:,} labelled with {labels}"])
+        _show_files(clips, "clip", ("frames", "labelled"))
     sys.stdout.flush()
     sys.stderr.writelines(f"{printable(line)}\n" for line in _notes(found))
+
+
+def _show_files(files: list[dict[str, Any]], kind: str, counts: tuple[str, ...]) -> None:
+    rows = (
+        [
+            each[kind],
+            _date(each["start"]),
+            duration(each["seconds"]),
+            *(f"{each[n]:,}" for n in counts),
+        ]
+        for each in files[:FILES_SHOWN]
+    )
+    _say([""])
+    print_table((kind, "start (UTC)", "length", *counts), rows)
+    if len(files) > FILES_SHOWN:
+        _say([f"and {many(len(files) - FILES_SHOWN, f'more {kind}')}; --json lists all"])
 
 
 def _notes(found: dict[str, Any]) -> Iterator[str]:
@@ -222,6 +272,8 @@ def _notes(found: dict[str, Any]) -> Iterator[str]:
         notes = [each for each in found["assumptions"] if each["is_warning"] == is_warning]
         yield from _section(title, notes, num_files, FILES_SHOWN)
     yield from _skipped(found["files"], found["skipped_files"])
+    if camera := found["camera"]["notes"]:
+        yield from ("", "camera:", *(f"  {each}" for each in camera))
 
 
 def _skipped(files: list[dict[str, Any]], skipped: dict[str, str]) -> Iterator[str]:
@@ -259,11 +311,10 @@ def _signal_row(signal: dict[str, Any]) -> list[str]:
     return [signal["name"], signal["unit"], f"{signal['samples']:,}", *figures, gaps]
 
 
-def _file_row(file: dict[str, Any]) -> list[str]:
-    start = "no date"
-    if DATED_SECONDS[0] < (file["start"] or 0) < DATED_SECONDS[1]:
-        start = f"{datetime.fromtimestamp(file['start'], UTC):%Y-%m-%d %H:%M:%S}"
-    return [file["file"], start, duration(file["seconds"]), str(file["signals"])]
+def _date(seconds: float | None) -> str:
+    if seconds and DATED_SECONDS[0] < seconds < DATED_SECONDS[1]:
+        return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}"
+    return "no date"
 
 
 def _say(lines: Iterable[str]) -> None:
@@ -278,7 +329,7 @@ def _number(value: float | None, digits: int = 5) -> str:
 
 DATA_SHOW = Command(
     name="data show",
-    help="list the signals of logs or recordings, with rates, ranges and gaps",
+    help="list the signals of logs or recordings, with rates, ranges and gaps, and camera frames",
     run=_run,
     add_arguments=_add_arguments,
 )

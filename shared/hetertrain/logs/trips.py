@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import SupportsIndex
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from hetertrain.errors import NoDataError, SettingsError, SignalError
 from hetertrain.logs.split import is_held_out
 from hetertrain.signals.names import unknown_signal
+from hetertrain.signals.timing import ROUNDING_SECONDS
 from hetertrain.skipped import Skipped
 
 Rows = NDArray[np.float32]
@@ -55,6 +56,24 @@ class Trip:
         if signal not in self.signals:
             raise SignalError(unknown_signal(signal, self.signals))
         return self.values[:, self.signals.index(signal)]
+
+    def at(self, times: ArrayLike) -> Rows:
+        """Return the signals at any times, such as those of camera frames.
+
+        Each time gets the latest row, never a later one, so a row is up to ``1 / rate`` s old.
+
+        Args:
+            times: seconds on the clock of ``start``, as one number or with shape (times,).
+
+        Returns:
+            A float32 array of shape (signals,) or (times, signals). It is NaN for a time before
+            the trip's first row or after its last.
+        """
+        places = (np.asarray(times, np.float64) - self.start) * self.rate
+        slack = ROUNDING_SECONDS * self.rate
+        is_inside = (places >= -slack) & (places <= len(self) - 1 + slack)
+        rows = self.values[np.where(is_inside, places + slack, 0).astype(np.intp)]
+        return np.where(is_inside[..., None], rows, np.float32("nan"))
 
     def windows(self, length: int, step: int = 1) -> Windows:
         """Return the trip's windows as a data set, which is empty if the trip is too short.

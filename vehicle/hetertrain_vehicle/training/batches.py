@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from torch.utils import data as torch_data
 
+from hetertrain.camera.stream import FrameStream
 from hetertrain.errors import TaskError
 from hetertrain.logging import get_logger
 from hetertrain.task import Batch, Node
@@ -235,9 +236,12 @@ def _shuffles(data: Iterable[Batch], node: Node) -> bool:
     if not isinstance(data, torch_data.DataLoader):
         return False
     sampler = getattr(data.batch_sampler, "sampler", data.sampler)
-    if not isinstance(sampler, _RANDOM_SAMPLERS):
+    if isinstance(sampler, _RANDOM_SAMPLERS):
+        generator = sampler.generator
+    elif isinstance(data.dataset, FrameStream) and data.dataset.is_shuffled:
+        generator = data.generator
+    else:
         return False
-    generator = sampler.generator
     return generator is None or generator.initial_seed() == node.order_seed != node.seed
 
 

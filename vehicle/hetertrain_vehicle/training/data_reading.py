@@ -50,7 +50,8 @@ def reading_data(folder: Path, bytes_max: int) -> Iterator[None]:
             is_full = record.exists() and record.stat().st_size > RECORD_BYTES_MAX / 2
             with record.open("w" if is_full else "a", encoding="utf-8") as file:
                 for each in known.values() if is_full else [skipped]:
-                    file.write(json.dumps([*astuple(each)[:-1], *each.warnings]) + "\n")
+                    *head, warnings, frames = astuple(each)
+                    file.write(json.dumps([*head, *[frames] * bool(frames), *warnings]) + "\n")
 
     with cache_files.using(folder, bytes_max), listening(note):
         yield
@@ -65,6 +66,8 @@ def last_skipped(settings: VehicleSettings) -> list[Skipped]:
         for line in (file.read(RECORD_BYTES_MAX) or b"").splitlines():
             with suppress(ValueError, RecursionError):
                 match json.loads(line):
-                    case [str(path), int(rows), int(cells), str(reason), *warnings]:
-                        found[path] = Skipped(path, rows, cells, reason, tuple(map(str, warnings)))
+                    case [str(path), int(rows), int(cells), str(reason), *rest]:
+                        frames = rest.pop(0) if rest and isinstance(rest[0], int) else 0
+                        warnings = tuple(map(str, rest))
+                        found[path] = Skipped(path, rows, cells, reason, warnings, frames)
     return [each for each in found.values() if each and os.path.lexists(each.path)]

@@ -1,4 +1,4 @@
-"""What do reading logs, recording signals and running a model on them cost?
+"""What do reading logs and video, recording signals and running a model on them cost?
 
 Each format's log has four messages of four signals at 100 Hz, of which two messages are read at
 10 Hz. The library alone decodes only those, in its quickest way, and numpy then picks the rows. It
@@ -31,7 +31,7 @@ from pyarrow import csv, parquet
 
 from hetertrain import read_trips
 from hetertrain.logs import cache_files
-from hetertrain_lab.bench.cost import inference, recording
+from hetertrain_lab.bench.cost import inference, recording, video
 from hetertrain_lab.bench.cost.log_files import START, Table, write_frames, write_mcap, write_mdf
 from hetertrain_lab.bench.harness import Bench, Results, Target, seconds_of
 from hetertrain_lab.demo.machine import memory_mib
@@ -51,7 +51,7 @@ _seconds = partial(seconds_of, clock=time.process_time)
 
 
 def run(bench: Bench) -> Results:
-    """Measure each format, then ten times the logs, then the recorder and inference."""
+    """Measure each format, then ten times the logs, then video, the recorder and inference."""
     directory, formats = bench.new_directory(), []
     # The library gets a database of the wanted messages only, so that it decodes no others.
     dbc, wanted = _write_dbc(directory / "all.dbc", MESSAGES), _write_dbc(directory / "2.dbc", READ)
@@ -64,7 +64,7 @@ def run(bench: Bench) -> Results:
             runs = bench.choose(5 if is_slow else 30, 3)
             compared = _compare(path, dbc, partial(alone, path, wanted), runs)
             formats.append({"file": name, "log_seconds": seconds} | compared)
-            bench.on_progress(0.6 * len(formats) / len(_FORMATS))
+            bench.on_progress(0.4 * len(formats) / len(_FORMATS))
         pairs = [
             [_with_copies(directory / "channels.mf4", dbc, count) for count in (3, 30)]
             for _ in range(bench.choose(5, 1))
@@ -77,6 +77,7 @@ def run(bench: Bench) -> Results:
         "tenfold_memory_ratio": round(many[1] / few[1], 2),
         "formats": formats,
     }
+    results |= video.run(bench.part(0.4, 0.6))
     results |= recording.run(bench.part(0.6, 0.8)) | inference.run(bench.part(0.8, 1.0))
     return results | {"failures": failures(results)}
 
@@ -101,11 +102,12 @@ def failures(results: Results) -> list[Results]:
     for row in results["inference"]:
         limits = inference.LIMITS
         checks += [(f"inference {row['source']}: {k}", row[k], most) for k, most in limits.items()]
-    return [
+    missed = [
         {"target": target, "measured": value, "limit": limit}
         for target, value, limit in checks
         if not Target(at_most=limit).is_met(value)
     ]
+    return missed + video.failures(results["video"])
 
 
 def _compare(path: Path, dbc: Path, alone: Callable[[], Series], runs: int) -> Results:

@@ -19,6 +19,9 @@ def test_a_figure_that_is_too_large_or_missing_is_a_failure():
         "tenfold_time_ratio": 10.0,
         "tenfold_memory_ratio": float("nan"),
         "formats": [{"file": "a.mf4", "first_ratio": 1.4, "second_ratio": 0.01}],
+        "video": [
+            {"file": "a.mp4", "speed_ratio": 0.4, "tenfold_memory": 1.0, "tenfold_start": None}
+        ],
         "recording": [
             {"source": "can", "cpu_percent": 1.0, "written_per_kept": None},
             {"source": "none", "rss_mib": 59.0},
@@ -32,4 +35,6 @@ def test_a_figure_that_is_too_large_or_missing_is_a_failure():
         "a.mf4: first read",
         "recording can: written_per_kept",
         "inference can: growth_mib",
+        "a.mp4: speed_ratio",
+        "a.mp4: tenfold_start",
     ]

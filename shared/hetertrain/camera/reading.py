@@ -1,0 +1,157 @@
+"""``hetertrain.read_frames``: the camera frames of a node or a folder, labelled by trips."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from numbers import Integral, Real
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hetertrain.camera.clip import PIXELS_MAX, Clip
+from hetertrain.camera.files import SUFFIXES, VIDEOS, CameraFiles
+from hetertrain.camera.frames import Frames, empty_index
+from hetertrain.camera.labels import AMBIGUOUS, NO_TRIP, Labeller
+from hetertrain.errors import NoDataError, SettingsError
+from hetertrain.logs.split import DATED_SECONDS
+from hetertrain.logs.trips import Trips
+from hetertrain.skipped import report, without_repeats
+from hetertrain.systems import MACOS, require_linux
+from hetertrain.text import many
+
+if TYPE_CHECKING:
+    from hetertrain.task import Node
+
+
+def read_frames(
+    source: Node | Path | str,
+    trips: Trips | None = None,
+    *,
+    size: tuple[int, int],
+    camera: str = "",
+    offset_seconds: float = 0.0,
+    time_of: Callable[[Path], float | None] | None = None,
+) -> Frames:
+    """Find a camera's frames, and label each with the signals at its time.
+
+    The frames come from MP4, MOV and MKV videos, from JPEG, PNG and WebP images, and from
+    compressed images in MCAP files. They are decoded when they are used, and a damaged file costs
+    only its own frames. This function needs the extra ``camera``.
+
+    Args:
+        source: a file, a folder, or a ``Node``, whose data directory is read.
+        trips: the result of ``read_trips``, at the camera's rate or above. Frames outside these
+            trips are left out. Without trips, all frames are kept, and their labels are empty.
+        size: the height and width in pixels to which each upright frame is resized.
+        camera: a part of the path below ``source``, or of the MCAP topic, that selects one of
+            several cameras, such as ``"front"``. It ignores case, and may contain ``*``.
+        offset_seconds: what to add to the camera's times to get those of the logs. It is negative
+            for a camera whose clock is ahead.
+        time_of: a function that returns the time of an image, or of a video's first frame, in
+            seconds. By default, or if it returns None, the time is read from the file's name.
+
+    Returns:
+        A data set of images and labels. It has at least one frame, unless ``trips`` are held out.
+
+    Raises:
+        NoDataError: there is no labelled frame yet; a vehicle then tries again later.
+        PlatformError: this system is neither Linux nor macOS.
+        SettingsError: an argument is invalid, or a library is missing.
+
+    Example::
+
+        from hetertrain import read_frames, read_trips
+
+        trips = read_trips("drives", {"SteeringAngle": "deg"}, rate=50)
+        training, held_out = read_frames("drives", trips, size=(96, 160)).split()
+        for images, labels in training.loader(32, shuffle=True):
+            print(images.shape, labels.shape)  # (32, 3, 96, 160) and (32, 1)
+    """
+    require_linux("hetertrain.read_frames", MACOS)
+    _check(trips, size, camera)
+    root = Path(source) if isinstance(source, Path | str) else source.data_directory
+    if root is None:
+        raise NoDataError("this node has no data directory, and so no camera frames")
+    files = CameraFiles(camera, time_of, is_of_node=not isinstance(source, Path | str))
+    files.add(root)
+    index = labelled_index(files.clips, trips, offset_seconds)
+    for each in without_repeats([*files.skipped, *(clip.skipped for clip in files.clips)]):
+        # A clean report withdraws the one from the time when the video was still being written.
+        if each or each.path.lower().endswith(VIDEOS):
+            report(each)
+    signals, is_held_out = ((), False) if trips is None else (trips.signals, trips.is_held_out)
+    if not len(index) and not is_held_out:
+        where = f"in {source}" if isinstance(source, Path | str) else "on this node"
+        where += f" that matches camera={camera!r}" * bool(camera)
+        raise NoDataError(
+            f"there is no usable frame {where}: {why_none(files, trips, offset_seconds)}"
+        )
+    num_unlabelled = sum(len(clip.times) for clip in files.clips) - len(index)
+    keys, size = [trip.key for trip in trips or ()], (int(size[0]), int(size[1]))
+    return Frames(
+        size, signals, num_unlabelled, index, files.clips, keys, files.skipped, is_held_out
+    )
+
+
+def _check(trips: object, size: object, camera: object) -> None:
+    if not isinstance(trips, Trips | None):
+        raise SettingsError(f"trips is the result of read_trips, not a {type(trips).__name__}")
+    if not isinstance(camera, str):
+        raise SettingsError(f"camera is a part of a path or topic, not {camera!r}")
+    sides = list(size) if isinstance(size, Sequence) else []
+    is_valid = len(sides) == 2 and all(isinstance(n, Integral) and int(n) > 0 for n in sides)
+    if not is_valid or math.prod(sides) > PIXELS_MAX:
+        raise SettingsError(f"size is (height, width), up to {PIXELS_MAX:,} pixels, not {size!r}")
+
+
+def labelled_index(
+    clips: Sequence[Clip], trips: Trips | None, offset_seconds: float
+) -> NDArray[np.void]:
+    """Return the index of the frames that have labels, and add warnings to the sorted clips.
+
+    Raises:
+        SettingsError: the offset is not a finite number.
+    """
+    if not isinstance(offset_seconds, Real) or not math.isfinite(offset_seconds):
+        raise SettingsError(f"offset_seconds is a finite number, not {offset_seconds!r}")
+    _warn_of_other_cameras(clips)
+    labeller, width = (None, 0) if trips is None else (Labeller(trips), len(trips.signals))
+    parts = [empty_index(0, width)]
+    for number, clip in enumerate(clips):
+        rows = empty_index(len(clip.times), width)
+        rows["time"], rows["clip"] = clip.times + offset_seconds, number
+        rows["number"], rows["run"][1:] = np.arange(len(rows)), np.cumsum(np.diff(clip.runs) != 0)
+        if labeller is not None:
+            rows["trip"], rows["labels"], warnings = labeller.label(clip.path, rows["time"])
+            clip.warnings += warnings
+        parts.append(rows[rows["trip"] != NO_TRIP])
+    return np.concatenate(parts)
+
+
+def _warn_of_other_cameras(clips: Sequence[Clip]) -> None:
+    # Loop recording repeats a second or so between files, so only a long overlap counts.
+    for first, second in pairwise(clips):
+        is_one_clock = first.times[0] >= DATED_SECONDS or first.path == second.path
+        if is_one_clock and second.times[len(second.times) // 2] < first.times[-1]:
+            second.warnings += (
+                f"{first.name} and {second.name} were recorded at the same time. To use only one "
+                "of several cameras, pass camera with a part of its name.",
+            )
+            return
+
+
+def why_none(files: CameraFiles, trips: Trips | None, offset_seconds: float) -> str:
+    """Say why these files give no labelled frame, and what to do about it."""
+    if any(AMBIGUOUS in clip.warnings for clip in files.clips):
+        return next(str(clip.skipped) for clip in files.clips if AMBIGUOUS in clip.warnings)
+    if files.clips and trips is not None:
+        count = many(sum(len(clip.times) for clip in files.clips), "frame")
+        why = Labeller(trips).why_outside(files.clips[0].times[0] + offset_seconds)
+        return f"no signals are known at the time of the {count}. {why}"
+    if files.skipped:
+        return str(max(files.skipped, key=lambda each: each.frames))
+    return f"frames are read from files whose names end in {', '.join(SUFFIXES)}"

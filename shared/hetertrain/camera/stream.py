@@ -1,0 +1,57 @@
+"""Feeds runs of frames to a ``DataLoader``, in order or shuffled.
+
+A video decodes only from a keyframe on, so a random frame costs half of its run. Shuffling whole
+runs decodes each frame once, and a buffer then mixes the frames of many runs into each batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.utils.data import IterableDataset, get_worker_info
+
+from hetertrain.camera.clip import Size
+
+BUFFER_RUNS, BUFFER_FRAMES_MAX, BUFFER_BYTES_MAX = 32, 2048, 64 << 20
+"""A larger buffer mixes better, but must be filled before the first batch."""
+
+
+@dataclass(eq=False)
+class FrameStream(IterableDataset[Any]):
+    """One epoch for each iteration. A loader's workers each take their own runs."""
+
+    runs: NDArray[np.intp]
+    """The first place and the end of each run, with shape (runs, 2)."""
+    decode: Callable[[NDArray[np.intp]], Iterator[Any]]
+    size: Size
+    is_shuffled: bool
+    generator: torch.Generator | None
+
+    def __len__(self) -> int:
+        return int(np.diff(self.runs).sum())
+
+    def __iter__(self) -> Iterator[Any]:
+        worker = get_worker_info()
+        runs = self.runs[worker.id :: worker.num_workers] if worker else self.runs
+        if not self.is_shuffled or not len(runs):
+            return self.decode(runs)
+        # The loader has seeded each worker from the generator.
+        seed = torch.randint(1 << 62, (), generator=None if worker else self.generator)
+        random = np.random.default_rng(int(seed))
+        fitting = BUFFER_BYTES_MAX // (3 * self.size[0] * self.size[1])
+        capacity = min(int(BUFFER_RUNS * np.diff(runs).mean()), BUFFER_FRAMES_MAX, fitting)
+        return _mixed(self.decode(random.permutation(runs)), max(capacity, 1), random)
+
+
+def _mixed(items: Iterator[Any], capacity: int, random: np.random.Generator) -> Iterator[Any]:
+    buffer = list(islice(items, capacity))
+    for item in items:
+        yield buffer[place := random.integers(capacity)]
+        buffer[place] = item
+    yield from (buffer[place] for place in random.permutation(len(buffer)))

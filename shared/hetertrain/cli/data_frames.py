@@ -1,0 +1,88 @@
+"""The part of ``hetertrain data show`` that counts camera frames and their labels."""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from hetertrain.camera.clip import Clip
+from hetertrain.camera.files import CameraFiles
+from hetertrain.camera.reading import labelled_index, why_none
+from hetertrain.cli.progress import track
+from hetertrain.errors import NoDataError, SettingsError
+from hetertrain.logs import cache_files
+from hetertrain.logs.reading import read_trips
+from hetertrain.logs.table_options import TABLE_OPTIONS
+from hetertrain.logs.trips import Trips
+from hetertrain.skipped import listening, summary, without_repeats
+
+LABEL_RATE = 120.0
+"""Rows per second, which is above a dash camera's frame rate."""
+
+
+def survey_frames(arguments: argparse.Namespace, signals: dict[str, str]) -> dict[str, Any]:
+    """Return the clips and what was skipped, as JSON. ``signals`` has the labels' units by name.
+
+    Raises:
+        SettingsError: a flag for cameras is invalid, or has no frame to apply to.
+    """
+    found: dict[str, Any] = {"labels": list(signals), "clips": [], "skipped": [], "notes": []}
+    has_flags = arguments.camera or arguments.offset_seconds
+    # The folder may be a vehicle's, whose data must not stay in the user's cache.
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        cache_files.using(Path(folder)),
+        listening(lambda _: None),
+    ):
+        try:
+            files = CameraFiles(arguments.camera or "", is_of_node=False)
+            with track("Indexing camera files", 1) as on_progress:
+                files.add(arguments.path, on_progress)
+        except SettingsError as error:
+            if has_flags:
+                raise
+            return found | {"notes": [f"Frames are not listed: {error}"]}
+        if has_flags and not files.clips:
+            raise SettingsError(f"no frame matches these flags: {why_none(files, None, 0)}")
+        trips = _trips(arguments, signals, found["notes"]) if files.clips else None
+        index = labelled_index(files.clips, trips, offset := arguments.offset_seconds or 0.0)
+        if trips is not None and not len(index):
+            found["notes"].append(f"No frame has labels: {why_none(files, trips, offset)}")
+        counts = np.bincount(index["clip"], minlength=len(files.clips)) * (trips is not None)
+        found["clips"] = [_figures(*each, offset) for each in zip(files.clips, counts, strict=True)]
+    reports = [*files.skipped, *(clip.skipped for clip in files.clips)]
+    found["skipped"] = [asdict(each) for each in reports if each]
+    found["notes"] += summary(list(without_repeats(reports)))
+    return found
+
+
+def _trips(
+    arguments: argparse.Namespace, signals: dict[str, str], notes: list[str]
+) -> Trips | None:
+    table = {
+        name: value for name in TABLE_OPTIONS if (value := getattr(arguments, name)) is not None
+    }
+    try:
+        if not signals:
+            raise NoDataError("there is no log with signals beside them")
+        return read_trips(arguments.path, signals, rate=LABEL_RATE, dbc=arguments.dbc, **table)
+    except (NoDataError, SettingsError) as error:
+        notes.append(f"No frame has labels: {error}")
+        return None
+
+
+def _figures(clip: Clip, num_labelled: int, offset_seconds: float) -> dict[str, Any]:
+    # Decoding everything could take hours. A power cut damages the last frame.
+    list(clip.read([len(clip.times) - 1], (8, 8)))
+    return {
+        "clip": clip.name,
+        "start": float(clip.times.min() + offset_seconds),
+        "seconds": float(np.ptp(clip.times)),
+        "frames": len(clip.times),
+        "labelled": int(num_labelled),
+    }

@@ -1,0 +1,164 @@
+"""Files as cameras leave them give clean frames, or cost only their own."""
+
+import os
+import sys
+
+import av
+import numpy as np
+import pytest
+from PIL import Image, ImageFile
+
+from hetertrain.camera import video
+from hetertrain.errors import LogError, NoDataError, SettingsError
+from tests.support.logs.camera import (
+    START,
+    STEADY,
+    all_shown,
+    jpeg,
+    labelled,
+    picture,
+    write_images,
+    write_mcap,
+    write_video,
+)
+
+
+def cut(path, *, is_padded=False):
+    content = path.read_bytes()
+    path.write_bytes(content[: len(content) * 3 // 4].ljust(len(content) * is_padded, b"\0"))
+
+
+@pytest.mark.parametrize("is_mirrored", [False, True])
+@pytest.mark.parametrize("turns", range(4))
+def test_a_rotated_video_is_upright(drive, turns, is_mirrored):
+    write_video(
+        drive / f"{START}.mp4",
+        STEADY[:5],
+        draw=lambda time: np.rot90(picture(time)[:, :: -1 if is_mirrored else 1], -turns),
+        prepare=lambda stream: stream.set_display_rotation(90 * turns, hflip=is_mirrored),
+    )
+    assert all_shown(labelled(drive)) == STEADY[:5]
+
+
+@pytest.mark.parametrize(("orientation", "turns"), [(3, 2), (6, 1), (8, 3)])
+def test_an_image_with_an_exif_orientation_is_upright(drive, orientation, turns):
+    (exif := Image.Exif())[0x112] = orientation
+    Image.fromarray(np.rot90(picture(1234), turns)).save(drive / f"{START}.jpg", exif=exif)
+    assert all_shown(labelled(drive)) == [1234]
+
+
+@pytest.mark.parametrize("mode", ["L", "LA", "RGBA", "P", "I;16"])
+def test_any_kind_of_pixel_gives_the_same_rgb_image(drive, mode):
+    grey = picture(1234)[..., 1]
+    Image.fromarray(grey).convert("RGB").save(drive / f"{START}.png")
+    image = Image.fromarray(grey.astype(np.uint16) * 257 if mode == "I;16" else grey)
+    image.convert(mode).save(drive / f"{START + 1}.PNG")
+    (clean, _), (other, _) = labelled(drive)
+    np.testing.assert_array_equal(other, clean)
+
+
+@pytest.mark.parametrize("is_padded", [False, True])
+@pytest.mark.parametrize("kind", ["mkv", "faststart", "frag_keyframe+empty_moov", "mcap"])
+def test_a_truncated_file_keeps_its_complete_frames_and_gives_the_rest_later(
+    drive, kind, is_padded
+):
+    if kind == "mcap":
+        path = write_mcap(drive / "a.mcap")
+    else:
+        path = write_video(drive / f"{START}.{'mkv' if kind == 'mkv' else 'mp4'}", movflags=kind)
+    whole = path.read_bytes()
+    cut(path, is_padded=is_padded)
+    frames = labelled(drive)
+
+    found = all_shown(frames)
+    assert found == [labels[0] for _, labels in frames]
+    assert 40 <= len(found) < 100
+    assert [each.path for each in frames.skipped] == [str(path)]
+    assert kind != "faststart" or frames.skipped[0].frames == 100 - len(found)
+    path.write_bytes(whole)
+    assert all_shown(labelled(drive)) == STEADY
+
+
+def test_unreadable_files_cost_only_their_own_frames(drive):
+    write_video(drive / f"{START}.mp4")
+    cut(write_video(drive / f"{START + 1}.mp4"))
+    (drive / f"{START + 2}.mp4").write_text(f"ffconcat version 1.0\nfile {START}.mp4\n")
+    os.mkfifo(drive / f"{START + 3}.mkv")
+    (drive / f"{START + 4}.avi").touch()
+    (drive / f"._{START}.mp4").touch()
+    frames = labelled(drive)
+    assert all_shown(frames) == STEADY
+    assert len(frames.skipped) == 4
+    assert "record MKV or fragmented MP4" in frames.skipped[0].reason
+
+
+def test_damage_in_a_video_costs_the_frames_up_to_the_next_keyframe(drive):
+    path = write_video(drive / f"{START}.mp4", bf="0")
+    with av.open(path) as container, path.open("r+b") as file:
+        packet = list(container.demux())[50]
+        file.seek(packet.pos)
+        file.write(b"\xff" * packet.size)
+    frames = labelled(drive)
+    assert all_shown(frames) == STEADY[:50] + STEADY[60:]
+    assert frames.skipped[0].frames == 10
+
+
+@pytest.mark.parametrize("fate", ["deleted", "overwritten"])
+def test_loop_recording_costs_only_the_frames_that_it_removes(drive, reports, fate):
+    oldest = write_video(drive / f"{START}.mp4", STEADY[:50])
+    write_video(drive / f"{START + 2}.mkv", STEADY[50:])
+    frames = labelled(drive)
+    oldest.unlink()
+    if fate == "overwritten":
+        write_video(oldest, draw=lambda time: picture(time + 1))
+    for _ in range(2):
+        ((_, labels),) = frames.loader(100, shuffle=True)
+        assert sorted(labels[:, 0].tolist()) == STEADY[50:]
+    assert f"skipped 50 frames. The latest cause: it was {fate}" in str(reports[-1])
+    with pytest.raises(LogError, match=fate):
+        frames[0]
+    with pytest.raises(NoDataError, match=fate):
+        list(frames[:50])
+
+
+def test_damaged_images_are_left_out_and_counted(drive):
+    paths = write_images(drive, STEADY[:6])
+    frames = labelled(drive)
+    cut(paths[1])
+    cut(paths[2], is_padded=True)
+    paths[3].write_bytes(b"")
+    paths[4].unlink()
+    paths[5].write_bytes(jpeg(200) + bytes(512))
+    assert all_shown(frames) == [0, 200]
+    assert frames.skipped[0].frames == 4
+
+
+def test_a_damaged_image_in_a_chunk_spares_its_neighbours(drive):
+    write_mcap(
+        drive / "a.mcap", STEADY[:3], draw=lambda time: jpeg(time)[: 9 if time == 40 else None]
+    )
+    frames = labelled(drive)
+    assert (all_shown(frames), frames.skipped[0].frames) == ([0, 80], 1)
+
+
+def test_an_oversized_image_is_refused_before_it_is_decoded(drive, monkeypatch):
+    Image.new("1", (8000, 5001)).save(drive / f"{START}.png")
+    monkeypatch.setattr(ImageFile.ImageFile, "load", lambda _: pytest.fail("it was decoded"))
+    with pytest.raises(LogError, match="more than 40,000,000 pixels"):
+        labelled(drive)[0]
+
+
+def test_an_oversized_video_is_refused(drive, monkeypatch):
+    write_video(drive / f"{START}.mp4", STEADY[:3])
+    monkeypatch.setattr(video, "PIXELS_MAX", 10_000)
+    with pytest.raises(NoDataError, match="record at a lower resolution"):
+        labelled(drive)
+
+
+def test_a_missing_library_names_the_extra(drive, monkeypatch):
+    write_video(drive / f"{START}.mp4", STEADY[:3])
+    monkeypatch.setitem(sys.modules, "av", None)
+    monkeypatch.delitem(sys.modules, video.__name__)
+    monkeypatch.delattr(video.__name__)
+    with pytest.raises(SettingsError, match=r"needs av.*\[camera\]"):
+        labelled(drive)
