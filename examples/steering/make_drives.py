@@ -46,5 +46,5 @@ if __name__ == "__main__":
         (folder := Path(sys.argv[1], car)).mkdir(parents=True)
         random = np.random.default_rng(number)
         for day in range(DRIVES):
-            write_drive(folder, 1_790_000_000 + 86_400 * day + 3600 * number, *conditions, random)
+            write_drive(folder, 1_790_003_600 + 86_400 * day + 3600 * number, *conditions, random)
         print(f"{folder}: {DRIVES} generated drives")

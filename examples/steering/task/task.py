@@ -20,6 +20,7 @@ class Network(nn.Sequential):
 
 
 class Steering(Task):
+    headline_metric, headline_direction = "mae", "min"
     onnx_outputs = ("angle",)
 
     def model(self):
