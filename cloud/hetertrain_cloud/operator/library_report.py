@@ -24,13 +24,14 @@ def library_lines(client: Any, job: Any) -> list[str]:
             job = client.get(url_path("jobs", job["name"]))
     counts = _counts(job)
     text = ", ".join(f"{num:,} {what}" for what, num in counts.items())
-    if counts["unknown"]:
-        text += (
-            ". A vehicle checks them when it takes the running job: see hetertrain job status "
-            + printable(job["name"])
-        )
+    text = f"of {many(sum(counts.values()), 'eligible vehicle')}, {text}"
+    if not job.get("coverage"):
+        text = "unknown for every vehicle"
+    if counts["unknown"] or not job.get("coverage"):
+        command = f"hetertrain job status {printable(job['name'])}"
+        text += f". A vehicle checks them when it takes the running job: see {command}"
     return [
-        f"libraries: of {many(sum(counts.values()), 'eligible vehicle')}, {text}",
+        f"libraries: {text}",
         *(
             f"warning: {many(each['vehicles'], 'vehicle')} declined: {printable(each['text'])}"
             for each in job.get("dropouts", ())
@@ -40,7 +41,8 @@ def library_lines(client: Any, job: Any) -> list[str]:
 
 
 def _counts(job: Any) -> dict[str, int]:
-    confirmed = job.get("nodes_with_libraries", 0)
-    declined = (job.get("coverage") or {}).get("declined", 0)
-    unknown = max(job["nodes_eligible"] - confirmed - declined, 0)
+    # Until the cloud has counted the vehicles, there is only a figure that includes gateways.
+    coverage = job.get("coverage") or {"eligible": job["nodes_eligible"], "declined": 0}
+    confirmed, declined = job.get("nodes_with_libraries", 0), coverage["declined"]
+    unknown = max(coverage["eligible"] - confirmed - declined, 0)
     return {"confirmed": confirmed, "declined": declined, "unknown": unknown}

@@ -47,8 +47,11 @@ def declared_libraries(source: Path) -> Libraries:
     found = Libraries(requirements=tuple(dict.fromkeys(lines)), bundled=tuple(bundled.values()))
     if lacking := unmet(found):
         remedy = f"Install what is missing, or correct {file}"
-        if bundled:
-            remedy += f". Bundle for ARM vehicles in {folder / BUNDLE_PREFIX}linux-aarch64"
+        if unmet(Libraries(bundled=found.bundled)):
+            remedy = (
+                "Bundle a wheel that runs here. One for another architecture belongs in a folder "
+                f"such as {folder / BUNDLE_PREFIX}linux-aarch64"
+            )
         raise TaskError(f"on this machine, {first_of(lacking, 8, '; ')}. {remedy}")
     return found
 
