@@ -22,7 +22,7 @@ VIDEOS, IMAGES = (".mp4", ".mov", ".mkv"), (".jpg", ".jpeg", ".png", ".webp")
 SUFFIXES = (*VIDEOS, *IMAGES, ".mcap")
 _OTHER_VIDEOS = (".avi", ".ts", ".h264", ".h265", ".hevc", ".mjpeg")
 FILES_MAX = 2_000_000
-INDEX_FORMAT = 1
+INDEX_FORMAT = 2
 """Raise it when a file would be indexed differently."""
 
 TimeOf = Callable[[Path], float | None]
@@ -46,6 +46,8 @@ class CameraFiles:
         """
         listing = _listing(root.absolute())
         done, total = 0, sum(len(names) for _, _, names in listing)
+        paths = (prefix + name for _, prefix, names in listing for name in names)
+        videos = {p[:-4] for p in paths if p.lower().endswith(VIDEOS) and self._is_chosen(p)}
         for folder, prefix, names in listing:
             series = defaultdict[str, list[str]](list)
             for name in names:
@@ -54,12 +56,12 @@ class CameraFiles:
                     self._add_mcap(folder / name, prefix + name)
                 elif not self._is_chosen(prefix + name):
                     continue
-                elif name.lower().endswith(IMAGES):
-                    series[series_of(name)].append(name)
-                    continue
-                else:
+                elif not name.lower().endswith(IMAGES):
                     self._add_video(folder / name, prefix + name)
-                on_progress(done / total)
+                elif not (videos and _is_thumbnail(prefix + name, videos)):
+                    series[series_of(name)].append(name)
+                if self.clips:  # MCAP files may have only signals.
+                    on_progress(done / total)
             for pattern, own in series.items():
                 self._add_images(folder, prefix + pattern, own)
         self.clips.sort(key=lambda clip: clip.times[0])
@@ -129,6 +131,10 @@ def _listing(root: Path) -> list[tuple[Path, str, list[str]]]:
         prefix = "".join(f"{part}/" for part in Path(parent).relative_to(root).parts)
         listing.append((Path(parent), prefix, own))
     return listing
+
+
+def _is_thumbnail(name: str, videos: set[str]) -> bool:
+    return name.rpartition(".")[0] in videos or "thumb" in name.lower()
 
 
 def _regular(path: Path) -> Path:

@@ -14,6 +14,7 @@ from hetertrain.logs.trips import Rows, Trips
 NO_TRIP = -1
 REMEDY = "If the camera's clock differs from the logger's, as local time does, pass offset_seconds."
 OUTSIDE = f"Its frames lie outside all signals, and are left out. {REMEDY}"
+PARTLY_OUTSIDE = f"Over a minute of its frames lies outside all signals, and is left out. {REMEDY}"
 AMBIGUOUS = (
     "Several logs give different signals for some of its frames, which are left out. Give each "
     "drive's log and frames a folder of their own."
@@ -46,7 +47,9 @@ class Labeller:
         if (best < 0).all():
             return owners, labels, (OUTSIDE,)
         warnings = [AMBIGUOUS] * bool((owners[best >= 0] == NO_TRIP).any())
-        if len(times) > 1 and np.median(np.diff(times[:100])) * self._trips.rate < 0.95:
+        step = np.median(np.diff(times[:100])) if len(times) > 1 else np.nan
+        warnings += [PARTLY_OUTSIDE] * bool((best < 0).sum() * step > 60)
+        if step * self._trips.rate < 0.95:
             warnings.append(
                 f"Labels at {self._trips.rate:g} Hz can be more than one frame old: give "
                 "read_trips at least the camera's rate."

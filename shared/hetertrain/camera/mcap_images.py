@@ -21,7 +21,6 @@ from mcap.records import Channel, Schema
 from numpy.typing import NDArray
 
 from hetertrain.camera.clip import REPLACED, Clip, Decoded, Size, cause_of
-from hetertrain.camera.images import decode_image
 from hetertrain.errors import LogError
 from hetertrain.logs import cache
 from hetertrain.logs.mcap_records import MESSAGE, blocks, decoder_of, stream_of
@@ -49,7 +48,10 @@ def clips_of(path: Path, name: str, indexes: cache.Cache) -> list[Clip]:
     for topic, (count, num_damaged) in facts["topics"].items():
         own, rest = rest[:count], rest[count:]
         if count:
-            times, runs, decode = own[:, 0] / 1e9, own[:, 1], partial(_decode, path, own)
+            from hetertrain.camera.images import decode_image  # Signals alone need no Pillow.
+
+            times, runs = own[:, 0] / 1e9, own[:, 1]
+            decode = partial(_decode, path, own, decode_image)
             clips.append(Clip(path, f"{name}:{topic}", times, runs, decode, num_damaged, warnings))
     if facts["topics"] and facts["problems"] and not clips:
         raise LogError(facts["problems"][0])
@@ -116,7 +118,9 @@ def _span(content: bytes, decode: Callable[[bytes], Any]) -> tuple[int, int]:
     return (start := content.index(data)), start + len(data)
 
 
-def _decode(path: Path, index: NDArray[np.int64], numbers: list[int], size: Size) -> Decoded:
+def _decode(
+    path: Path, index: NDArray[np.int64], decode: Callable[..., Any], numbers: list[int], size: Size
+) -> Decoded:
     records = list(next(blocks(path, int(index[numbers[0], 1])))[1])
     for number in numbers:
         nanoseconds, _, place, start, end = index[number].tolist()
@@ -127,6 +131,6 @@ def _decode(path: Path, index: NDArray[np.int64], numbers: list[int], size: Size
             data = content[start:end]
             if (start, end) == _IN_JSON:
                 data = base64.b64decode(json.loads(content[MESSAGE.size :])["data"])
-            yield number, decode_image(data, size)
+            yield number, decode(data, size)
         except Exception as error:  # Pillow raises all kinds for a damaged image.
             yield number, error

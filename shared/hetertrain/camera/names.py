@@ -21,7 +21,7 @@ _IN_VIDEO, _IN_IMAGE = (
     re.compile(rf"(?<!\d)(?:{_DATE}){_FRACTION % separator}{_ZONE}", re.ASCII)
     for separator in ("", "[-_]?")
 )
-_COUNTER = re.compile(r"\d{3,}")
+_COUNTER = re.compile(r"\d{3,}|(?<=\*[-_])\d\d$")
 
 
 def time_in(name: str, *, is_image: bool) -> float | None:
@@ -31,6 +31,8 @@ def time_in(name: str, *, is_image: bool) -> float | None:
         fraction = float(f"0.{decimals or thousandths or 0}")
         if unix:
             return int(unix) + fraction
+        if zone and zone[0] == "-" and ":" not in zone and "T" not in found[0]:
+            zone = None  # Outside ISO 8601, -0100 is the running number 100.
         with suppress(ValueError):
             text = "{}-{}-{}T{}:{}:{}".format(*date) + (zone or "Z")
             return datetime.fromisoformat(text).timestamp() + fraction

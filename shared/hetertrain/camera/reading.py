@@ -51,7 +51,7 @@ def read_frames(
             several cameras, such as ``"front"``. It ignores case, and may contain ``*``.
         offset_seconds: what to add to the camera's times to get those of the logs. It is negative
             for a camera whose clock is ahead.
-        time_of: a function that returns the time of an image, or of a video's first frame, in
+        time_of: a function that returns the time of an image, or of a video's start, in
             seconds. By default, or if it returns None, the time is read from the file's name.
 
     Returns:
@@ -139,7 +139,8 @@ def _warn_of_other_cameras(clips: Sequence[Clip]) -> None:
         if is_one_clock and second.times[len(second.times) // 2] < first.times[-1]:
             second.warnings += (
                 f"{first.name} and {second.name} were recorded at the same time. To use only one "
-                "of several cameras, pass camera with a part of its name.",
+                "of several cameras, pass camera with a part of its name. If they are parts of one "
+                "recording, their labels are wrong: pass time_of.",
             )
             return
 

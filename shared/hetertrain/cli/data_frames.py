@@ -19,7 +19,7 @@ from hetertrain.logs import cache_files
 from hetertrain.logs.reading import read_trips
 from hetertrain.logs.table_options import TABLE_OPTIONS
 from hetertrain.logs.trips import Trips
-from hetertrain.skipped import listening, summary, without_repeats
+from hetertrain.skipped import Skipped, listening, summary, without_repeats
 
 LABEL_RATE = 120.0
 """Rows per second, which is above a dash camera's frame rate."""
@@ -56,9 +56,17 @@ def survey_frames(arguments: argparse.Namespace, signals: dict[str, str]) -> dic
         counts = np.bincount(index["clip"], minlength=len(files.clips)) * (trips is not None)
         found["clips"] = [_figures(*each, offset) for each in zip(files.clips, counts, strict=True)]
     reports = [*files.skipped, *(clip.skipped for clip in files.clips)]
+    if not files.clips:  # A plot beside the logs, or a damaged log, is no sign of a camera.
+        reports = [each for each in reports if _suggests_camera(each)]
     found["skipped"] = [asdict(each) for each in reports if each]
     found["notes"] += summary(list(without_repeats(reports)))
     return found
+
+
+def _suggests_camera(skipped: Skipped) -> bool:
+    if skipped.path.lower().endswith(".mcap"):
+        return "CompressedImage" in skipped.reason
+    return skipped.frames != 1
 
 
 def _trips(

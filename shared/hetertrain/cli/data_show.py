@@ -100,8 +100,8 @@ def _survey_all(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str], 
         survey, skipped = _survey(arguments)
     except LogError as error:
         failure = error
-    # Without --signal, the most frequent signal stands for the labels.
-    ranked = sorted(survey.signals.values(), key=lambda each: -each.samples)
+    # Without --signal, the most frequent signal stands for the labels. A ROS image has a header.
+    ranked = sorted(survey.signals.values(), key=lambda e: ("header." in e.name, -e.samples))
     units = {each.name: each.unit for each in ranked}
     names = arguments.signal or list(units)[:1]
     camera = survey_frames(arguments, {name: units.get(name, "") for name in names})

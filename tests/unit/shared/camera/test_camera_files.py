@@ -2,15 +2,18 @@
 
 import os
 import sys
+from pathlib import Path
 
 import av
 import numpy as np
 import pytest
 from PIL import Image, ImageFile
 
+from hetertrain import read_frames
 from hetertrain.camera import video
 from hetertrain.errors import LogError, NoDataError, SettingsError
 from tests.support.logs.camera import (
+    SIZE,
     START,
     STEADY,
     all_shown,
@@ -101,6 +104,88 @@ def test_damage_in_a_video_costs_the_frames_up_to_the_next_keyframe(drive):
     frames = labelled(drive)
     assert all_shown(frames) == STEADY[:50] + STEADY[60:]
     assert frames.skipped[0].frames == 10
+
+
+def noisy(time):
+    image = picture(time)
+    image[64:] = np.random.default_rng(time).integers(256, size=(16, 128, 1))
+    return image
+
+
+@pytest.mark.parametrize("suffix", ["mp4", "mkv"])
+@pytest.mark.parametrize(("codec", "back"), [("libx264", 600), ("libx265", 600), ("mjpeg", 40)])
+def test_an_unwritten_sector_gives_no_wrong_pixels(drive, suffix, codec, back):
+    options = {"bf": "0", "g": "4", "crf": "10", "preset": "ultrafast", "cluster_time_limit": "1"}
+    path = write_video(drive / f"{START}.{suffix}", STEADY[:10], draw=noisy, codec=codec, **options)
+    clean = {labels[0]: image for image, labels in labelled(drive)}
+    with av.open(path) as container, path.open("r+b") as file:
+        packet = list(container.demux())[2]
+        file.seek(packet.pos + packet.size - back)
+        file.write(bytes(512))
+    frames = labelled(drive)
+    assert all((image == clean[labels[0]]).all() for image, labels in frames)
+    assert all_shown(frames) == STEADY[:2] + STEADY[4:10]
+    assert frames.skipped[0].frames
+
+
+def test_a_video_that_lacks_only_its_last_frames_is_reported(drive):
+    cut(write_video(drive / f"{START}.mkv", STEADY[:10], draw=noisy))
+    assert "unfinished or truncated" in str(labelled(drive).skipped)
+
+
+@pytest.mark.parametrize("suffix", ["mp4", "mkv"])
+def test_sound_may_begin_before_the_picture_and_end_after_it(drive, suffix):
+    def add_sound(stream):
+        sound = stream.container.add_stream("flac", 8000, layout="mono")
+        frame = av.AudioFrame.from_ndarray(np.zeros((1, 24_000), np.int16), layout="mono")
+        frame.sample_rate, frame.pts = 8000, 0
+        stream.container.mux(sound.encode(frame) + sound.encode())
+
+    write_video(drive / f"{START}.{suffix}", STEADY[25:30], prepare=add_sound)
+    frames = labelled(drive)
+    assert (frames.labels[:, 0].tolist(), frames.skipped) == (all_shown(frames), ())
+
+
+def test_an_mp4_file_without_b_frames_is_indexed_without_reading_it(drive):
+    def bytes_read():
+        return int(Path("/proc/thread-self/io").read_text().split()[1])
+
+    options = {"bf": "0", "crf": "1", "preset": "ultrafast"}
+    path = write_video(drive / f"{START}.mp4", range(0, 8000, 20), draw=noisy, **options)
+    read_frames(path, size=SIZE)  # This imports what it needs.
+    os.utime(path, (0, 0))
+    before = bytes_read()
+    assert len(read_frames(path, size=SIZE)) == 400
+    assert bytes_read() - before < path.stat().st_size / 2
+
+
+def test_intra_refresh_gives_a_remedy_and_no_half_built_picture(drive):
+    write_video(drive / f"{START}.mp4", x264opts="intra-refresh=1", bf="0")
+    frames = labelled(drive)
+    assert all_shown(frames) == STEADY[:20]
+    assert "turn off intra refresh" in str(frames.skipped)
+
+
+def test_an_mkv_file_that_has_just_begun_gets_no_advice_about_mp4(drive):
+    path = write_video(drive / f"{START}.mkv", STEADY[:2])
+    os.truncate(path, path.read_bytes().index(bytes.fromhex("1f43b675")))  # The first cluster.
+    with pytest.raises(NoDataError, match=r"unfinished or damaged$"):
+        labelled(drive)
+
+
+@pytest.mark.parametrize("b_frames", ["0", "2"])
+def test_an_edit_list_may_hide_the_first_keyframe(drive, b_frames):
+    write_video(drive / f"{START}.mp4", [-80, -40, *STEADY[:25]], bf=b_frames)
+    frames = labelled(drive)
+    assert frames.labels[:, 0].tolist() == all_shown(frames) == STEADY[:25]
+
+
+def test_thumbnails_are_no_frames(drive):
+    write_video(drive / f"{START}.MP4", STEADY[:3])
+    for name in (f"{START}.JPG", "thumb.png"):
+        (drive / name).write_bytes(jpeg(999))
+    frames = labelled(drive)
+    assert (all_shown(frames), frames.skipped) == (STEADY[:3], ())
 
 
 @pytest.mark.parametrize("fate", ["deleted", "overwritten"])

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 
 import av
 import pytest
@@ -12,7 +13,16 @@ from hetertrain import Node, read_frames
 from hetertrain.cli import main
 from hetertrain.errors import NoDataError, SettingsError
 from hetertrain_vehicle.training.batches import Batches, Position
-from tests.support.logs.camera import SIZE, START, STEADY, all_shown, labelled, shown, write_video
+from tests.support.logs.camera import (
+    SIZE,
+    START,
+    STEADY,
+    all_shown,
+    labelled,
+    shown,
+    write_mcap,
+    write_video,
+)
 
 
 @pytest.fixture(scope="module")
@@ -100,6 +110,15 @@ def test_data_show_counts_the_frames_and_their_labels(drive, capsys):
     camera = json.loads(capsys.readouterr().out)["camera"]
     assert [(each["frames"], each["labelled"]) for each in camera["clips"]] == [(100, 0)]
     assert "pass --offset-seconds" in camera["notes"][0]
+
+
+def test_data_show_mentions_no_camera_where_there_is_none(drive, capsys, monkeypatch):
+    write_mcap(drive / "a.mcap", STEADY[:5], topics=())
+    (drive / "b.mcap").touch()
+    (drive / "plot.png").touch()
+    monkeypatch.setitem(sys.modules, "hetertrain.camera.images", None)
+    assert main(["data", "show", str(drive)]) == 0
+    assert "camera" not in "".join(capsys.readouterr())
 
 
 def test_data_show_lists_a_video_without_any_log(video, capsys):

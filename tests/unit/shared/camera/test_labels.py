@@ -32,6 +32,7 @@ WRITERS = {
         f / f"{START}.mp4", t, movflags="frag_keyframe", g="3"
     ),
     "open groups": lambda f, t: write_video(f / f"{START}.mp4", t, x264opts="open-gop=1:b-adapt=0"),
+    "no b-frames": lambda f, t: write_video(f / f"{START}.mp4", t, bf="0"),
     "hevc": lambda f, t: write_video(f / f"{START}.mp4", t, codec="libx265", preset="ultrafast"),
     "mjpeg": lambda f, t: write_video(f / f"{START}.mov", t, codec="mjpeg"),
     "images": lambda f, t: write_images(f / "frames", t, "cam1_{}.JPG"),
@@ -90,9 +91,15 @@ def test_frames_without_a_time_are_told_to_pass_time_of(drive):
         labelled(drive, time_of=lambda path: path.stem)
 
 
-def test_a_counter_is_not_taken_for_milliseconds(drive):
+def test_a_wrong_offset_that_leaves_some_overlap_gets_a_warning(drive):
+    write_images(drive, range(0, 100_000, 10_000))
+    assert "pass offset_seconds" in str(labelled(drive).skipped)
+
+
+@pytest.mark.parametrize("digits", [2, 3])
+def test_a_counter_is_not_taken_for_milliseconds(drive, digits):
     for number in range(10):
-        (drive / f"20260921_141320_{number:03}.jpg").write_bytes(jpeg(0))
+        (drive / f"20260921_141320_{number:0{digits}}.jpg").write_bytes(jpeg(0))
     with pytest.raises(NoDataError, match="does not tell its time"):
         labelled(drive)
 
@@ -118,6 +125,8 @@ def test_a_video_without_a_time_in_its_name_starts_at_its_creation_time(drive):
         ("2026-09-21_14-13-20-front.mp4", 0),
         ("2026_0921_141320_017F.MP4", 0),
         ("20260921141320_000123.MP4", 0),
+        ("20260921T091320-0500.mp4", 0),
+        ("20260921-141320-0100.MP4", 0),
         ("NO20260921-141320-000123F.MP4", 0),
     ],
 )
