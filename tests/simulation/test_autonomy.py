@@ -77,11 +77,12 @@ class LongOutage:
         return [each["accuracy"] for each in self.metrics]
 
     def lost(self) -> list[tuple[str, int]]:
-        """Return what was acknowledged and is nowhere in the cloud a minute later."""
+        """Return what was acknowledged and is nowhere in the cloud once it has settled."""
         still_open = self.fleet.cloud.driver.machine.open.contributions
         return self.fleet.ledger.lost(set(still_open), ENDS_AT)
 
 
+@pytest.mark.usefixtures("settles_soon")
 def test_a_cell_without_its_cloud_is_served_local_versions_and_loses_no_update(
     tmp_path: Path,
 ) -> None:
@@ -118,6 +119,7 @@ def test_a_cell_learns_on_without_its_cloud_and_each_of_its_updates_is_counted_o
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("settles_soon")
 def test_a_full_inbox_holds_back_the_cell_and_loses_nothing(tmp_path: Path) -> None:
     limit = 120_000  # One update of each vehicle, which an empty inbox takes at once.
     run = LongOutage(tmp_path, 1.0, inbox_bytes_max=limit)  # Local versions keep the pace up.
@@ -130,6 +132,7 @@ def test_a_full_inbox_holds_back_the_cell_and_loses_nothing(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("settles_soon")
 def test_a_cell_that_starts_anew_without_its_cloud_is_served_the_version_it_had(
     tmp_path: Path,
 ) -> None:
@@ -149,6 +152,7 @@ def test_a_cell_that_starts_anew_without_its_cloud_is_served_the_version_it_had(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("settles_soon")
 def test_a_paused_jobs_gateway_rests_though_nobody_takes_its_backlog(tmp_path: Path) -> None:
     plain = CELL | {"seconds": 40.0, "learning": {"parameters": 50}}
     fleet = SimulatedFleet(parse_scenario(plain), 1, tmp_path)
@@ -179,6 +183,7 @@ def test_a_paused_jobs_gateway_rests_though_nobody_takes_its_backlog(tmp_path: P
 @pytest.mark.parametrize(
     "forward", [f if f is Form.EXACT else pytest.param(f, marks=pytest.mark.slow) for f in Form]
 )
+@pytest.mark.usefixtures("settles_soon")
 def test_a_day_of_many_partials_is_counted_once_through_crashes(
     forward: Form, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,6 +49,7 @@ def digests(result: Result) -> tuple[str, str]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("settles_soon")
 def test_a_seed_gives_the_same_bytes_again_and_in_another_process() -> None:
     scenario = parse_scenario(FLEET)
     first = simulate(scenario, 1)
@@ -153,6 +154,7 @@ def test_an_acknowledgement_before_the_journal_is_found(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("settles_soon")
 def test_real_gradients_learn_in_virtual_time() -> None:
     task = "hetertrain_lab.digits:SmallDigitsTask"
     learning = {"task": task, "labels": {"alpha": "1000"}, "learning_rate": 0.3, "target": 0.6}
@@ -195,6 +197,7 @@ def test_random_scenarios_depend_on_their_seed_alone() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("settles_soon")
 def test_the_command_prints_one_json_object_and_writes_a_page(tmp_path, capsys) -> None:
     path = tmp_path / "small.toml"
     path.write_text("seconds = 5.0\n[[vehicles]]\ncount = 2\n", encoding="utf-8")

@@ -51,7 +51,7 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
             num_vehicles=5,
             num_edges=2,
             seed=3,
-            step_seconds=0.01,
+            step_seconds=0.04,
             host=broker.host,
             port=broker.port,
             directory=tmp_path,

@@ -42,7 +42,7 @@ def production(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]
         server.database("production"),
         broker="mosquitto-acl",
         task=IMPROVING,
-        cold=("cloud", "edge-1"),
+        cold=("edge-1",),  # The manual's production set-up starts a cloud in this way.
     )
     try:
         made.start()

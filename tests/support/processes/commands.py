@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import atexit
 import inspect
+import json
 import os
+import select
 import socket
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
@@ -37,6 +41,8 @@ OWN_MODULES = """
     hetertrain_edge.service hetertrain_vehicle.agent hetertrain_vehicle.trainer_process
     hetertrain_vehicle.trainer
 """
+QUERY_PAUSE_SECONDS = 0.15
+"""About as long as a process takes to start, so that waits do not ask the cloud more often."""
 _ENVIRONMENT = dict(os.environ)
 
 
@@ -70,6 +76,40 @@ class Forked(subprocess.Popen):
 def run(arguments: Sequence[str], env: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
     """Run ``hetertrain ARGUMENTS`` to its end."""
     return run_program([HETERTRAIN, *map(str, arguments)], env=env)
+
+
+class Queries:
+    """Runs read-only commands in one process, which is replaced when their environment changes."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._environment: dict[str, str] | None = None
+
+    def run(self, arguments: Sequence[str], env: Mapping[str, str]) -> subprocess.CompletedProcess:
+        """Run ``hetertrain ARGUMENTS`` to its end."""
+        time.sleep(QUERY_PAUSE_SECONDS)
+        with self._lock:
+            if env != self._environment:
+                self.close()
+                command = [sys.executable, "-P", Path(__file__).with_name("queries.py")]
+                self._process = Forked(command, stdin=PIPE, stdout=PIPE, text=True, env=env)
+                self._environment = dict(env)
+            try:
+                print(json.dumps([*map(str, arguments)]), file=self._process.stdin, flush=True)
+                (answers := select.poll()).register(self._process.stdout, select.POLLIN)
+                assert answers.poll(1000 * WAIT_SECONDS), f"{arguments} did not end"
+                answer = json.loads(self._process.stdout.readline())
+            except BaseException:
+                self.close()  # The next command must not get this one's answer.
+                raise
+        return subprocess.CompletedProcess(arguments, *answer)
+
+    def close(self) -> None:
+        """End the process, if there is one."""
+        if self._environment is not None:
+            self._environment = None
+            with self._process:
+                self._process.kill()
 
 
 def run_program(command: Sequence[str | Path], **options) -> subprocess.CompletedProcess[str]:

@@ -35,6 +35,7 @@ from tests.support.waiting import WAIT_SECONDS, wait_until
 CONFIGURATION = ROOT / "broker_cfg" / "mosquitto.conf"
 TASK = "hetertrain_lab.driving:DrivingTask"
 IMPROVING = "tests.support.tasks.improving:Improving"
+QUERIES = frozenset(("alerts", "list", "show", "status", "vehicles"))
 
 
 def improving_environment() -> dict[str, str]:
@@ -71,6 +72,7 @@ class Production:
     task: str = TASK
     cold: tuple[str, ...] = ()
     """The parts that start as new interpreters, with their own import order and hash seed."""
+    _queries: commands.Queries = field(default_factory=commands.Queries, init=False)
 
     def start(self, broker_age_days: int = 0) -> None:
         """Start broker and cloud, and make the first admin."""
@@ -155,7 +157,8 @@ class Production:
         return done.stdout
 
     def _command(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return commands.run(arguments, self.environment)
+        is_query = "--json" in arguments and not QUERIES.isdisjoint(arguments[:2])
+        return (self._queries if is_query else commands).run(arguments, self.environment)
 
     def node_log(self, node: str) -> list[str]:
         """Return the end of a node's log; fail if the request or its answer is lost.
@@ -262,6 +265,7 @@ class Production:
 
     def stop(self) -> dict[str, int]:
         """End everything, the cloud last; return exit codes."""
+        self._queries.close()
         codes = {}
         for name in sorted(self.processes, key=lambda name: name == "cloud"):
             self.processes[name].terminate()
