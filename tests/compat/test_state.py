@@ -346,16 +346,8 @@ def test_old_model_files_keep_their_meaning(oldest):
 
 @pytest.mark.slow
 @pytest.mark.broker
-@pytest.mark.parametrize(
-    "commit",
-    [
-        *RELEASES[:3],
-        *(pytest.param(commit, marks=pytest.mark.soak) for commit in RELEASES[3:-1]),
-        RELEASES[-1],
-    ],
-)
+@pytest.mark.parametrize("commit", RELEASES)
 def test_an_upgraded_fleet_delivers_what_was_queued_and_trains_on(commit, tmp_path):
-    """The tests above open the stored folders of every release."""
     fleet = OldFleet(tmp_path)
     try:
         # Since 0.3.0, vehicles on a plateau rest, and would leave nothing in their queues.
