@@ -18,6 +18,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
+from hetertrain.core.frames import carries
 from hetertrain.core.messages import Assignment, NodeState
 from hetertrain.core.node.local_model import LocalModel
 from hetertrain.core.node.worker import Worker
@@ -50,6 +51,7 @@ from hetertrain.transport.rate_limit import LimitedConnection
 from hetertrain.transport.shared_memory import new_memory
 from hetertrain.upgrade import prepare_vehicle
 from hetertrain.wire import topics
+from hetertrain.wire.inventory import InventoryRequest
 from hetertrain.wire.node.evaluation_client import EvaluationClient
 from hetertrain.wire.node.log_share import LogShare
 from hetertrain.wire.node.received import Cause
@@ -60,6 +62,7 @@ from hetertrain_vehicle.interface import Driver
 from hetertrain_vehicle.link import Linked, VehicleLink
 from hetertrain_vehicle.listed_cells import ListedCells
 from hetertrain_vehicle.ota.assignment import Choice
+from hetertrain_vehicle.ota.own_inventory import OwnInventory
 from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.package_gate import Admission, PackageGate
 from hetertrain_vehicle.ota.releases import Releases
@@ -150,6 +153,8 @@ class Agent:
         self._releases = Releases(settings, self._downloads, self._run_on_disk, self._log)
         if choice is None:  # A choice stores the assignment itself, and outlives this agent.
             self._assignment = StoredAssignment(settings, self._log)
+        takes_code = bool(choice and settings.fleet_key and not choice.owner_settings.task)
+        self._inventory = OwnInventory(settings.node, is_shared=takes_code and not self.is_private)
         self._listed: ListedCells | None = None
         if settings.follows_cell_list:
             self._listed = ListedCells(settings, self._run_on_disk, self._log, self._refuse_older)
@@ -452,7 +457,10 @@ class Agent:
             self._check_at = now
 
     def _take_apart(self, frame: bytes, now: float) -> bool:
-        """Take a question or a piece of a file, which concern no job; False: it is neither."""
+        """Take a request, a question or a piece of a file; False: the frame is for the job."""
+        if carries(frame, InventoryRequest):
+            self._link.publish(self._inventory.answer(now))
+            return True
         replies = self._questions.take(frame, may_send=self._link.is_open)
         if replies is None:
             return self._downloads.take(frame, now)
@@ -489,6 +497,7 @@ class Agent:
             recording=recording,
             spans=self._recording.spans(),
             received=self._link.received,
+            inventory=self._inventory.poll(now),
         )
         self._permit(permission.train, now)
         self._use_link(permission, self._wanted_cell(now), now)

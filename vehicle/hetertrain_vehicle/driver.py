@@ -469,6 +469,7 @@ class VehicleDriver(Driver):
                 skipped_batches=self._skipped_batches,
                 skip_cause=self._skip_cause,
                 rss_mib=own.rss_mib,
+                inventory=own.inventory,
                 refused_jobs=own.refused_jobs,
                 recording=own.recording,
                 spans=own.spans or None,

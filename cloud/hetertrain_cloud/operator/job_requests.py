@@ -19,7 +19,6 @@ from hetertrain.ota.package_outline import BUNDLE_NEED, FORMAT_NEED
 from hetertrain.text import printable, size, suggestion
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.control.db.json_values import TOO_DEEP, first_unfit
-from hetertrain_cloud.operator.library_report import library_lines
 from hetertrain_cloud.operator.scaling import scaling_parameters
 from hetertrain_cloud.operator.task_package import Prepared, prepare
 from hetertrain_cloud.operator.traffic import count_values, traffic_lines
@@ -99,10 +98,7 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
             "vehicles that have recorded nothing yet. If they have logs, or when they have driven "
             f"enough, run hetertrain job start {a.name}"
         )
-    job = client.post(url_path("jobs", a.name, "start")) if a.start else job
-    if made and made.declares_libraries:
-        sys.stderr.writelines(f"{line}\n" for line in library_lines(client, job))
-    return job
+    return client.post(url_path("jobs", a.name, "start")) if a.start else job
 
 
 def _add_code(

@@ -47,6 +47,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
     yield "Nodes", f"{job['nodes_online']:,} online, {job['nodes_eligible']:,} eligible"
     yield from (("" if place else "Split", text) for place, text in enumerate(split_lines(job)))
     yield "Activity", _counts(job["nodes_by_doing"])
+    yield from _libraries(job)
     yield from input_facts(job.get("input")).items()
     for place, (num, code, meaning) in enumerate(recording_rows(job)):
         yield "" if place else "Recording", f"{num:,} {code}: {meaning}"
@@ -66,7 +67,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
     if job["version"] or job.get("dropouts"):
         yield "Coverage", coverage_text(job.get("coverage"))
     for cause in job.get("dropouts", ()):
-        yield cause["kind"].capitalize(), f"{cause['text']} ({many(cause['vehicles'], 'vehicle')})"
+        yield cause["kind"].capitalize(), cause["text"]
     yield from _worsening(job, state)
     for outlier in job.get("outliers", ()):
         yield "Differs", _outlier_text(outlier)
@@ -78,6 +79,16 @@ def _job_lines(job: Row) -> Iterator[Line]:
         yield "Problems", f"{versions}: {text}"
     for text in job.get("warnings", ()):
         yield "Warning", text
+
+
+def _libraries(job: Row) -> Iterator[Line]:
+    if found := job.get("libraries"):
+        text = f"met on {many(found['met'], 'vehicle')}, not met on {found['unmet']:,}"
+        yield "Libraries", f"requirements {text}, unknown on {found['unknown']:,}"
+        for reason, num in found["reasons"].items():
+            yield "", f"{many(num, 'vehicle')}: {reason}"
+        if found["more_reasons"]:
+            yield "", f"and {many(found['more_reasons'], 'more reason')}"
 
 
 def _worsening(job: Row, state: str) -> Iterator[Line]:

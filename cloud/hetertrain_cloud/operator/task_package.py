@@ -21,7 +21,7 @@ from hetertrain.ota.packages import files_of, import_root, locate, unpack_archiv
 from hetertrain.ota.rehearsal import Rehearsal, fetch_hub_files, rehearse
 from hetertrain.ota.requirements import declared_libraries
 from hetertrain.ota.task_bases import is_signal_task
-from hetertrain.ota.task_imports import needed_libraries
+from hetertrain.ota.task_imports import export_libraries, needed_libraries
 from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.storage.files import sha256_of
 from hetertrain.systems import MACOS, require_linux, system_name
@@ -44,7 +44,6 @@ class Prepared:
     """The rule that keeps out the agents that are too old for the package; empty: none is."""
     download_bytes: int = 0
     """About what the package costs a vehicle, compressed."""
-    declares_libraries: bool = False
 
     @property
     def package(self) -> bytes:
@@ -83,8 +82,13 @@ def prepare(
         )
     source, module, class_name = locate(reference)
     files, signer = files_of(source), Keys.here().signer(publisher)
-    imported = needed_libraries(files, module, class_name)
-    libraries = declared_libraries(source).model_copy(update={"libraries": imported})
+    imported = {
+        "libraries": needed_libraries(files, module, class_name),
+        "for_export": export_libraries(files, module, class_name) if exports else (),
+    }
+    libraries, unchecked = declared_libraries(source)
+    libraries = libraries.model_copy(update=imported)
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in unchecked)
     _check_folder(source, module, files, sample)
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
@@ -130,7 +134,6 @@ def prepare(
             found.metrics,
             format_need=BUNDLE_NEED if has_folders else "" if suits_older else FORMAT_NEED,
             download_bytes=sum(compressed_sizes([package])),
-            declares_libraries=bool(libraries.requirements or libraries.bundled),
         )
 
 

@@ -36,6 +36,7 @@ def traffic_lines(job: Mapping[str, Any], size: int | None, package_bytes: int =
     from hetertrain_cloud.options import JobOptions
 
     specification, vehicles = job.get("specification", {}), job.get("nodes_eligible")
+    vehicles = job.get("vehicles_eligible", vehicles)  # An older cloud counts gateways too.
     if specification.get("privacy") is not None:
         return ["traffic: not estimated for a private job"]
     if size is None:

@@ -17,6 +17,7 @@ from hetertrain.service import Mailbox, Stop
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellList
+from hetertrain.wire.inventory import Inventory
 from hetertrain.wire.reports import AggregatorStatus, CellMembers, LogLines, LogRequest
 from hetertrain_cloud.control.broker.own_role import complete_role
 from hetertrain_cloud.control.nodes.fleet import members_known
@@ -46,6 +47,7 @@ class Listener:
         self._mailbox: Mailbox[mqtt.Event] = Mailbox()
         self._returned: set[str] = set()
         self._refused: set[str] = set()
+        self._inventories: dict[str, Inventory] = {}
         self.returned_orders = returned_orders
         self.num_connections = 0
         """How often the broker was reached; each time, it may have lost what it retained."""
@@ -66,6 +68,10 @@ class Listener:
     def take_refused(self) -> set[str]:
         """Return the vehicles whose assignments the broker has refused since the last call."""
         return {self._refused.pop() for _ in range(len(self._refused))}
+
+    def take_inventories(self) -> list[Inventory]:
+        """Return the inventories that have come since the last call."""
+        return [self._inventories.popitem()[1] for _ in range(len(self._inventories))]
 
     def run(self) -> None:
         """Take events until ``stop``.
@@ -119,13 +125,19 @@ class Listener:
                 self._hear_members(message)
             case Assignment() | JobOrder() | LogRequest() | CellList():
                 self.returned_orders.hear(message)  # Also the list that the broker retains.
-            case LogLines() if topic in self._log_topics(message.node):
-                if len(frame) > FRAME_BYTES_MAX or not self._logs.accept(message):
-                    is_alone = len(self._plane.leadership.members()) <= 1  # Else another asked.
-                    report = self._log.warning if is_alone else self._log.debug
-                    report("frame_refused", topic=topic[:128], reason="unasked")
+            case LogLines() | Inventory() if topic in self._log_topics(message.node):
+                self._hear_answer(topic, message, len(frame))
             case _ if not self._hear_statistics(topic, message):
                 self._log.warning("frame_refused", topic=topic[:128], reason="misplaced")
+
+    def _hear_answer(self, topic: str, answer: LogLines | Inventory, num_bytes: int) -> None:
+        if isinstance(answer, Inventory):
+            if answer.digest and self._plane.leadership.term is not None:
+                self._inventories[answer.node] = answer
+        elif num_bytes > FRAME_BYTES_MAX or not self._logs.accept(answer):
+            is_alone = len(self._plane.leadership.members()) <= 1  # Else another asked.
+            report = self._log.warning if is_alone else self._log.debug
+            report("frame_refused", topic=topic[:128], reason="unasked")
 
     def _log_topics(self, node: str) -> tuple[str, ...]:
         """Return where a node's log may come from: itself, or the gateway that hears it."""

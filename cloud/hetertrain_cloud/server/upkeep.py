@@ -29,6 +29,7 @@ from hetertrain_cloud.control.upkeep.retention import Retention
 from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.erasing import Eraser
 from hetertrain_cloud.server.follower import Follower, RequestDesk
+from hetertrain_cloud.server.inventories import Inventories
 from hetertrain_cloud.server.leader_link import LeaderLink
 from hetertrain_cloud.server.listener import Listener
 from hetertrain_cloud.server.orders import Orders
@@ -67,7 +68,7 @@ class Reconciler:
         self._rollouts = Rollouts(plane)
         self.orders = Orders(plane, connection, signer, self._rollouts)
         self._yielding = Yielding(plane)
-        self._ledger = Ledger(plane)
+        self._ledger, self._inventories = Ledger(plane), Inventories(plane)
         self._num_losses = 0
         self._has_reconciled = False
 
@@ -122,7 +123,7 @@ class Reconciler:
             self.orders = Orders(self._plane, self._connection, self._signer, self._rollouts)
             self._due_at = self._events_due_at = self._renewal_due_at = 0.0
             self._yielding = Yielding(self._plane)
-            self._ledger = Ledger(self._plane)
+            self._ledger, self._inventories = Ledger(self._plane), Inventories(self._plane)
             self._follower.begin_term(term)
 
     def _lead(self, *, is_changed: bool) -> None:
@@ -131,6 +132,8 @@ class Reconciler:
             self._plane.save_events()
             self._rollouts.advance()
             self._yielding.review()
+            if requests := self._inventories.review(self._listener.take_inventories()):
+                self._connection.publish(requests)
         self._forget_missed()
         self._follow_acl()
         self.orders.announce()

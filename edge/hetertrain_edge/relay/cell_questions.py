@@ -1,4 +1,4 @@
-"""Relays fleet statistics between the control plane and a cell that has a broker of its own.
+"""Relays fleet statistics and inventories between the control plane and a cell's own broker.
 
 Questions and replies are signed end to end, and the control plane repeats its questions, so the
 gateway stores nothing. It also passes on heartbeats of vehicles without a job, which its report on
@@ -16,6 +16,7 @@ from hetertrain.link.upstream import Link
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
+from hetertrain.wire.inventory import Inventory, InventoryRequest
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
 from hetertrain.wire.reports import CELL_NODES_MAX
 
@@ -44,14 +45,14 @@ class CellQuestions:
         """Take what comes from the cloud; False: it is about something else."""
         if not isinstance(event, mqtt.Received):
             return False
-        if not (carries(event.frame, Question) or carries(event.frame, ReplyTaken)):
+        if not any(carries(event.frame, kind) for kind in (Question, ReplyTaken, InventoryRequest)):
             return False
         try:
             message = unpack(event.frame)
         except FrameError:
             return False
-        assert isinstance(message, Question | ReplyTaken), "its head said so"
-        if isinstance(message, Question):
+        assert isinstance(message, Question | ReplyTaken | InventoryRequest), "its head said so"
+        if not isinstance(message, ReplyTaken):
             self._asked.pop(message.node, None)
             self._asked[message.node] = None
             if len(self._asked) > CELL_NODES_MAX:
@@ -67,7 +68,7 @@ class CellQuestions:
             return False
         match event.topic.removeprefix(f"{topics.ROOT}/").split("/"):
             case ["node", node, "log"]:
-                if node in self._asked and carries(event.frame, Reply):
+                if node in self._asked and any(carries(event.frame, k) for k in (Reply, Inventory)):
                     self._relay(event.frame)
                 for kind in get_args(Numbered):  # The vehicle returns an order that it holds.
                     if carries(event.frame, kind) and self._is_due(f"{node} {kind.__name__}", now):

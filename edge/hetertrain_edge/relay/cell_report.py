@@ -144,6 +144,7 @@ def member_of(state: NodeState, seconds_ago: float) -> Member:
         backlog_bytes=state.backlog_bytes,
         recording=state.recording,
         spans=state.spans,
+        inventory=state.inventory,
         refused_jobs=state.refused_jobs,
         skipped_batches=state.skipped_batches,
         skip_cause=state.skip_cause[:WAITING_CHARACTERS],

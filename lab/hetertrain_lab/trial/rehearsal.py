@@ -26,12 +26,12 @@ REFUSED = "job create would refuse this task"
 def library_warnings(reference: str) -> list[str]:
     """Check a task's libraries before it is imported, which would fail less clearly."""
     try:
-        if (source := Path(reference.partition(":")[0])).exists():
-            declared_libraries(source.resolve())
+        source = Path(reference.partition(":")[0])
+        warnings = declared_libraries(source.resolve())[1] if source.exists() else []
     except (OSError, TaskError) as error:
-        sys.stderr.write(f"warning: {REFUSED}: {printable(str(error))}\n")
-        return [f"{REFUSED}: {error}"]
-    return []
+        warnings = [f"{REFUSED}: {error}"]
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in warnings)
+    return warnings
 
 
 def rehearsal_warnings(

@@ -87,6 +87,10 @@ SECTIONS = {
         "Packages, releases and the models to evaluate travel as files.",
         {"FileRequest": UP, "FileChunk": DOWN},
     ),
+    "Inventories": (
+        "The cloud [counts the vehicles](../../how-to/task.md#libraries) that lack a library.",
+        {"InventoryRequest": DOWN, "Inventory": UP},
+    ),
     "Evaluation": (
         "A large candidate is cheaper to [rebuild](codec.md#rebuilding-a-candidate) than to fetch.",
         {"EvaluationPlan": DOWN, "BlobChunk": DOWN, "EvaluationReport": UP, "PooledReport": UP}

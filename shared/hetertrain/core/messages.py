@@ -292,6 +292,8 @@ class NodeState(_KeepsPeer):
     skip_cause: Text = field(default="", metadata=SPARSE)
     """What was wrong with the latest of them. Most heartbeats leave it out, and the last cause
     then still holds."""
+    inventory: Count = field(default=0, metadata=SPARSE)
+    """The first 7 bytes of the SHA-256 of its ``Inventory``'s payload, big-endian; 0: none."""
 
     @property
     def peer(self) -> Peer:

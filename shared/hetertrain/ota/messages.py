@@ -45,7 +45,8 @@ class TaskPackage(Message):
     """An uncompressed ZIP archive of Python code. The first entry may be
     ``.hetertrain/outline.json``, with ``libraries`` (the modules that the task needs),
     ``requirements`` (as in PEP 508), ``bundled`` (the versions and wheel tags of its own
-    libraries), ``compressed`` (the bytes that travel for each MiB) and
+    libraries), ``for_export`` and ``with_extras`` (for the cloud's checks),
+    ``compressed`` (the bytes that travel for each MiB) and
     ``large_files`` (sizes by SHA-256). ``.hetertrain/huggingface`` and ``.hetertrain/torch`` are
     the task's ``HF_HUB_CACHE`` and ``TORCH_HOME``."""
     frame: Payload = field(default=b"", init=False, compare=False, repr=False)

@@ -26,6 +26,8 @@ FORMAT_NEED = f"{FORMAT_FACT} >= 2"
 BUNDLE_NEED = f"{FORMAT_FACT} >= 3"
 """Does the same for a package with a folder of libraries for one architecture."""
 OLDER_BYTES_MAX = 64 << 20
+# A counted repetition of Unicode's \w would compile to 12 MiB in every agent.
+_Module = Annotated[str, Field(pattern=r"^\w+$", max_length=128)]
 
 
 class Distribution(BaseModel, frozen=True):
@@ -47,12 +49,15 @@ class Distribution(BaseModel, frozen=True):
 class Libraries(BaseModel, frozen=True):
     """The libraries that a task needs, and those that its package has."""
 
-    # A counted repetition of Unicode's \w would compile to 12 MiB in every agent.
-    libraries: tuple[Annotated[str, Field(pattern=r"^\w+$", max_length=128)], ...] = ()
+    libraries: tuple[_Module, ...] = ()
     """The top-level modules without which the task cannot train."""
+    for_export: tuple[_Module, ...] = ()
+    """Those without which the cloud cannot build its model."""
     requirements: tuple[str, ...] = ()
     """As in PEP 508."""
     bundled: tuple[Distribution, ...] = ()
+    with_extras: tuple[Distribution, ...] = ()
+    """The publisher's copies of those whose extras are required. No inventory lists extras."""
 
 
 class Outline(Libraries, frozen=True):

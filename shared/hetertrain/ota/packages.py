@@ -27,6 +27,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from hetertrain.bundles import BUNDLE_PREFIX
 from hetertrain.core.frames import header_bytes, pack, pack_stream_head, read_head, unpack_as
 from hetertrain.errors import CredentialError, FrameError, TaskError
 from hetertrain.ota.compression import SECTION_BYTES, compressed_sizes
@@ -166,10 +167,17 @@ def write_archive(
 
 
 def _visible_files(folder: Path) -> Iterator[Path]:
+    """Hidden files may be secrets, but a bundled library needs its own, such as ``.libs``."""
+    installed = {
+        record.parents[1] / line.rsplit(",", 2)[0].strip('"')
+        for place in ("", f"{BUNDLE_PREFIX}*/")
+        for record in folder.glob(f"{place}*.dist-info/RECORD")
+        for line in record.read_text("utf-8", "replace").splitlines()
+    }
     for path in folder.rglob("*"):
         parts = path.relative_to(folder).parts
-        is_hidden = any(part.startswith(".") or part == "__pycache__" for part in parts)
-        if not is_hidden and (path.is_symlink() or path.is_file()):
+        is_hidden = any(part.startswith(".") for part in parts) and path not in installed
+        if not is_hidden and "__pycache__" not in parts and (path.is_symlink() or path.is_file()):
             yield path
 
 

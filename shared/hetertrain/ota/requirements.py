@@ -16,7 +16,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 from hetertrain.bundles import BUNDLE_PREFIX
 from hetertrain.config import read_text
 from hetertrain.errors import SettingsError, TaskError
-from hetertrain.ota.libraries import describe, unmet
+from hetertrain.ota.libraries import describe, unmet, with_extras
 from hetertrain.ota.package_outline import Distribution, Libraries
 from hetertrain.ota.task_imports import INSTALLATIONS
 from hetertrain.task.folders import is_script_folder
@@ -29,17 +29,24 @@ _FOR_INSTALLERS = re.compile(
     r"|(no|only|prefer)-binary|require-hashes|use-feature)\b"
 )
 _NAMED_LOCATION = re.compile(r"[^;]*[#&]egg=([\w.\[\],-]+)[^;]*|(?:[^;\s]*/)?([\w.]+)-[^/\s]+\.whl")
+_NAMELESS = re.compile(r"-e|--editable|[.~]|\$\{|file:|[^;]*[/\\]")
+_ARCHIVE = re.compile(r"[\w.+-]+\.(zip|tgz|tar(\.\w+)?)(?![\w.-])")
 
 
-def declared_libraries(source: Path) -> Libraries:
-    """Return what a task's file or folder declares and bundles, after checking it on this machine.
+def declared_libraries(source: Path) -> tuple[Libraries, list[str]]:
+    """Return what a task's folder declares and bundles, after checking it on this machine, and
+    warnings about what is not checked. A file beside a single-file task may be a whole project's.
 
     Raises:
         TaskError: a line is not a requirement, one is not met, or a bundle does not fit.
     """
     folder = source if source.is_dir() else source.parent
     file, bundled = folder / REQUIREMENTS, _bundled(source)
-    lines = list(_read(file, set())) if file.exists() and folder.name not in INSTALLATIONS else []
+    lines, warnings = [], list[str]()
+    if file.exists() and source.is_dir():
+        lines = list(_read(file, set(), warnings))
+    elif file.exists() and folder.name not in INSTALLATIONS:
+        warnings.append(f"{file} is not checked: to check it, give the task's folder as the task")
     # Machines of other architectures need their own copy of what pip was asked to bundle.
     named = {Requirement(line).name for line in lines}
     asked = (each for path, each in bundled.items() if (path / "REQUESTED").exists())
@@ -53,10 +60,10 @@ def declared_libraries(source: Path) -> Libraries:
                 f"such as {folder / BUNDLE_PREFIX}linux-aarch64"
             )
         raise TaskError(f"on this machine, {first_of(lacking, 8, '; ')}. {remedy}")
-    return found
+    return with_extras(found), warnings
 
 
-def _read(file: Path, seen: set[Path]) -> Iterator[str]:
+def _read(file: Path, seen: set[Path], warnings: list[str]) -> Iterator[str]:
     try:
         text = read_text(file, "the requirements")
     except (SettingsError, ValueError) as error:
@@ -67,24 +74,29 @@ def _read(file: Path, seen: set[Path]) -> Iterator[str]:
     text = re.sub(r"\\[ \t]*(\n|\Z)", "", re.sub(r"(?m)(^|[^\S\n])#.*", "", text))
     for line in (" ".join(each.split()) for each in text.splitlines()):
         if included := _INCLUDE.fullmatch(line):
-            yield from _read(file.parent / included[1].strip("\"'"), seen)
+            yield from _read(file.parent / included[1].strip("\"'"), seen, warnings)
         elif line and not _FOR_INSTALLERS.match(line):
-            yield _requirement(re.split(r" --(?:hash|config-settings)\b", line)[0], file)
+            yield from _requirement(
+                re.split(r" --(?:hash|config-settings)\b", line)[0], file, warnings
+            )
 
 
-def _requirement(line: str, file: Path) -> str:
+def _requirement(line: str, file: Path, warnings: list[str]) -> Iterator[str]:
     if named := _NAMED_LOCATION.match(line):
         line = (named[1] or named[2]) + re.sub(r"^#\S*", "", line[named.end() :])
     try:
-        found = Requirement(line)
+        found = Requirement("" if _ARCHIVE.match(line) else line)  # Such a file looks like a name.
     except InvalidRequirement:
         shown = printable(re.sub(r"//[^/]*@", "//", line)[:200])
+        if _NAMELESS.match(line) or _ARCHIVE.match(line):
+            warnings.append(f"'{shown}' in {file} is not checked, because it names no library")
+            return
         raise TaskError(
             f"{file} has '{shown}', which is not a requirement: write NAME, NAME>=VERSION or "
             "NAME @ URL"
         ) from None
     found.url = None  # Nothing is fetched, and it may have a password.
-    return str(found)
+    yield str(found)
 
 
 def _bundled(source: Path) -> dict[Path, Distribution]:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 
+from hetertrain.bundles import BUNDLE_PREFIX
 from hetertrain.errors import TaskError
 
 INSTALLATIONS = ("site-packages", "dist-packages")
@@ -44,10 +45,21 @@ def imported_files(source: Path) -> set[Path]:
     return found
 
 
-def needed_libraries(files: Mapping[str, Path], module: str, class_name: str) -> tuple[str, ...]:
+def export_libraries(files: Mapping[str, Path], module: str, class_name: str) -> tuple[str, ...]:
+    """Return the ``needed_libraries`` of the model alone, on a machine that no bundle is for."""
+    common = {name: path for name, path in files.items() if f"{BUNDLE_PREFIX}linux-" not in name}
+    return needed_libraries(common, module, class_name, ("__init__", "model"))
+
+
+def needed_libraries(
+    files: Mapping[str, Path],
+    module: str,
+    class_name: str,
+    methods: tuple[str, ...] = _TRAINING_METHODS,
+) -> tuple[str, ...]:
     """Return the installed libraries without which a task certainly cannot train.
 
-    These are imported unconditionally, by its modules or its training methods. ``files`` are those
+    These are imported unconditionally, by its modules or by its ``methods``. ``files`` are those
     of its package, by name.
 
     Raises:
@@ -60,7 +72,7 @@ def needed_libraries(files: Mapping[str, Path], module: str, class_name: str) ->
     tasks = [(each, package) for each, package in classes if _is_task(each, class_name)]
     for task, package in tasks if len(tasks) == 1 else ():
         for method in task.body:
-            if isinstance(method, ast.FunctionDef) and method.name in _TRAINING_METHODS:
+            if isinstance(method, ast.FunctionDef) and method.name in methods:
                 _follow(files, list(_certain_imports(method.body, package)), names)
     own = {part.partition(".")[0] for name in files for part in name.split("/")}
     foreign = filter(str.isidentifier, names - own - _ON_EVERY_VEHICLE - {"__main__"})

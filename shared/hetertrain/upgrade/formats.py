@@ -18,7 +18,7 @@ version before would take for damage. A job's format 4 has the attendance in its
 format 5 has the median steps in that attendance, and format 7, which this version writes, names the
 recipe of each cut. From 5 on, a folder may hold payloads of codec 3. A vehicle's folder stays at 3,
 so that its software can be rolled back. The next folder format is 8, and the next codec 4. This
-version's control database has revision 0026.
+version's control database has revision 0027.
 """
 
 from __future__ import annotations

@@ -129,6 +129,7 @@ class Member(Message):
     """As in ``NodeState``."""
     skipped_batches: Count = field(default=0, metadata=SPARSE)
     skip_cause: Text = field(default="", metadata=SPARSE)
+    inventory: Count = field(default=0, metadata=SPARSE)
 
 
 @message(33)

@@ -68,6 +68,8 @@ class Circumstances:
     """As in ``NodeState``."""
     processor_seconds_left: float = math.inf
     """The CPU time that its owner's budget still allows today."""
+    inventory: int = 0
+    """As in ``NodeState``."""
 
 
 class Permissions:

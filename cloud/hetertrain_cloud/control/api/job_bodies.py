@@ -24,6 +24,7 @@ from hetertrain_cloud.control.coverage.result import Coverage
 from hetertrain_cloud.control.coverage.tally import Cause
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.training import jobs as rules
+from hetertrain_cloud.control.training.job_libraries import LibraryCounts
 from hetertrain_cloud.record_options import RecordingSpan, RecordOptions
 
 
@@ -215,6 +216,7 @@ class JobShown(Body):
     )
     waiting_for: WaitingFor
     nodes_eligible: int
+    vehicles_eligible: int = Field(0, description="`nodes_eligible` without gateways")
     nodes_online: int
     split: list[PartShown] = Field(
         [],
@@ -258,8 +260,8 @@ class JobShown(Body):
     coverage: Coverage | None = Field(
         None, description="of the best version, or else of the training; null: unknown"
     )
-    nodes_with_libraries: int = Field(
-        0, description="at least this many vehicles have checked the task's libraries and have them"
+    libraries: LibraryCounts | None = Field(
+        None, description="null in lists of jobs, and if the task requires and bundles nothing"
     )
     dropouts: list[Cause] = Field(
         [], description="the most frequent reasons why vehicles have failed or declined"

@@ -48,7 +48,6 @@ from hetertrain_cloud.control.api.job_bodies import (
     WaitingFor,
 )
 from hetertrain_cloud.control.coverage.result import caution, coverage_of, why_not_stopping
-from hetertrain_cloud.control.coverage.tally import tally_of
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.fields import Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
@@ -75,6 +74,7 @@ from hetertrain_cloud.control.training.job_input import (
     find_declaration,
     record_of,
 )
+from hetertrain_cloud.control.training.job_libraries import count_libraries, find_libraries
 from hetertrain_cloud.control.training.job_state import job_state
 from hetertrain_cloud.control.training.outliers import outliers
 from hetertrain_cloud.control.training.parameters import check_parameters, schema_of
@@ -155,7 +155,7 @@ def list_jobs(
         rows = transaction.scalars(query.limit(limit + 1)).all()
         total = transaction.scalar(select(func.count()).select_from(Job)) or 0
     jobs, next_cursor = page_of(rows, limit, lambda job: job.name if is_by_name else start + limit)
-    items = [job_shown(plane, job) for job in jobs]
+    items = [job_shown(plane, job, is_listed=True) for job in jobs]
     return JobPage(items=items, next_cursor=next_cursor, total=total)
 
 
@@ -173,9 +173,11 @@ def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
     declared, warnings = find_declaration(wanted, known, lambda: _package(plane, wanted.package))
     warnings += _check_model(plane, wanted, is_new=known is None)
     parent = _parent(plane, wanted) if known is None else None
-    warnings += successor_advice(body.name, parent)
+    libraries, lacking = find_libraries(_package(plane, wanted.package))
+    warnings += successor_advice(body.name, parent) + lacking
     with plane.change(caller.name) as change:
         job = rules.create(change, body, declared)
+        job.libraries = libraries
         job.parent = dict(parent) if parent else job.parent
     plane.access_changed.set()
     return job_shown(plane, job).model_copy(update={"model_warnings": warnings})
@@ -250,9 +252,11 @@ def change_job(
     declared, warnings = find_declaration(body, seen, lambda: _package(plane, body.package))
     check_record(body, declared)  # Before a model is kept for the change.
     trained, has_begun = None, job_code.has_begun(plane, seen)
+    libraries = seen.libraries
     if rules.changes_code(seen, body):
         job_code.check_change(plane, seen, body)
-        warnings += _check_model(plane, body, is_new=True)
+        libraries, lacking = find_libraries(_package(plane, body.package))
+        warnings += _check_model(plane, body, is_new=True) + lacking
         trained = job_code.keep_trained(plane, name)
     parent = seen.parent
     is_new_model = body.generation != seen.specification.get("generation", 0)
@@ -261,7 +265,7 @@ def change_job(
     with plane.change(caller.name) as change:
         job = change.find(Job, name)
         check_revision(if_match, job.revision)
-        job.parent = parent
+        job.parent, job.libraries = parent, libraries
         if job.codes != seen.codes:
             raise conflict("code_changing", f"the code of {name} has changed meanwhile: try again")
         rules.reconfigure(change, job, body, has_begun=has_begun or job.trains, declared=declared)
@@ -345,7 +349,7 @@ def _reason(code: str, count: int) -> ReasonShown:
     return ReasonShown(reason=code, count=count, explanation=means.text, advice=means.advice)
 
 
-def job_shown(plane: ControlPlane, job: Job) -> JobShown:
+def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobShown:
     """Describe a job as it is now."""
     census, history = plane.fleet.census(plane.now()), JobResults(plane, job)
     nodes = census.job(job.name)
@@ -385,7 +389,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         job,
         coverage=coverage,
         dropouts=dropouts,
-        nodes_with_libraries=tally_of(job).with_libraries,
+        libraries=None if is_listed else count_libraries(plane.database, job),
         replaced_by=replaced_by,
         can_continue=can_continue,
         state=standing.state,
@@ -436,6 +440,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
             summary=status.waiting_for if status and status.waiting_code == code else text,
         ),
         nodes_eligible=num_eligible,
+        vehicles_eligible=census.num_vehicles(job),
         nodes_online=nodes.online,
         split=split,
         nodes_by_doing=most(nodes.by_doing),

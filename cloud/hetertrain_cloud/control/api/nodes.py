@@ -16,6 +16,7 @@ from sqlalchemy.orm import load_only
 from hetertrain.core.software import UNKNOWN
 from hetertrain.identity.security import KeyStore, reported_key_store
 from hetertrain.ota.standing import Standing
+from hetertrain.wire.inventory import Machine
 from hetertrain.wire.node.received import by_cause
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -48,6 +49,7 @@ from hetertrain_cloud.control.nodes.fleet import EnrolmentState, NodeQuery, doin
 from hetertrain_cloud.control.nodes.node_logs import NodeLogs
 from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.training.job_libraries import machine_of
 
 NODES_MAX = 500
 DONE = "done"
@@ -139,6 +141,9 @@ class NodeShown(Body):
     software: str = Field(
         description="the version that it last ran, as the filter `software` finds it",
         examples=["0.4.0"],
+    )
+    inventory: Machine | None = Field(
+        None, description="as the vehicle last reported it; null: unknown, or not `GET /nodes/NAME`"
     )
     revision: int
     doing: str = Field(
@@ -292,7 +297,7 @@ def show_node(name: NodeName, plane: Plane, response: Response) -> NodeShown:
     with plane.database.read() as transaction:
         node = find(transaction, Node, name)
     set_etag(response, node.revision)
-    return _shown(plane, node)
+    return _shown(plane, node).model_copy(update={"inventory": machine_of(node.inventory)})
 
 
 @router.get("/nodes/{name}/explanation", dependencies=[needs("nodes:read", "jobs:read")])
@@ -519,6 +524,7 @@ def _shown(plane: ControlPlane, node: Node) -> NodeShown:
     return NodeShown.of(
         node,
         live=live,
+        inventory=None,
         doing=doing_now(seen, is_online),
         key_store=reported_key_store(node.request),
         warning=plane.unenforced(node),

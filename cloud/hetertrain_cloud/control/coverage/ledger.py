@@ -11,7 +11,6 @@ from collections.abc import Container, Mapping
 from datetime import datetime, timedelta
 from functools import cache
 
-from packaging.version import Version
 from sqlalchemy import Text, cast, delete, insert, select, update
 
 from hetertrain.core.messages import NOT_ELIGIBLE
@@ -90,8 +89,7 @@ class Ledger:
     def _count(self, job: Job, running: Container[str]) -> Tally:
         own = (Participation.job == job.name) & (Participation.node == Node.name)
         columns = cast(Node.labels, Text), STORED, Participation.part, Participation.reason
-        query = select(Node.name, *columns, Participation.code, Node.software)
-        query = query.outerjoin(Participation, own).where(_IS_VEHICLE)
+        query = select(Node.name, *columns).outerjoin(Participation, own).where(_IS_VEHICLE)
         if not job.trains:
             query = query.where(
                 (Node.enrolled_at <= job.state_at) | Participation.part.is_not(None)
@@ -100,9 +98,7 @@ class Ledger:
             rows = transaction.connection().execute(query).all()
         fits = cache(lambda labels: not job.missing(json.loads(labels)))  # Many have the same.
         counts, lost = Counter[str](), {}
-        loaded, present = Counter[str | None](), job.assigned_code
-        for node, _, share, part, reason, code, software in (row for row in rows if fits(row[1])):
-            loaded[software] += part in (Part.READY, Part.TRAINED) and code == present
+        for node, _, share, part, reason in (row for row in rows if fits(row[1])):
             kind = "excluded" if node in (job.excluded or ()) else part
             if kind == Part.READY and job.trains and self._is_in_first_turn(job, node):
                 kind = "starting"
@@ -124,7 +120,6 @@ class Ledger:
             counts["elsewhere"] = min(tally_of(job).elsewhere, silent)
         # Starting vehicles are found by their heartbeats, so a broker outage blocks stop_when.
         is_running = job.trains and not self._live.broker_error
-        counts["with_libraries"] = sum(n for v, n in loaded.items() if _checks_requirements(v))
         return Tally(eligible=eligible, causes=causes_of(lost), is_running=is_running, **counts)
 
     def _without_report(self, job: Job, node: str, share: Share, running: Container[str]) -> str:
@@ -155,14 +150,6 @@ class Ledger:
             same = update(Job).filter_by(name=job.name, order_number=job.order_number)
             with self._plane.database.begin() as transaction:
                 transaction.execute(same.values(tally=plain))
-
-
-def _checks_requirements(software: str | None) -> bool:
-    """An older agent trains without comparing the versions of the task's libraries."""
-    try:
-        return Version(software or "").release >= (0, 7)
-    except ValueError:
-        return False
 
 
 def _softened(job: Job, row: Participation | None, report: Report) -> Report:

@@ -46,7 +46,6 @@ class Tally(Body):
     excluded: int = 0
     elsewhere: int = 0
     causes: list[Cause] = Field([])
-    with_libraries: int = Field(0, description="of all counts, those known to have the libraries")
     is_running: bool = Field(False, description="it was counted since the job's last start")
 
     @property

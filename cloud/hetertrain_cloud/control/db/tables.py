@@ -247,6 +247,9 @@ class Node(Table):
     seen_at: Mapped[datetime | None] = mapped_column(UtcTime)
     software: Mapped[str | None] = mapped_column(String(64))
     """The version that it last ran (``core.software``); None: not known."""
+    inventory_digest: Mapped[int | None] = mapped_column(BigInteger)
+    inventory: Mapped[bytes | None] = mapped_column(LargeBinary)
+    """The payload of its ``Inventory``; None: not known."""
     share: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """A vehicle's place among the jobs (``control.nodes.share``); None: it never had one."""
     revision: Mapped[int] = mapped_column(default=1)
@@ -389,6 +392,8 @@ class Job(Table):
     """The ``Declaration`` of its present code and parameters; None: its task has none."""
     parent: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """The ``control.ota.lineage.Parent`` that its model began from; None: no known release."""
+    libraries: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
+    """The ``Libraries`` of its package; None: it requires and bundles none."""
     tally: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """Its ``control.coverage.tally.Tally``; None: its vehicles were never counted."""
 

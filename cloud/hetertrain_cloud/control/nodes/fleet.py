@@ -177,6 +177,7 @@ class Counts:
     """Why nodes that are online decline each job."""
     label_sets: Counter[str] = field(default_factory=Counter)
     """As JSON: many nodes have the same."""
+    gateway_labels: Counter[str] = field(default_factory=Counter)
     epsilons_left: Counter[tuple[str, float]] = field(default_factory=Counter)
     """Vehicles whose owners have set a privacy budget, by labels and by what is left of it."""
     recording: Counter[tuple[str, str | tuple[tuple[str, str], ...]]] = field(
@@ -239,6 +240,8 @@ class Counts:
         self.by_software[software] += 1
         if role != GATEWAY_ROLE:
             self.recording[labels, _recording_of(seen)] += 1
+        else:
+            self.gateway_labels[labels] += 1
         if seen is None:
             return
         said = seen.state
@@ -308,6 +311,12 @@ class Census:
     def num_eligible(self, job: Job) -> int:
         """Return how many active nodes may work on a job."""
         return sum(num for labels, num in self.label_sets if not job.missing(labels))
+
+    def num_vehicles(self, job: Job) -> int:
+        """Return how many of a job's eligible nodes are vehicles."""
+        gateways = self.total.gateway_labels.items()
+        num = sum(num for labels, num in gateways if not job.missing(json.loads(labels)))
+        return self.num_eligible(job) - num
 
     def recording(self, job: Job) -> dict[str, int] | None:
         """Count a job's eligible vehicles by how their recording stands; None: it wants none."""

@@ -457,7 +457,7 @@ def _state_of(report: CellMembers, member: Member) -> NodeState:
         *("node", "tier", "active", "version", "doing", "waiting_for"),
         *("updates", "bytes_up", "bytes_down", "backlog_updates", "backlog_bytes"),
         *("releases", "recording", "spans", "reasons", "agent", "refused_jobs"),
-        *("skipped_batches", "skip_cause"),
+        *("skipped_batches", "skip_cause", "inventory"),
     )
     said = {name: getattr(member, name) for name in same}
     state = NodeState(job=report.job, cell=report.cell, role="vehicle", is_online=True, **said)

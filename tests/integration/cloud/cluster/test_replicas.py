@@ -227,6 +227,7 @@ def make_old(database: Database) -> None:
             transaction.execute(text(f"DROP TABLE {table} CASCADE"))
         transaction.execute(text("ALTER TABLE claim DROP COLUMN cell_hosts"))
         transaction.execute(text("ALTER TABLE node DROP software, DROP share"))
+        transaction.execute(text("ALTER TABLE node DROP inventory, DROP inventory_digest"))
         transaction.execute(text("DROP INDEX ix_node_public_key"))
         transaction.execute(text("ALTER TABLE login_session DROP authenticated_at"))
         of_sso = "issuer subject sso_grant confirmed_at rechecked_at recheck_error"
@@ -237,6 +238,6 @@ def make_old(database: Database) -> None:
         for column in ("recent", "recent_at", "is_unchecked", "paired", "codes"):
             transaction.execute(text(f"ALTER TABLE release_verdict DROP {column}"))
         added = "earlier_code assigned_code code_failure excluded included yields yields_at"
-        for column in (*added.split(), "declaration", "parent", "tally"):
+        for column in (*added.split(), "declaration", "parent", "tally", "libraries"):
             transaction.execute(text(f"ALTER TABLE job DROP COLUMN {column}"))
         transaction.execute(text("UPDATE alembic_version SET version_num = '0008'"))

@@ -1,14 +1,20 @@
 """A task's requirements and bundles are read as people write them, and checked on each machine."""
 
 import platform
+from dataclasses import replace
+from importlib import metadata
 
 import pytest
+from packaging.utils import canonicalize_name
 
 from hetertrain.bundles import import_path, own_bundle
 from hetertrain.errors import TaskError
 from hetertrain.ota.libraries import unmet
-from hetertrain.ota.package_outline import Libraries
+from hetertrain.ota.machine import this_machine
+from hetertrain.ota.package_outline import Distribution, Libraries
+from hetertrain.ota.packages import files_of
 from hetertrain.ota.requirements import declared_libraries
+from hetertrain.ota.task_imports import export_libraries
 from hetertrain_lab.trial.rehearsal import library_warnings
 
 FOREIGN, MACHINE = "bundle-linux-s390x", platform.machine()
@@ -53,8 +59,8 @@ def task(tmp_path, monkeypatch):
 def test_a_file_is_read_as_people_write_it(task, encoding, newline):
     (task / "requirements.txt").write_text(WRITTEN, encoding, newline=newline)
     (task / "more of them.txt").write_text("flame\n-rrequirements.txt")
-    found = declared_libraries(task)
-    assert found == declared_libraries(task / "task.py")
+    found, warnings = declared_libraries(task)
+    assert not warnings
     assert " ".join(found.requirements) == (
         'Kit>=0.5 numpy>=1 flame rich msgpack pytest absent; sys_platform == "win32"'
     )
@@ -69,8 +75,6 @@ def test_a_file_is_read_as_people_write_it(task, encoding, newline):
         ("kit[All]", "lens>=2 is missing"),
         ("kit[sound]", "no such extra"),
         ("kit=1", "'kit=1', which is not a requirement"),
-        ("-e .", "NAME @ URL"),
-        ("git+https://me:secret@example.invalid/x", "https://example.invalid/x"),
         ("-r absent.txt", "cannot read the requirements"),
     ],
 )
@@ -84,7 +88,7 @@ def test_a_bundle_meets_a_requirement_and_hides_the_installed_copy(task, folder)
     (task / "requirements.txt").write_text("kit[video]\nflame<2")
     install(task / folder, "lens")
     install(task / folder, "flame", "1")
-    assert len(declared_libraries(task).bundled) == 2
+    assert len(declared_libraries(task)[0].bundled) == 2
     assert str(task / folder) in import_path(task)
 
 
@@ -105,7 +109,7 @@ def test_a_bundle_for_another_machine_is_refused_by_name(task, folder, tag):
 
 def test_other_architectures_need_their_own_copy_of_a_bundled_library(task):
     install(task / FOREIGN, "flame", tag="cp311-abi3-manylinux_2_28_s390x")
-    assert declared_libraries(task).requirements == ("flame",)
+    assert declared_libraries(task)[0].requirements == ("flame",)
     assert import_path(task) == [str(task)]
     install(task / FOREIGN, "lens")
     with pytest.raises(TaskError, match=f"lens is missing .only in {FOREIGN}"):
@@ -115,3 +119,72 @@ def test_other_architectures_need_their_own_copy_of_a_bundled_library(task):
 @pytest.mark.parametrize("line", ["../x", "x;" + "(" * 5000], ids=["path", "deep"])
 def test_a_malformed_outline_counts_as_not_met(line):
     assert "cannot be checked" in unmet(Libraries(requirements=(line,)))[0]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "-e .",
+        ".[dev]",
+        "--editable=x",
+        "libs/x",
+        "x-1.0.tar.gz",
+        "git+https://me:secret@a.invalid/x",
+    ],
+)
+def test_a_line_that_names_nothing_gets_a_warning(task, line):
+    (task / "requirements.txt").write_text(f"{line}\nkit")
+    found, (warning,) = declared_libraries(task)
+    assert found.requirements == ("kit",)
+    assert "is not checked" in warning
+    assert "secret" not in warning
+
+
+def test_a_file_beside_a_single_file_task_is_not_enforced(task):
+    (task / "requirements.txt").write_text("absent\nconda=1=0")
+    found, (warning,) = declared_libraries(task / "task.py")
+    assert found == Libraries()
+    assert "give the task's folder" in warning
+
+
+@pytest.mark.parametrize("folder", ["", FOREIGN])
+def test_only_the_hidden_files_that_pip_has_bundled_are_packed(task, folder):
+    install(task / folder, "lens")
+    (libs := task / folder / "lens" / ".libs").mkdir(parents=True)
+    (libs / "a.so").touch()
+    (libs / ".env").touch()
+    (task / folder / "lens-2.dist-info" / "RECORD").write_text("lens/.libs/a.so,,\n\n../../.x,,")
+    assert [path.name for name, path in files_of(task).items() if "/." in name] == ["a.so"]
+
+
+def test_an_inventory_has_the_versions_that_python_finds(task):
+    (task / "site" / "Old_Style.egg-info").write_text("Name: Old-Style\nVersion: 3")
+    install(task / "site", "rich", "1")
+    names = {canonicalize_name(each.name) for each in metadata.distributions()}
+    assert this_machine().distributions == {name: metadata.version(name) for name in names}
+
+
+def test_extras_and_markers_are_checked_for_another_machine(task):
+    install(task / "site", "lens")
+    lines = 'kit[all]\nx; platform_machine == "s390x" and python_version == "3.9"'
+    (task / "requirements.txt").write_text(lines)
+    other = replace(
+        this_machine(), architecture="s390x", python="3.9.1", distributions={"kit": "1"}
+    )
+    assert unmet(declared_libraries(task)[0], other) == ("x is missing", "lens>=2 is missing")
+
+
+@pytest.mark.parametrize("python", ["py3-none", "cp39-abi3", "cp311-cp311", "cp313-cp313"])
+def test_a_bundle_gets_the_same_verdict_from_an_inventory(python):
+    systems = "linux manylinux2014 manylinux_2_28 manylinux_2_99 musllinux_1_2"
+    tags = (f"{python}-{each}_{MACHINE}" for each in systems.split())
+    needed = Libraries(bundled=[Distribution(name=t, version="1", tags=[t]) for t in tags])
+    assert unmet(needed, this_machine()) == unmet(needed)
+
+
+def test_the_export_needs_only_what_the_module_and_the_model_import(task):
+    (task / FOREIGN).mkdir()
+    (task / FOREIGN / "rich.py").touch()
+    methods = " def model(self): import msgpack\n def train_batches(self): import pytest"
+    (task / "task.py").write_text(f"import rich\nclass A(Task):\n{methods}")
+    assert export_libraries(files_of(task), "task", "") == ("msgpack", "rich")

@@ -12,9 +12,8 @@ from hetertrain_cloud.console.screens import compare
 from hetertrain_cloud.control.coverage.ledger import Ledger
 from hetertrain_cloud.control.coverage.reports import JobNews, Part, Report
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of
-from hetertrain_cloud.control.db.tables import Job, Node, Participation, Release
+from hetertrain_cloud.control.db.tables import Job, Participation, Release
 from hetertrain_cloud.control.ota.provenance import facts_of
-from hetertrain_cloud.operator.library_report import library_lines
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.store.survivors import block_reader
 from hetertrain_edge.relay.cell_report import member_of
@@ -97,16 +96,6 @@ def test_stop_when_waits_for_starting_and_failed_vehicles_until_they_recover(any
     assert not alerts(any_bench)
     earlier = fleet.client.get(f"{JOB}/versions/7").json()["coverage"]
     assert earlier["text"] == "1 of 3 eligible vehicles; 2 without a result"
-
-
-def test_job_create_counts_who_lacks_a_library_and_an_old_agent_as_unknown(fleet):
-    with fleet.bench.plane.change("test") as change:
-        for car, software in zip(CARS, ("0.7.0.dev0", "0.6.0", "0.7.0"), strict=True):
-            change.find(Node, car).software = software
-    job = fleet.hear(TRAINS, TRAINS, DECLINES) | {"wanted": "paused"}  # So nothing is awaited.
-    counts, cause = library_lines(None, job)
-    assert "of 3 eligible vehicles, 1 confirmed, 1 declined, 1 unknown" in counts
-    assert cause == "warning: 1 vehicle declined: car-2: av is missing"
 
 
 def test_parked_and_stuck_vehicles_do_not_block_a_job_for_ever(fleet):

@@ -1,0 +1,92 @@
+"""The cloud asks for each inventory once, and counts parked vehicles by what they lack."""
+
+import zlib
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from hetertrain.bundles import own_bundle
+from hetertrain.core.frames import pack
+from hetertrain.ota.machine import this_machine
+from hetertrain.ota.package_outline import Libraries
+from hetertrain.ota.packages import write_package
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.inventory import Inventory
+from hetertrain.wire.reports import CellMembers
+from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.training.job_libraries import find_libraries, machine_of
+from hetertrain_cloud.server.inventories import Inventories
+from hetertrain_cloud.server.listener import Listener
+from hetertrain_edge.relay.cell_questions import CellQuestions
+from hetertrain_edge.relay.cell_report import member_of
+from hetertrain_vehicle.ota.own_inventory import OwnInventory
+from tests.support.builders import make_state
+from tests.support.cloud.control import TASK, enrol, say
+from tests.support.nodes.publishers import ANNA, LIST
+
+
+def test_parked_vehicles_are_counted_and_old_agents_are_unknown(any_bench):
+    client, inventories = any_bench.client(), Inventories(any_bench.plane)
+    client.post("/api/v1/jobs", json={"name": "fleet", "specification": {"task": TASK}})
+    with any_bench.plane.change("test") as change:
+        change.find(Job, "fleet").libraries = {"requirements": ["kit>=2"]}
+    versions = {"a": "1", "b": "1", "c": "2", "downgraded": "2"}
+    enrol(any_bench, client, [*versions, "old"])
+    enrol(any_bench, client, ["gateway"], role="edge")
+    machines = {n: replace(this_machine(), distributions={"kit": v}) for n, v in versions.items()}
+    inventories.review(Inventory(node=n, payload=each.packed()) for n, each in machines.items())
+    say(any_bench, "a", is_online=False)
+    say(any_bench, "downgraded")
+
+    assert not inventories.review([])
+    job = client.get("/api/v1/jobs/fleet").json()
+    assert [job["libraries"][key] for key in ("met", "unmet", "unknown")] == [1, 2, 2]
+    assert job["libraries"]["reasons"] == {"kit>=2 is missing (found 1)": 2}
+    assert (job["vehicles_eligible"], job["nodes_eligible"]) == (5, 6)
+    assert client.get("/api/v1/nodes/a").json()["inventory"]["distributions"] == {"kit": "1"}
+
+
+def test_an_inventory_crosses_a_gateway_once_and_only_from_its_vehicle(bench):
+    enrol(bench, bench.client(), ["car"])
+    own, inventories, sent = OwnInventory("car", is_shared=True), Inventories(bench.plane), []
+    link = SimpleNamespace(publish=sent.extend)
+    relay = CellQuestions("edge", "fleet", link, link)
+    listener = Listener(bench.plane, None, None, lambda *_: False, None)
+    member = member_of(make_state(node="car", inventory=own.poll(0)), 0)
+    say(bench, "edge", role="edge")
+    report = CellMembers(job="fleet", cell="edge", number=1, part=0, parts=1, members=(member,))
+    bench.plane.live.on_members(report, {"car"})
+
+    (request,), (answer,) = inventories.review([]), own.answer(0)
+    relay.handle_north(mqtt.Received(request.topic, request.frame))
+    relay.handle_south(mqtt.Received(answer.topic, answer.frame), 0)
+    assert [each.topic for each in sent] == [topics.inbox("car"), topics.log("edge")]
+    listener._take(sent[1].topic, sent[1].frame)
+    listener._take(topics.log("other"), pack(Inventory(node="car", payload=b"x")))
+    assert not inventories.review(listener.take_inventories())
+    assert not Inventories(bench.plane).review([])  # As after a restart.
+    assert not own.answer(1)
+
+
+def test_a_vehicle_that_takes_no_code_tells_nothing():
+    own = OwnInventory("car", is_shared=False)
+    assert (own.poll(0), own.answer(0)) == (0, ())
+
+
+@pytest.mark.parametrize("plain", [b"[]", b"\xff", b"[" * 99_999], ids=["list", "bytes", "large"])
+def test_a_malformed_inventory_is_unknown(plain):
+    assert machine_of(plain) is machine_of(zlib.compress(plain)) is None
+
+
+def test_the_cloud_names_only_what_its_export_lacks(tmp_path):
+    (file := tmp_path / "lens.py").touch()
+    needed = Libraries(requirements=("video",), for_export=("absent", "lens", "rich"))
+    write_package(
+        tmp_path / "made", {f"{own_bundle()}/lens.py": file}, needed, ("anna", ANNA, LIST)
+    )
+    stored, (warning,) = find_libraries(StoredPackage(tmp_path / "made", True))
+    assert Libraries(**stored) == needed
+    assert "the cloud lacks absent" in warning
