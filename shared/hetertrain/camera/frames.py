@@ -14,7 +14,7 @@ from hetertrain.camera.clip import Clip, Size
 from hetertrain.errors import LogError, NoDataError, SettingsError
 from hetertrain.logs.split import is_held_out
 from hetertrain.logs.trips import Rows
-from hetertrain.skipped import Skipped, without_repeats
+from hetertrain.skipped import Skipped, report, without_repeats
 
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader
@@ -157,6 +157,12 @@ class Frames:
         stream = FrameStream(
             self._runs(), self._items, self.size, shuffle, options.get("generator")
         )
+        if (stride := stream.stride_to_mix) > 1:
+            warning = (
+                "Keyframes are too far apart for frames of this size to be shuffled well. Train on "
+                f"frames[::{stride}], or record with more keyframes."
+            )
+            report(Skipped(str(self._clips[0].path.parent), warnings=(warning,)))
         return DataLoader(stream, batch_size, **options)
 
     def _runs(self) -> NDArray[np.intp]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
+from math import ceil
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,8 @@ from hetertrain.camera.clip import Size
 
 BUFFER_RUNS, BUFFER_FRAMES_MAX, BUFFER_BYTES_MAX = 32, 2048, 64 << 20
 """A larger buffer mixes better, but must be filled before the first batch."""
+MIXED_RUNS_MIN = 4
+"""With fewer runs in the buffer, the frames of a batch are so alike that training suffers."""
 
 
 @dataclass(eq=False)
@@ -44,9 +47,20 @@ class FrameStream(IterableDataset[Any]):
         # The loader has seeded each worker from the generator.
         seed = torch.randint(1 << 62, (), generator=None if worker else self.generator)
         random = np.random.default_rng(int(seed))
-        fitting = BUFFER_BYTES_MAX // (3 * self.size[0] * self.size[1])
-        capacity = min(int(BUFFER_RUNS * np.diff(runs).mean()), BUFFER_FRAMES_MAX, fitting)
-        return _mixed(self.decode(random.permutation(runs)), max(capacity, 1), random)
+        return _mixed(self.decode(random.permutation(runs)), self._capacity, random)
+
+    @property
+    def stride_to_mix(self) -> int:
+        """1 if batches mix enough runs, or else the step between frames with which they would."""
+        if not self.is_shuffled or len(self.runs) == len(self) or len(self) <= self._capacity:
+            return 1
+        held = self._capacity * len(self.runs) / len(self)
+        return 1 if held >= MIXED_RUNS_MIN else ceil(3 * MIXED_RUNS_MIN / held)
+
+    @property
+    def _capacity(self) -> int:
+        fitting = max(BUFFER_BYTES_MAX // (3 * self.size[0] * self.size[1]), 1)
+        return min(BUFFER_RUNS * len(self) // len(self.runs), BUFFER_FRAMES_MAX, fitting)
 
 
 def _mixed(items: Iterator[Any], capacity: int, random: np.random.Generator) -> Iterator[Any]:

@@ -66,6 +66,15 @@ def test_a_full_buffer_loses_no_frame(frames, monkeypatch):
     assert sorted(epoch(frames.loader(8, shuffle=True))) == STEADY
 
 
+def test_runs_that_are_too_long_to_mix_get_a_remedy_that_works(frames, monkeypatch, reports):
+    monkeypatch.setattr("hetertrain.camera.stream.BUFFER_BYTES_MAX", 40 * frames[0][0].nbytes)
+    frames.loader(8)
+    frames[::6].loader(8, shuffle=True)
+    assert not any(reports)
+    frames.loader(8, shuffle=True)
+    assert "Train on frames[::6]" in str(reports[-1])
+
+
 def test_a_plain_data_loader_works(frames):
     assert epoch(DataLoader(frames, 4, sampler=[90, 3, 3, 41])) == [3600, 120, 120, 1640]
 
