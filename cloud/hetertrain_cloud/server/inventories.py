@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from math import inf
 
 from sqlalchemy import select, update
@@ -26,7 +26,7 @@ class Inventories:
         self._due_at: dict[tuple[str, int], float] = {}
         """By online vehicle and digest, when to compare that with the stored one."""
 
-    def review(self, answers: Iterable[Inventory]) -> tuple[Outgoing, ...]:
+    def review(self, answers: Sequence[Inventory]) -> tuple[Outgoing, ...]:
         """Store answers, drop outdated inventories, and return at most ``BATCH`` requests."""
         now, asked = self._live.clock(), []
         inboxes = {
@@ -36,6 +36,9 @@ class Inventories:
         }
         due_at = {key: self._due_at.get(key, now) for key in inboxes}
         due = dict([key for key, at in due_at.items() if at <= now][:BATCH])
+        if not (due or answers):
+            self._due_at = due_at
+            return ()
         changes: dict[str, tuple[int | None, bytes | None]] = {}
         query = select(Node.name, Node.inventory_digest).where(Node.name.in_(due))
         due_at |= dict.fromkeys(due.items(), inf)

@@ -62,14 +62,13 @@ def read_frames(
         PlatformError: this system is neither Linux nor macOS.
         SettingsError: an argument is invalid, or a library is missing.
 
-    Example::
-
-        from hetertrain import read_frames, read_trips
-
-        trips = read_trips("drives", {"SteeringAngle": "deg"}, rate=50)
-        training, held_out = read_frames("drives", trips, size=(96, 160)).split()
-        for images, labels in training.loader(32, shuffle=True):
-            print(images.shape, labels.shape)  # (32, 3, 96, 160) and (32, 1)
+    Example:
+        >>> from hetertrain import read_frames, read_trips
+        >>> trips = read_trips("drives", {"SteeringAngle": "deg"}, rate=50)
+        >>> training, held_out = read_frames("drives", trips, size=(96, 160)).split()
+        >>> images, labels = next(iter(training.loader(4, shuffle=True)))
+        >>> images.shape, labels.shape
+        (torch.Size([4, 3, 96, 160]), torch.Size([4, 1]))
     """
     require_linux("hetertrain.read_frames", MACOS)
     _check(trips, size, camera)

@@ -21,9 +21,10 @@ from hetertrain.ota.released import Released
 from hetertrain.task import build_model, evaluate
 from hetertrain_tools.reference import public
 from hetertrain_tools.reference.exports import split_example
+from tests.support.logs.camera import START, write_images
 
 DEFINITIONS = public.definitions()
-DOCTESTS = ("hetertrain.metrics", "is_held_out", "read_log", "read_trips")
+DOCTESTS = ("hetertrain.metrics", "is_held_out", "read_frames", "read_log", "read_trips")
 SCRIPTS = ("SignalTask", "Strategy", "Task", "load_model", "read_table", "save_initial")
 NEED_A_FLEET = ("hetertrain", "join", "predictions", "release", "runner")
 NEED_A_SITE = ("site.data_parallel", "site.join", "site.pipeline")
@@ -64,6 +65,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name, text in files.items():
         Path(name).parent.mkdir(exist_ok=True)
         Path(name).write_text(text)
+    write_images(Path("drives"), [0, 40, 80, 120])
+    Path("drives/can.csv").write_text(f"time,SteeringAngle\n{START},5\n{START + 1},6\n")
     return tmp_path
 
 
