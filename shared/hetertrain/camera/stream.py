@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain
 from math import ceil
 from typing import Any
 
@@ -64,8 +64,16 @@ class FrameStream(IterableDataset[Any]):
 
 
 def _mixed(items: Iterator[Any], capacity: int, random: np.random.Generator) -> Iterator[Any]:
-    buffer = list(islice(items, capacity))
-    for item in items:
-        yield buffer[place := random.integers(capacity)]
-        buffer[place] = item
-    yield from (buffer[place] for place in random.permutation(len(buffer)))
+    if (first := next(items, None)) is None:
+        return
+    # Separate arrays of random lifetimes would fragment the heap, to about twice their size.
+    images, labels = (np.empty((capacity, *each.shape), each.dtype) for each in first)
+    count = 0
+    for item in chain([first], items):
+        if count < capacity:
+            place, count = count, count + 1
+        else:
+            place = int(random.integers(capacity))
+            yield images[place].copy(), labels[place].copy()
+        images[place], labels[place] = item
+    yield from ((images[n].copy(), labels[n].copy()) for n in random.permutation(count))

@@ -63,7 +63,9 @@ def test_each_epoch_has_every_frame_once_in_a_seeded_order(frames, num_workers):
 
 def test_a_full_buffer_loses_no_frame(frames, monkeypatch):
     monkeypatch.setattr("hetertrain.camera.stream.BUFFER_BYTES_MAX", 100_000)
-    assert sorted(epoch(frames.loader(8, shuffle=True))) == STEADY
+    ((images, labels),) = frames.loader(100, shuffle=True)
+    assert [*map(shown, images)] == labels[:, 0].tolist()
+    assert sorted(map(shown, images)) == STEADY
 
 
 def test_runs_that_are_too_long_to_mix_get_a_remedy_that_works(frames, monkeypatch, reports):
