@@ -40,7 +40,8 @@ FROM_METADATA = (
     "end there, pass time_of to read_frames."
 )
 LEAD_SECONDS_MAX = 0.25
-"""Sound that leads the first frame by more marks the start. A shorter lead is an encoder's."""
+"""If the audio starts more than this before the first frame, the recording starts with the audio.
+A shorter lead is taken to be encoder delay."""
 _MKV_SEGMENT = b"\x18\x53\x80\x67\x01"
 
 

@@ -17,7 +17,8 @@ from hetertrain.errors import FrameError
 from hetertrain.wire.files import CHUNK_BYTES_MAX, FileChunk
 
 LEVEL = 3
-"""A sender compresses anew for each node. Level 6 saves 6 % of PyAV, at three times the work."""
+"""The zstd level. It is low because chunks are compressed again for each node: level 6 makes PyAV
+only 6 % smaller, and takes three times the CPU time."""
 SECTION_BYTES = 1 << 20
 _USUAL_CHUNK_BYTES = 1 << 16
 
