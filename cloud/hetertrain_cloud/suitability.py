@@ -23,7 +23,7 @@ from hetertrain_cloud.control.training.parameters import is_installed
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 if TYPE_CHECKING:
-    from hetertrain_cloud.control.training.job_specification import JobSpecification
+    from hetertrain_cloud.schemas.job_specification import JobSpecification
 
 FINDINGS_KEPT = 64
 """Of installed tasks: to load one takes seconds."""

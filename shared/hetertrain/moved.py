@@ -46,7 +46,7 @@ _FOLDERS = {
     ("hetertrain_cloud", "hetertrain_cloud.store"): "checkpoints history tensor_file",
     ("hetertrain_cloud", "hetertrain_cloud.text"): ("figure_text question_text refusal_help"),
     ("hetertrain_cloud.control", "hetertrain_cloud.control.db"): (
-        "audit database fields problems readiness tables"
+        "audit database problems readiness tables"
     ),
     ("hetertrain_cloud.control", "hetertrain_cloud.control.nodes"): (
         "diagnosis enrolment events fleet live node_logs parked"
@@ -59,7 +59,7 @@ _FOLDERS = {
         "leader_requests leadership"
     ),
     ("hetertrain_cloud.control", "hetertrain_cloud.control.training"): (
-        "groups job_specification job_state jobs models parameters private_jobs strategies"
+        "groups job_state jobs models parameters private_jobs strategies"
     ),
     ("hetertrain_cloud.control", "hetertrain_cloud.control.upkeep"): (
         "cell_list history own_certificates retention"
@@ -67,6 +67,9 @@ _FOLDERS = {
     ("hetertrain_cloud.control", "hetertrain_cloud.operator"): (
         "calls commands login publishing release_commands tracking"
     ),
+    ("hetertrain_cloud.control", "hetertrain_cloud.schemas"): "fields job_specification",
+    ("hetertrain_cloud.control.db", "hetertrain_cloud.schemas"): "fields json_values",
+    ("hetertrain_cloud.control.training", "hetertrain_cloud.schemas"): "job_specification",
     ("hetertrain_cloud.control", "hetertrain_cloud.server"): "service supervisor",
     ("hetertrain_edge", "hetertrain.storage"): "model_cache",
     ("hetertrain_edge", "hetertrain_edge.private"): ("private_cell report_relay"),
@@ -132,6 +135,7 @@ MOVED = {
     "hetertrain_cloud.server.probes": "hetertrain.transport.probes",
     "hetertrain_edge.cell.probes": "hetertrain.transport.probes",
     "hetertrain_cloud.control.ota.release_alerts": "hetertrain_cloud.control.alerts.releases",
+    "hetertrain_cloud.control.api.job_bodies": "hetertrain_cloud.schemas.jobs",
     "hetertrain.wire.package": "hetertrain.ota.messages",
     "hetertrain_cloud.control.broker_access": "hetertrain_cloud.control.broker.access",
 }

@@ -17,8 +17,8 @@ from typing import Any, Literal
 from hetertrain.core.pacing.period import TIMINGS
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient
-from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.option_kinds import Declaration, Section, declarations
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 
 TEXT_CHARACTERS_MAX = 60_000
 """The API takes no more than 64 KiB."""

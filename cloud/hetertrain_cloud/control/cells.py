@@ -43,11 +43,10 @@ from hetertrain_cloud.control.pki.authority import (
     normal_hosts,
 )
 from hetertrain_cloud.control.training.jobs import running_first
+from hetertrain_cloud.schemas.fleet import SILENCE
 
-SILENCE = timedelta(seconds=30)
-"""A cell that has not checked in for so long counts as down, ..."""
 LOST = timedelta(seconds=120)
-"""... and after so long it leaves the list. Its vehicles have moved on long before."""
+"""A cell that is silent for this long leaves the list. Its vehicles have moved on long before."""
 MOVING_PER_SECOND, SPREAD_SECONDS_MIN = 100, 5.0
 """A change of the list is spread over a second for so many vehicles of the fleet."""
 

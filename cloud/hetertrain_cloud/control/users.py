@@ -14,7 +14,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Literal
 
 from argon2 import PasswordHasher
 from argon2.exceptions import VerificationError
@@ -23,11 +22,11 @@ from sqlalchemy import delete, func, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.fields import Body, Line, Word
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.db.tables import AuditHead, Filter, Session, Token, User
+from hetertrain_cloud.schemas.fields import Body, Line, Word
+from hetertrain_cloud.schemas.users import FILTERS_MAX
 
-UserRole = Literal["viewer", "operator", "releaser", "admin"]
 _KINDS = ("nodes", "claims", "jobs", "versions", "metrics", "releases")
 _READ = frozenset(f"{kind}:read" for kind in _KINDS)
 _RELEASE = frozenset({"releases:write", "audit:read"})
@@ -46,8 +45,6 @@ CONFIRMATION_LIFETIME = timedelta(minutes=15)
 RECENT_LOGIN = timedelta(minutes=5)
 """A login at the provider within this time takes the place of an admin's own password."""
 TOKEN_PREFIX = "htt"  # noqa: S105  # says what it is, and is no secret
-FILTERS_MAX = 50
-"""Most filters that a user keeps."""
 COMPARED_MAX = 4
 """Most passwords compared at a time: each takes 64 MiB, and anybody may ask for it."""
 

@@ -18,10 +18,10 @@ from hetertrain.errors import SettingsError, TaskError
 from hetertrain.ota.package_outline import BUNDLE_NEED, FORMAT_NEED
 from hetertrain.text import printable, size, suggestion
 from hetertrain.url_paths import url_path
-from hetertrain_cloud.control.db.json_values import TOO_DEEP, first_unfit
 from hetertrain_cloud.operator.scaling import scaling_parameters
 from hetertrain_cloud.operator.task_package import Prepared, prepare
 from hetertrain_cloud.operator.traffic import count_values, traffic_lines
+from hetertrain_cloud.schemas.json_values import TOO_DEEP, first_unfit
 
 POLL_SECONDS = 1.0
 CODE_SECONDS = 120.0
@@ -34,7 +34,7 @@ CHANGE_DEFAULTS = dict.fromkeys(("task", "sample", "publisher", "initial_model")
 
 def _read_options(file: Path) -> Any:
     # Too slow to import for --help.
-    from hetertrain_cloud.control.training.job_specification import JobSpecification
+    from hetertrain_cloud.schemas.job_specification import JobSpecification
 
     try:
         is_json = file.suffix.lower() == ".json"
@@ -261,8 +261,8 @@ def _wait_for_code(client: Any, job: Any) -> Any:
 
 def _effects(before: Mapping[str, Any], job: Mapping[str, Any]) -> Iterator[str]:
     """Say when the options take effect in which a job differs from the specification before."""
-    from hetertrain_cloud.control.training.job_specification import JobSpecification
     from hetertrain_cloud.option_kinds import Applies, names_of
+    from hetertrain_cloud.schemas.job_specification import JobSpecification
 
     after, runs = job["specification"], job["wanted"] == "running" and job["state"] != "completed"
     for applies in Applies:

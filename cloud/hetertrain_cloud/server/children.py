@@ -19,7 +19,7 @@ from hetertrain.startup import large_imports
 
 if TYPE_CHECKING:
     from hetertrain_cloud.control.settings import CloudSettings
-    from hetertrain_cloud.control.training.job_specification import JobSpecification
+    from hetertrain_cloud.schemas.job_specification import JobSpecification
 
 
 def run_control(settings: CloudSettings) -> None:

@@ -3,8 +3,8 @@
 import pytest
 
 from hetertrain_cloud.console import specification as form
-from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 from tests.support.cloud.control import control_plane
 
 TASK = "hetertrain_lab.driving:DrivingTask"

@@ -7,7 +7,7 @@ from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.training import jobs
-from hetertrain_cloud.control.training.job_specification import JobSpecification
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.server.supervisor import Supervisor
 
 TASK = "hetertrain_lab.driving:DrivingTask"

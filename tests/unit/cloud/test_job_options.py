@@ -7,10 +7,10 @@ from hetertrain.identity.security import utc_now
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training import jobs
-from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.operator.job_requests import _effects
 from hetertrain_cloud.option_kinds import Applies, declarations, names_of
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 from tests.support.cloud.supervised import TASK, Supervised
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain_cloud.control.training.job_specification import JobSpecification
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 from tests.deploy.chart_trial import PRIVATE_OPTIONS, PRIVATE_VERSIONS, parse
 from tests.deploy.training_record import Version, acknowledged, lost_and_repeated, pause_seconds
 

@@ -17,8 +17,8 @@ from hetertrain.cli.portable import PORTABLE, check_system
 from hetertrain.errors import PlatformError, SettingsError, install_advice
 from hetertrain.ota import sandbox, seccomp
 from hetertrain.systems import MACOS, WINDOWS
-from hetertrain_cloud.control.api.job_bodies import JobShown
 from hetertrain_cloud.operator.commands import COMMANDS
+from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_lab.trial import TrialSettings, run_trial
 from hetertrain_vehicle.ota.assignment import against_packages
 from hetertrain_vehicle.settings import VehicleSettings

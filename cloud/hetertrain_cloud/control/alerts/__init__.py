@@ -9,7 +9,7 @@ from __future__ import annotations
 from sqlalchemy import select
 
 from hetertrain_cloud.control.alerts import credentials, jobs, nodes, releases, server
-from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, KNOWN, SEVERITIES, Alert, Severity
+from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, KNOWN, SEVERITIES, Alert
 from hetertrain_cloud.control.alerts.credentials import (
     AUTHORITY_EXPIRY,
     CLAIM_EXPIRY,
@@ -42,6 +42,7 @@ from hetertrain_cloud.control.alerts.server import (
 )
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.schemas.system import Severity
 
 __all__ = [
     "AUTHORITY_EXPIRY",

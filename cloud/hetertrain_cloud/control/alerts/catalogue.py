@@ -8,9 +8,9 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal
 
-Severity = Literal["critical", "warning", "info"]
+from hetertrain_cloud.schemas.system import Severity
+
 SEVERITIES: tuple[Severity, ...] = ("critical", "warning", "info")
 
 

@@ -11,7 +11,7 @@ from statistics import median
 
 from hetertrain.core.aggregation.newest_work import STATE_COPIED
 from hetertrain.core.recipe import RECIPE
-from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, Severity, raised
+from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, raised
 from hetertrain_cloud.control.alerts.coverage import check as check_coverage
 from hetertrain_cloud.control.alerts.nodes import PARKED
 from hetertrain_cloud.control.db.problems import many, some_names, time_text
@@ -23,6 +23,7 @@ from hetertrain_cloud.control.training.divergence import diverging
 from hetertrain_cloud.control.training.drift import standings_of
 from hetertrain_cloud.control.training.job_state import job_state
 from hetertrain_cloud.control.training.outliers import outliers
+from hetertrain_cloud.schemas.system import Severity
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.text.refusal_help import explanation

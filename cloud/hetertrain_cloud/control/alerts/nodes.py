@@ -16,8 +16,9 @@ from hetertrain_cloud.control.db.problems import many, some_names
 from hetertrain_cloud.control.db.tables import Cell, Node
 from hetertrain_cloud.control.nodes.enrolment import vehicles_sharing_keys
 from hetertrain_cloud.control.nodes.events import OFFLINE
-from hetertrain_cloud.control.nodes.fleet import EXPIRING, Counts, NodeFilter
+from hetertrain_cloud.control.nodes.fleet import Counts, NodeFilter
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.schemas.fleet import EXPIRING
 
 UNSEEN, GATEWAY_UNSEEN = timedelta(seconds=RECIPE.schedule.fleet_seconds), timedelta(hours=24)
 PARKED = timedelta(days=3)

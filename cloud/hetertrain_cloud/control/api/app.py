@@ -50,10 +50,10 @@ from hetertrain_cloud.control.api.guard import (
     UnfitValue,
 )
 from hetertrain_cloud.control.api.limits import Limiter
-from hetertrain_cloud.control.db.fields import expected
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.schemas.fields import expected
 
 PARTS = (
     users,

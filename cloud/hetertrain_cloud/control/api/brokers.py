@@ -19,11 +19,11 @@ from hetertrain.logging import get_logger
 from hetertrain_cloud.control.api.convention import Plane
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.broker.acl_source import LOOK_SECONDS
-from hetertrain_cloud.control.db.fields import Body, Name
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.pki.authority import CELL_UNIT, OWN_LIFETIME, hosts_of, normal_hosts
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.schemas.fields import Body, Name
 
 RENEWALS_PER_MINUTE = 600
 WAIT_SECONDS_MAX, GATEWAYS_MAX = 55, 256

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
-from typing import Annotated, Literal
+from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query
 from prometheus_client import CollectorRegistry, Gauge
@@ -17,22 +17,16 @@ from hetertrain.identity.check_in import CHECK_IN_SECONDS, GatewayFigures, Instr
 from hetertrain.identity.security import read_certificate
 from hetertrain.wire.cells import CELLS_MAX
 from hetertrain_cloud.control import cells
-from hetertrain_cloud.control.api.convention import (
-    Caller,
-    Limit,
-    NameCursor,
-    Page,
-    Plane,
-    listed,
-    needs,
-)
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, listed, needs
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import Body, Name
 from hetertrain_cloud.control.db.tables import Cell, Node
 from hetertrain_cloud.control.pki.authority import hosts_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.settings import split_hosts
+from hetertrain_cloud.schemas.fields import Body, Name
+from hetertrain_cloud.schemas.fleet import CellShown
+from hetertrain_cloud.schemas.pages import Page
 
 CHECK_INS_PER_MINUTE = int(2 * CELLS_MAX * 60 / CHECK_IN_SECONDS)
 """Behind one proxy, all cells have the same address."""
@@ -48,25 +42,6 @@ class SignedCheckIn(Body):
         description="of the line `hetertrain check-in` and that text, by the cell's key; DER in "
         "hexadecimal"
     )
-
-
-class CellShown(Body):
-    """A data centre's cell, as of its last check-in."""
-
-    name: str
-    host: str
-    port: int
-    state: Literal["starting", "serving", "draining", "drained", "lost"] = Field(
-        description="`lost`: it fell silent without draining"
-    )
-    is_up: bool = Field(description=f"it checked in within {cells.SILENCE.seconds} seconds")
-    is_to_drain: bool = Field(description="an operator has drained it")
-    is_listed: bool = Field(description="it is in the list that vehicles choose from")
-    sessions: int = Field(description="vehicles connected to its gateways; 0 while it is down")
-    backlog_updates: int = Field(description="acknowledged there, and not yet by the cloud")
-    backlog_bytes: int
-    gateways: list[GatewayFigures]
-    seen_at: datetime
 
 
 @router.post("/cell-check-ins", dependencies=[Depends(limited("cell", CHECK_INS_PER_MINUTE))])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query, Request, Response
@@ -16,7 +15,6 @@ from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
     NameCursor,
-    Page,
     Plane,
     listed,
     needs,
@@ -25,15 +23,16 @@ from hetertrain_cloud.control.api.convention import (
 from hetertrain_cloud.control.api.limits import caller_network, limited, limiter_of
 from hetertrain_cloud.control.broker.access import node_rights
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import Body, Name, Role
 from hetertrain_cloud.control.db.problems import time_text
 from hetertrain_cloud.control.db.tables import Claim, Job, Node
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.nodes.enrolment import NewClaim
 from hetertrain_cloud.control.nodes.events import Event
-from hetertrain_cloud.control.nodes.fleet import EnrolmentState
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.jobs import jobs_of
+from hetertrain_cloud.schemas.claims import Authority, BrokerShown, ClaimMade, ClaimShown, Enrolment
+from hetertrain_cloud.schemas.fields import Body, Name
+from hetertrain_cloud.schemas.pages import Page
 
 ENROLMENTS_PER_MINUTE = 600
 RETRY_SECONDS = 5
@@ -50,30 +49,6 @@ CertificateRequest = Annotated[
 ]
 
 
-class ClaimShown(Body):
-    """The right to enrol nodes."""
-
-    id: str
-    role: Role
-    node: str | None
-    labels: dict[str, str]
-    uses_max: int
-    uses: int
-    needs_approval: bool
-    created_by: str
-    created_at: datetime
-    expires_at: datetime
-    revoked_at: datetime | None
-    cell_hosts: list[str] | None = Field(description="set: it is for a data centre's cells")
-
-
-class ClaimMade(Body):
-    """A new claim."""
-
-    claim: ClaimShown
-    secret: str = Field(description="the token that a node enrols with; shown only now")
-
-
 class EnrolmentRequest(Body):
     """A node's request to join."""
 
@@ -85,38 +60,6 @@ class RenewalRequest(Body):
     """A node's request for a new certificate, signed with its enrolled key."""
 
     request: CertificateRequest
-
-
-class BrokerShown(Body):
-    """Where the broker is."""
-
-    host: str
-    port: int
-    is_tls: bool
-    websocket_path: str | None
-    ca: str | None = Field(None, description="PEM of the broker's own CA; trust it for MQTT only")
-
-
-class Enrolment(Body):
-    """Where a node's enrolment stands, and all that it needs to take part."""
-
-    node: str
-    role: Role
-    state: EnrolmentState
-    certificate: str | None = Field(description="PEM; null: approval is pending, so retry later")
-    expires_at: datetime | None
-    authority: str = Field(description="PEM certificate of the fleet's authority")
-    broker: BrokerShown
-    jobs: list[str] = Field(description="the jobs whose topics the node may use")
-    publish: list[str] = Field(description="topics that it may publish on")
-    subscribe: list[str] = Field(description="topics that it may subscribe to")
-
-
-class Authority(Body):
-    """The fleet's certificate authority."""
-
-    certificate: str = Field(description="PEM")
-    fingerprint: str = Field(description="SHA-256 of the certificate, hexadecimal")
 
 
 @router.get("/authority")

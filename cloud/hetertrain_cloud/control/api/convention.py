@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, Generic, TypeVar, cast
+from typing import Annotated, Any, TypeVar, cast
 from urllib.parse import urlsplit
 
 from fastapi import Depends, Header, Query, Request, Response, Security
@@ -21,12 +21,13 @@ from starlette.datastructures import Headers
 
 from hetertrain.core.messages import NAME_PATTERN
 from hetertrain.logging import get_logger
-from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Claim, Table, Token
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.control.users import Principal, by_session, by_token, csrf_token_of
+from hetertrain_cloud.schemas.fields import Body
+from hetertrain_cloud.schemas.pages import Page, T
 
 SESSION_COOKIE = "hetertrain_session"
 PAGE_MAX = 200
@@ -55,16 +56,8 @@ class Problem(BaseModel):
     )
 
 
-T = TypeVar("T")
 R = TypeVar("R", bound=Table)
 B = TypeVar("B", bound=Body)
-
-
-class Page(BaseModel, Generic[T]):
-    """Some of a list; ask for the rest with ``cursor``."""
-
-    items: list[T]
-    next_cursor: str | None = Field(description="null: this is the last page")
 
 
 _REFUSED = {

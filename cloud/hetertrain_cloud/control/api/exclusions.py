@@ -6,14 +6,14 @@ from fastapi import APIRouter
 from pydantic import Field
 
 from hetertrain_cloud.control.api.convention import Caller, Plane
-from hetertrain_cloud.control.api.job_bodies import JobShown
 from hetertrain_cloud.control.api.jobs import WRITE, JobName, job_shown
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import Body, Name
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training import exclusion
 from hetertrain_cloud.control.training.jobs import promote
 from hetertrain_cloud.control.training.models import model_file
+from hetertrain_cloud.schemas.fields import Body, Name
+from hetertrain_cloud.schemas.jobs import JobShown
 
 router = APIRouter(prefix="/api/v1", tags=["jobs"])
 

@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from math import nan
 
 from fastapi import APIRouter
 from prometheus_client import CollectorRegistry, Gauge
-from pydantic import Field
 from sqlalchemy import select
 
-from hetertrain_cloud.control.api.convention import Page, Plane
+from hetertrain_cloud.control.api.convention import Plane
 from hetertrain_cloud.control.api.releases import READ, ReleaseName
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.tables import FieldSample, Release
-from hetertrain_cloud.control.ota.field import FieldState, GroupFigures, watched
+from hetertrain_cloud.control.ota.field import watched
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.schemas.field import FieldSampleShown
+from hetertrain_cloud.schemas.pages import Page
 
 router = APIRouter(prefix="/api/v1", tags=["releases"])
-
-
-class FieldSampleShown(GroupFigures):
-    """A release's recent error at one time."""
-
-    at: datetime
-    state: FieldState
-    groups: dict[str, GroupFigures] = Field(description="by label, as region=north")
 
 
 @router.get("/releases/{name}/field", dependencies=READ)

@@ -9,8 +9,8 @@ from fastapi import APIRouter, Path, Request
 from fastapi.concurrency import run_in_threadpool
 
 from hetertrain_cloud.control.api.convention import Plane, needs
-from hetertrain_cloud.control.db.fields import like
 from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.schemas.fields import like
 
 PATH = "/api/v1/files/"
 BYTES_MAX = 4 << 30

@@ -11,8 +11,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from hetertrain_cloud.control.api import files
 from hetertrain_cloud.control.api.convention import Invalid, is_same_origin, problem_response
-from hetertrain_cloud.control.db.json_values import TOO_DEEP, first_unfit
 from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.schemas.json_values import TOO_DEEP, first_unfit
 
 BODY_BYTES_MAX = 64 << 10
 BODY_SECONDS = 60.0

@@ -24,32 +24,14 @@ from hetertrain_cloud.control.api.convention import (
     set_etag,
 )
 from hetertrain_cloud.control.api.evaluations import (
-    HeadlineShown,
     comparison_shown,
     divergence_shown,
     drift_shown,
     evaluation_shown,
     outlier_shown,
 )
-from hetertrain_cloud.control.api.job_bodies import (
-    ExcludedShown,
-    JobForm,
-    JobLive,
-    JobPage,
-    JobShown,
-    Measurement,
-    OnNodes,
-    PartShown,
-    PrivacyShown,
-    ReasonShown,
-    RefusalPage,
-    RefusalShown,
-    UploadedCode,
-    WaitingFor,
-)
 from hetertrain_cloud.control.coverage.result import caution, coverage_of, why_not_stopping
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
@@ -89,6 +71,24 @@ from hetertrain_cloud.control.training.split import planned_vehicles, split_arou
 from hetertrain_cloud.control.training.strategies import check_strategy
 from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.record_options import season_warnings
+from hetertrain_cloud.schemas.evaluations import HeadlineShown
+from hetertrain_cloud.schemas.fields import Name, like
+from hetertrain_cloud.schemas.jobs import (
+    ExcludedShown,
+    JobForm,
+    JobLive,
+    JobPage,
+    JobShown,
+    Measurement,
+    OnNodes,
+    PartShown,
+    PrivacyShown,
+    ReasonShown,
+    RefusalPage,
+    RefusalShown,
+    UploadedCode,
+    WaitingFor,
+)
 from hetertrain_cloud.store.code_record import code_at, model_start
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory

@@ -7,53 +7,27 @@ from itertools import accumulate
 from typing import Any
 
 from fastapi import APIRouter
-from pydantic import Field
 from sqlalchemy import select
 
 from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain_cloud.control.api.convention import Page, Plane, needs
+from hetertrain_cloud.control.api.convention import Plane, needs
 from hetertrain_cloud.control.api.nodes import NodeName
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.fleet import recording_status
 from hetertrain_cloud.control.training.job_input import record_of
 from hetertrain_cloud.record_options import MEANINGS, UNDISCLOSED
+from hetertrain_cloud.schemas.nodes import (
+    VERSIONS_MAX,
+    NodeContribution,
+    NodeRecording,
+    VersionShare,
+)
+from hetertrain_cloud.schemas.pages import Page
 
-VERSIONS_MAX = 100
 UPDATES_MAX = 20_000
 """In a large fleet, fewer versions are read: only as many as hold this number of updates."""
 router = APIRouter(prefix="/api/v1", tags=["fleet"])
-
-
-class NodeRecording(Body):
-    """A vehicle's recording for one job, as the vehicle last reported it."""
-
-    job: str
-    signals: list[str] = Field(description="those that the job asks for")
-    status: str = Field(description="as in a job's `recording`", examples=["enough"])
-    text: str = Field(description="the same in words")
-    days: int | None = Field(description="from its first trip to its last; null: not reported")
-    kept_days: int | None = Field(description="how many it can keep; null: not reported")
-
-
-class VersionShare(Body):
-    """A node's part in one version."""
-
-    version: int
-    updates: int
-    share: float = Field(description="of the weight of all its updates", examples=[0.04])
-
-
-class NodeContribution(Body):
-    """A node's part in the newest versions of its job."""
-
-    job: str | None = Field(description="the job that it works on or last did; null: none")
-    is_excluded: bool = Field(False, description="an operator has left it out of that job")
-    nodes: int = Field(0, description="how many contributed to these versions")
-    versions: list[VersionShare] = Field(
-        [], description=f"at most {VERSIONS_MAX}, oldest first, without those that merged nothing"
-    )
 
 
 @router.get("/nodes/{name}/recordings", dependencies=[needs("nodes:read", "jobs:read")])

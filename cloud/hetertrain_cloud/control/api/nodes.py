@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Path, Query, Response
@@ -14,15 +13,13 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import load_only
 
 from hetertrain.core.software import UNKNOWN
-from hetertrain.identity.security import KeyStore, reported_key_store
+from hetertrain.identity.security import reported_key_store
 from hetertrain.ota.standing import Standing
-from hetertrain.wire.inventory import Machine
 from hetertrain.wire.node.received import by_cause
 from hetertrain_cloud.control.api.convention import (
     Caller,
     IfMatch,
     Limit,
-    Page,
     Plane,
     check_revision,
     needs,
@@ -32,24 +29,37 @@ from hetertrain_cloud.control.api.convention import (
 from hetertrain_cloud.control.cells import is_cell_gateway
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import (
+from hetertrain_cloud.control.db.problems import ProblemError, conflict
+from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict, number_after
+from hetertrain_cloud.control.nodes import diagnosis, enrolment, events, forgetting
+from hetertrain_cloud.control.nodes.fleet import NodeQuery, doing_now
+from hetertrain_cloud.control.nodes.node_logs import NodeLogs
+from hetertrain_cloud.control.nodes.node_reasons import reasons_of
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.training.job_libraries import machine_of
+from hetertrain_cloud.schemas.fields import (
     LABELS_MAX,
     Body,
     LabelKey,
     Labels,
     LabelValue,
     Name,
-    Role,
     like,
 )
-from hetertrain_cloud.control.db.problems import ProblemError, conflict
-from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict, number_after
-from hetertrain_cloud.control.nodes import diagnosis, enrolment, events, forgetting
-from hetertrain_cloud.control.nodes.fleet import EnrolmentState, NodeQuery, doing_now
-from hetertrain_cloud.control.nodes.node_logs import NodeLogs
-from hetertrain_cloud.control.nodes.node_reasons import reasons_of
-from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.training.job_libraries import machine_of
+from hetertrain_cloud.schemas.nodes import (
+    ActionResult,
+    ActionResults,
+    Check,
+    Erasure,
+    Explanation,
+    Happening,
+    LiveState,
+    LogTail,
+    NodePage,
+    NodeRelease,
+    NodeShown,
+)
+from hetertrain_cloud.schemas.pages import Page
 
 NODES_MAX = 500
 DONE = "done"
@@ -58,164 +68,6 @@ NodeName = Annotated[Name, Path(description="the node's name")]
 READ, WRITE = [needs("nodes:read")], [needs("nodes:write")]
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 """A terminal takes such characters for commands."""
-
-
-class LiveState(Body):
-    """What a node said of itself a moment ago."""
-
-    is_online: bool
-    via: str = Field(
-        description="the gateway that reports the node, because its cell has its own broker; "
-        "empty: the node reports directly. A gateway reports only some of the figures"
-    )
-    job: str
-    cell: str
-    tier: str
-    doing: str
-    waiting_for: str
-    reasons: list[str] = Field(
-        description="stable codes for `waiting_for` and `failure`, as in the protocol's heartbeat",
-        examples=[["rule"]],
-    )
-    version: int
-    steps: int
-    step_seconds: float
-    updates: int
-    bytes_up: int = Field(description="sent since it started or its job changed")
-    bytes_down: int = Field(description="received in the same period")
-    bytes_down_by_cause: dict[str, int] | None = Field(
-        None,
-        description="`bytes_down`, split exactly into package, release, versions, catch_up, "
-        "evaluation and other; null: the node does not report it",
-    )
-    goodput_bits_per_second: int
-    metrics: dict[str, float] = Field(description="on its own held-out data")
-    measured: int = Field(description="the version that was measured; -1: none")
-    budgets: str = Field(description="how much of its owner's budgets it has used")
-    epsilon_spent: float | None = Field(
-        None,
-        description="over all its private jobs and statistics, at its owner's δ, as it last said "
-        "in a private job; null: not known, or unbounded",
-    )
-    epsilon_left: float | None = Field(
-        None,
-        description="the maximum ε of a further job or question that its owner's budgets admit; "
-        "null: not known, or no limit",
-    )
-    month_bytes: int = Field(description="sent and received this month, over all networks")
-    backlog_updates: int = Field(description="updates that it still has to deliver")
-    backlog_bytes: int
-    train_failures: int = Field(description="how often training failed since its start")
-    failure: str = Field(
-        description="which tensors do not match the job's, else how it failed last; or empty"
-    )
-    skipped_batches: int = Field(0, description="bad batches that it has skipped since its start")
-    skip_cause: str = Field("", description="what was wrong with the latest of them")
-    agent: str = Field(description="version of its software", examples=["0.4.0"])
-    rss_mib: int = Field(description="memory without the trainer's; 0: not known")
-    refused_jobs: dict[str, str] = Field(
-        description="jobs that it is eligible for and declines, with the reasons",
-        examples=[{"night-vision": "the job needs gpu == true: it is false"}],
-    )
-    latitude: float | None = Field(description="null: it does not share its position")
-    longitude: float | None
-    seconds_ago: float
-
-
-class NodeShown(Body):
-    """A node of the fleet."""
-
-    name: str
-    role: Role
-    state: EnrolmentState
-    labels: dict[str, str]
-    claim: str
-    enrolled_at: datetime
-    expires_at: datetime | None = Field(description="when its certificate expires")
-    key_store: KeyStore = Field(
-        "file",
-        description="where the node reported its private key to be when it enrolled; this is the "
-        "node's own statement, not an attestation",
-    )
-    seen_at: datetime | None
-    software: str = Field(
-        description="the version that it last ran, as the filter `software` finds it",
-        examples=["0.4.0"],
-    )
-    inventory: Machine | None = Field(
-        None, description="as the vehicle last reported it; null: unknown, or not `GET /nodes/NAME`"
-    )
-    revision: int
-    doing: str = Field(
-        description="its current activity, in one word, as the filter `doing` finds it",
-        examples=["training"],
-    )
-    live: LiveState | None = Field(description="null: no heartbeat since the server's start")
-    warning: str = Field(
-        "", description="of a revoked or decommissioned node: where it may still have access"
-    )
-
-
-class NodePage(Page[NodeShown]):
-    """Some of the nodes that match; ask for the rest with ``cursor``."""
-
-    total: int = Field(description="how many match")
-
-
-class NodeRelease(Body):
-    """A release, as a node last reported it."""
-
-    name: str = Field(examples=["driving-3"])
-    job: str
-    version: int
-    state: str = Field(
-        description="downloading, ready, waiting, in_use, taken_back, refused, undisclosed, "
-        "shadow or no_shadow"
-    )
-    why: str
-
-
-class Check(Body):
-    """One thing that must hold for a node to train."""
-
-    code: str = Field(description="stable, for programs", examples=["eligible"])
-    title: str = Field(description="what must hold")
-    state: diagnosis.CheckState = Field(
-        description="`waiting`: it resolves by itself, or an operator must approve the node or "
-        "start its job; `unknown`: an earlier check does not hold"
-    )
-    detail: str = Field(description="what was found")
-    advice: str = Field(description="what to do; empty: nothing")
-    link: str | None = Field(
-        description="path of the related resource, below /api/v1", examples=["/jobs/fleet"]
-    )
-
-
-class Explanation(Body):
-    """Why a node does not train."""
-
-    is_training: bool = Field(description="of a gateway: whether it collects")
-    summary: str = Field(
-        examples=["The vehicle is not charging: job fleet requires IsCharging == true."]
-    )
-    checks: list[Check] = Field(description="the checks, in causal order")
-
-
-class Happening(Body):
-    """One line of a node's timeline."""
-
-    at: datetime
-    kind: str = Field(
-        description="`enrolled`, `approved`, `relabelled`, `revoked`, `decommissioned`, `renewed`, "
-        "`log_requested`, `log_read`; "
-        "`contributed` (updates went into versions), `rejected`, `quarantined`, "
-        "`frame_refused`; `online`, `offline`, `training_began`, `training_stopped`, "
-        "`not_eligible`, `train_failed`, `job_changed`, `tier_changed`, `cell_changed`, "
-        "`agent_changed`; in a private job `report_made` and `reports_completed`"
-    )
-    text: str
-    count: int = Field(description="how often; `at` is the last time, or when it was written down")
-    actor: str | None = Field(description="who did it; null: nobody, or you may not read that")
 
 
 class NodeChange(Body):
@@ -238,48 +90,6 @@ class NodeActions(Body):
         if (self.labels is None) == (self.action == "label"):
             raise ValueError("give labels if the action is label, and only then")
         return self
-
-
-class ActionResult(Body):
-    """What became of one node."""
-
-    node: str
-    is_done: bool
-    code: str = Field(
-        description="`done`, or why not; `broker_unreachable`: it is saved, but not in force until "
-        "the broker is reached",
-        examples=["node_unknown"],
-    )
-    detail: str = Field(description="why not; if it is done, the node's `warning`")
-
-
-class ActionResults(Body):
-    """What became of each node, in the order asked; one that fails does not stop the others."""
-
-    results: list[ActionResult]
-
-
-class Erasure(Body):
-    """How far the erasure of a vehicle has come."""
-
-    name: str
-    requested_at: datetime
-    erased_at: datetime | None = Field(description="null: parts are pending")
-    pending: list[str] = Field(
-        description="the parts that still hold something about it: `job NAME` until its supervisor "
-        "has erased it, `question NAME` until that ends, and last `control plane`",
-        examples=[["job fleet", "control plane"]],
-    )
-
-
-class LogTail(Body):
-    """The end of a node's log."""
-
-    node: str
-    at: datetime = Field(description="when it answered")
-    lines: list[str] = Field(
-        description="at most 100 lines, each of at most 500 characters; the newest last"
-    )
 
 
 @router.get("/nodes", dependencies=READ)

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-from typing import Literal
-
 from fastapi import APIRouter
-from pydantic import Field
 
 from hetertrain.privacy.estimates import (
     ColumnFigures,
-    ExpectedError,
     MetricFigures,
     expected_errors,
     expected_metric,
@@ -18,12 +13,11 @@ from hetertrain.privacy.estimates import (
 )
 from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.privacy.plan import Terms
-from hetertrain.privacy.statistics import Column, Definition
+from hetertrain.privacy.statistics import Definition
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
     NameCursor,
-    Page,
     Plane,
     listed,
     needs,
@@ -32,7 +26,6 @@ from hetertrain_cloud.control.api.convention import (
 from hetertrain_cloud.control.api.jobs import JobName
 from hetertrain_cloud.control.api.versions import VersionNumber
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import Body, Name
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.plane import ControlPlane
@@ -40,71 +33,17 @@ from hetertrain_cloud.control.questions import rules
 from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subject
 from hetertrain_cloud.control.questions.rules import NewQuestion
 from hetertrain_cloud.control.questions.tables import Question
+from hetertrain_cloud.schemas.fields import Name
+from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.questions import (
+    EvaluationAsked,
+    QuestionListed,
+    QuestionPreview,
+    QuestionShown,
+)
 
 router = APIRouter(prefix="/api/v1", tags=["statistics"])
 READ, WRITE = [needs("jobs:read")], [needs("jobs:write")]
-
-
-class EvaluationAsked(Body):
-    """What a question has that evaluates a version. It has no file, bins or result by column."""
-
-    job: str
-    version: int
-    metric: Column = Field(description="its name, and the bounds that values are clamped to")
-    seconds: float = Field(description="the fixed time of each answer")
-    has_noise: bool = Field(description="false: the job has no ε, and `epsilon` is 0")
-    is_reserved: bool = Field(description="its ε is part of the job's; else it adds to that")
-    expected: MetricFigures = Field(
-        description="with enough answers that all have a value, whose mean is at a quarter of the "
-        "range"
-    )
-    result: MetricFigures | None = Field(description="null: it is not done")
-
-
-class QuestionPreview(Body):
-    """Whom a question reaches, what it costs, and how exact it will be."""
-
-    file: str
-    columns: list[Column]
-    bins: int
-    rows_cap: int
-    epsilon: float
-    delta: float
-    key_holder: str = Field(description="its name, and whether the cloud is trusted")
-    labels: dict[str, str]
-    eligible: int = Field(description="active vehicles with these labels, when it was asked")
-    sampled: int = Field(description="those of them that were sampled")
-    enough: int = Field(description="it closes after this many answers")
-    vehicles_min: int
-    expected: list[ExpectedError] = Field(description="by column, with enough answers")
-    is_swamped: bool = Field(description="noise should swamp all means, deviations and histograms")
-    evaluation: EvaluationAsked | None = Field(None, description="null: it is about a table")
-
-
-class QuestionListed(Body):
-    """How a question is getting on."""
-
-    name: str
-    state: Literal["planning", "open", "closing", "done", "failed", "cancelled"]
-    problem: str = Field(description="why it has failed, or what blocks it; empty: nothing")
-    file: str
-    columns: list[Column]
-    epsilon: float
-    key_holder: str = Field(description="its name, and whether the cloud is trusted")
-    sampled: int
-    answered: int
-    refused: int
-    created_by: str
-    created_at: datetime
-    closes_at: datetime
-    evaluation: EvaluationAsked | None = Field(None, description="null: it is about a table")
-
-
-class QuestionShown(QuestionListed, QuestionPreview):
-    """A question, and its result."""
-
-    refusals: dict[str, int] = Field(description="how many vehicles gave each reason")
-    result: list[ColumnFigures] | None = Field(description="by column; null: it is not done")
 
 
 def _asked(question: Question) -> dict[str, object]:

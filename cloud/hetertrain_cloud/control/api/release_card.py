@@ -9,7 +9,6 @@ from pathlib import Path
 
 from fastapi import APIRouter
 from fastapi.responses import StreamingResponse
-from pydantic import Field
 
 from hetertrain.core.frames import read_head, unpack_as
 from hetertrain.ota.messages import Release as SignedRelease
@@ -17,26 +16,12 @@ from hetertrain.ota.messages import TaskPackage
 from hetertrain_cloud.control.api.convention import Plane
 from hetertrain_cloud.control.api.releases import READ, WRITE, ReleaseName
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.problems import conflict, not_found
 from hetertrain_cloud.control.db.tables import Release
+from hetertrain_cloud.schemas.releases import Proof
 
 BLOCK_BYTES = 1 << 20
 router = APIRouter(prefix="/api/v1", tags=["releases"])
-
-
-class Proof(Body):
-    """A release's signature, and everything that it covers."""
-
-    manifest: str
-    publisher: str
-    publishers: str = Field(description="the frame of the list that names the publisher, in Base64")
-    signature: str = Field(description="in Base64")
-    is_shadow: bool = Field(description="the signature allows a shadow only")
-    facts: list[str] = Field(
-        description="the texts that the manifest's `facts` seals, or the SHA-256 of an erased one; "
-        "empty for a release from before 0.6"
-    )
 
 
 @router.get("/releases/{name}/proof", dependencies=READ)

@@ -22,33 +22,18 @@ from hetertrain.ota.packages import check_release, digest_of
 from hetertrain.ota.record import Record
 from hetertrain.ota.shadow import Paired
 from hetertrain.ota.standing import Standing
-from hetertrain.signals.declaration import SignalInput
-from hetertrain_cloud.control.api.convention import (
-    Caller,
-    Limit,
-    NameCursor,
-    Page,
-    Plane,
-    needs,
-    page_of,
-)
-from hetertrain_cloud.control.api.evaluations import (
-    EvaluationShown,
-    HeadlineShown,
-    evaluation_shown,
-)
-from hetertrain_cloud.control.api.job_bodies import PrivacyShown
-from hetertrain_cloud.control.coverage.result import Coverage, caution, coverage_of
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs, page_of
+from hetertrain_cloud.control.api.evaluations import evaluation_shown
+from hetertrain_cloud.control.coverage.result import caution, coverage_of
 from hetertrain_cloud.control.db import origin as stored
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import Body, LongLine, Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.db.tables import Job, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import cautions, shadows, verdicts
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.evidence import check_carried, evidence_for
 from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text
-from hetertrain_cloud.control.ota.field import FieldStatus, status_of
+from hetertrain_cloud.control.ota.field import status_of
 from hetertrain_cloud.control.ota.improvement import (
     check_better,
     check_coverage,
@@ -62,158 +47,24 @@ from hetertrain_cloud.control.training.doubts import figure_doubts, release_doub
 from hetertrain_cloud.control.training.groups import check_worst, worse_groups
 from hetertrain_cloud.control.training.jobs import promote
 from hetertrain_cloud.control.training.models import model_file
-from hetertrain_cloud.record_options import RecordingSpan
+from hetertrain_cloud.schemas.evaluations import HeadlineShown
+from hetertrain_cloud.schemas.fields import Body, LongLine, Name, like
+from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.releases import (
+    CONTRIBUTORS_MAX,
+    VERSIONS_COUNTED,
+    RecentShown,
+    ReleaseShown,
+    ReleaseStory,
+    VehicleShown,
+)
 from hetertrain_cloud.store.checkpoints import metadata_of
 
-VERSIONS_COUNTED = 500
-"""Of these, up to the released one, contributors' shares are counted."""
-CONTRIBUTORS_MAX = 200
 router = APIRouter(prefix="/api/v1", tags=["releases"])
 READ, WRITE = [needs("releases:read")], [needs("releases:write")]
 ReleaseName = Annotated[
     str, like(r"[A-Za-z0-9][A-Za-z0-9._-]{0,75}", "MODEL-NUMBER"), Path(description="its name")
 ]
-
-
-class StageEnded(Body):
-    """How a stage ended."""
-
-    share: float
-    num_vehicles: int = Field(description="that were in it")
-    ended_at: str
-    vehicles: dict[str, int] = Field(description="by state, of all that were heard by then")
-    good: int
-    worse: int
-    unchecked: int = 0
-
-
-class DownloadShown(Body):
-    """What a vehicle downloads of a release."""
-
-    having: str = Field(description="what it has: nothing, the job's package, or a release's name")
-    bytes: int = Field(description="of all files")
-    formats: dict[str, int] = Field(description="bytes, if it takes only this format")
-
-
-class Current(Body):
-    """The released model that a release was compared with when it was created."""
-
-    release: str
-    groups: dict[str, Any] = Field(description="what nodes measured with it, by label")
-
-
-class Promotion(Body):
-    """Who promoted a shadow."""
-
-    by: str
-    at: str
-    shadow_approved_by: str | None = Field(description="who had approved it as a shadow")
-    share: float = Field(description="of the vehicles in the rollout's first stage")
-
-
-class Origin(Body):
-    """What a released version was made of."""
-
-    digest: str = Field(description="of the model as it was evaluated, an average of versions")
-    package: str | None = Field(
-        description="SHA-256 of the signed package that trained it; null: the task is installed"
-    )
-    code: str | None = Field(
-        None, description="SHA-256 of that package's code, which is the same for the same source"
-    )
-    parent: str | None = Field(None, description="the release whose weights the job began from")
-    data: RecordingSpan | None = Field(None, description="of the job's recordings; null: unknown")
-    current: Current | None = Field(None, description="null: it replaces no release")
-    is_shadow: bool = Field(False, description="it was created to run as a shadow first")
-    promotion: Promotion | None = None
-    shadow: dict[str, Any] | None = Field(None, exclude=True)  # The story has these two.
-    canary: dict[str, Any] | None = Field(None, exclude=True)
-    other_interface: bool = Field(False, description="whoever created it has allowed one")
-    parameters: dict[str, bool | int | float | str]
-    metrics: dict[str, float]
-    groups: dict[str, Any] = Field(description="what nodes measured, by label")
-    contributors: dict[str, float] = Field(
-        description=f"nodes by their share of the last {VERSIONS_COUNTED} versions, the first "
-        f"{CONTRIBUTORS_MAX}"
-    )
-    num_contributors: int
-    headline: HeadlineShown | None = None
-    evaluation: EvaluationShown | None = Field(
-        None,
-        description="the evaluation that the metrics were based on when the release was created",
-    )
-    coverage: Coverage | None = Field(None, description="at its creation; null: unknown")
-    caveat: str = Field("", description="why it has no metrics, or approximate ones")
-    doubts: list[str] = Field([], description="why the version may not be the one to release")
-    downloads: list[DownloadShown] = Field([], description="empty: it is not exported yet")
-    exporters: list[str] = Field([], exclude=True)  # The export's attempts, kept beside the rest.
-    improvement: str = Field("", description="why `if_better` let it be released; else empty")
-    without_metrics: bool = Field(False, description="whoever created it has waived them")
-    privacy: PrivacyShown | None = Field(None, description="null: the job is not private")
-
-
-class ReleaseShown(Body):
-    """A release."""
-
-    name: str = Field(examples=["driving-3"])
-    job: str = Field(description="that trained it")
-    model: str = Field("", description="its name in vehicles, under which it has its number")
-    number: int
-    version: int
-    state: str = Field(
-        description="exporting, unsigned, waiting_for_approval, shadow, rolling_out, complete, "
-        "taken_back or failed",
-        examples=["rolling_out"],
-    )
-    state_at: datetime = Field(description="since when")
-    reason: str = Field(description="why it was taken back, or failed")
-    labels: dict[str, str]
-    shares: list[float] = Field(description="of the vehicles, stage by stage")
-    stage: int = Field(description="the current stage; 0: the first")
-    num_vehicles: int = Field(description="in the current stage")
-    vehicles: dict[str, int] = Field(
-        description="by what they say: downloading, ready, waiting for a rule or a signal, "
-        "in_use, damaged, replaced, taken_back, refused, undisclosed, shadow, no_shadow; offered: "
-        "nothing yet",
-        examples=[{"in_use": 3, "waiting": 2}],
-    )
-    good: int = Field(description="vehicles that keep it: they passed it, or are unchecked")
-    unchecked: int = Field(
-        0, description="those of them with nothing to compare it with, or with no rule to check"
-    )
-    worse: int = Field(description="vehicles that have rolled it back by themselves")
-    watch: str
-    reports_min: int
-    vehicles_min: int
-    created_by: str
-    created_at: datetime
-    approved_by: str | None
-    revision: int
-    field: FieldStatus = Field(default_factory=FieldStatus, description="its recent error")
-
-
-class ReleaseStory(ReleaseShown):
-    """A release, and all that is known of it."""
-
-    manifest: str = Field(description="what a publisher signs; empty: it is not exported yet")
-    publisher: str | None = Field(description="who signed it")
-    input: SignalInput | None = Field(None, description="as in the manifest; null: it has none")
-    origin: Origin
-    stages: list[StageEnded]
-    waiting_for: str = Field(description="why its stage has not ended; empty: none is under way")
-    is_stalled: bool = Field(description="its stage cannot end, or has not moved for a day")
-    warnings: list[str] = Field(
-        description="concerns about its version, and gaps in its protection"
-    )
-    fallback: str = Field("", description="what a take-back would leave its vehicles with")
-    aftermath: str = Field("", description="once it is taken back: what its vehicles run now")
-    shadow: shadows.ShadowStatus | None = Field(None, description="null: it has been no shadow")
-    canary: shadows.ShadowStatus | None = Field(
-        None, description="the comparison that decides its stages; null: no vehicle has sent one"
-    )
-    worse_groups: list[str] = Field(
-        [], description="the labels whose headline metric is worse than in `origin.current`"
-    )
 
 
 class NewSignature(Body):
@@ -238,37 +89,6 @@ class WhyBack(Body):
     """Why a release is taken back."""
 
     reason: LongLine
-
-
-class RecentShown(Body):
-    """A vehicle's last window of a release's metric."""
-
-    value: float | None = Field(description="null: too many reports were not finite")
-    limit: float | None = Field(description="what the rule allows it; null: there is no rule")
-    at: datetime
-
-
-class VehicleShown(Body):
-    """How a release is getting on in a vehicle."""
-
-    name: str
-    state: str
-    why: str
-    is_good: bool | None = Field(
-        description="whether it keeps the release; null: too early to tell"
-    )
-    is_unchecked: bool = Field(
-        False, description="it has nothing to compare the release with, so `is_good` is no pass"
-    )
-    change: float | None = Field(
-        None, description="of the error under the shadow, as a share of the active release's"
-    )
-    comparison: shadows.VehicleComparison | None = Field(
-        None, description="in its canary period, or else as a shadow"
-    )
-    reports: int
-    metrics: dict[str, float] = Field(description="the means of all reports with this release")
-    recent: RecentShown | None = Field(None, description="null: it has reported no recent window")
 
 
 @router.get("/releases", dependencies=READ)

@@ -7,18 +7,13 @@ from pydantic import Field
 
 from hetertrain_cloud.control.api.convention import Plane
 from hetertrain_cloud.control.api.limits import limited
-from hetertrain_cloud.control.api.users import LOGINS_PER_MINUTE, SessionShown, show_session
-from hetertrain_cloud.control.db.fields import Body, Line
+from hetertrain_cloud.control.api.users import LOGINS_PER_MINUTE, show_session
 from hetertrain_cloud.control.sso import accounts
 from hetertrain_cloud.control.sso.sign_in import party_of
+from hetertrain_cloud.schemas.fields import Body, Line
+from hetertrain_cloud.schemas.users import SessionShown, SsoShown
 
 router = APIRouter(prefix="/api/v1/sso", tags=["users"])
-
-
-class SsoShown(Body):
-    """The identity provider of single sign-on."""
-
-    issuer: str = Field(examples=["https://login.example.org"])
 
 
 class TerminalCode(Body):

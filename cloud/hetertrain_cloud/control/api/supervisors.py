@@ -3,30 +3,22 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from datetime import datetime
 
 from fastapi import APIRouter
 from pydantic import Field
 from sqlalchemy import select
 
-from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Page, Plane, page_of
-from hetertrain_cloud.control.api.job_bodies import JobShown
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, page_of
 from hetertrain_cloud.control.api.jobs import READ, WRITE, JobName, job_shown
-from hetertrain_cloud.control.db.fields import Body, Name
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.shared import placement
 from hetertrain_cloud.control.shared.tables import Placement, Supervisor
+from hetertrain_cloud.schemas.fields import Body, Name
+from hetertrain_cloud.schemas.jobs import JobShown
+from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.system import SupervisorShown
 
 router = APIRouter(prefix="/api/v1", tags=["jobs"])
-
-
-class SupervisorShown(Body):
-    """A process that runs aggregators."""
-
-    name: str = Field(examples=["aggregators-0"])
-    is_live: bool
-    seen_at: datetime = Field(description="its last report")
-    jobs: list[str] = Field(description="the jobs placed on it, including stopped ones")
 
 
 class Move(Body):

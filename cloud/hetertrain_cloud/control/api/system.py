@@ -9,13 +9,11 @@ import platform
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import asdict
-from datetime import datetime
-from typing import Annotated, Any
+from typing import Annotated
 
 from fastapi import APIRouter, Query, Request, Response
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
-from pydantic import BeforeValidator, Field
 from sqlalchemy import select
 from starlette.concurrency import run_in_threadpool
 
@@ -26,7 +24,6 @@ from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
     NumberCursor,
-    Page,
     Plane,
     listed,
     needs,
@@ -34,163 +31,35 @@ from hetertrain_cloud.control.api.convention import (
 )
 from hetertrain_cloud.control.api.field import gauge_releases
 from hetertrain_cloud.control.db import audit
-from hetertrain_cloud.control.db.fields import Body, Name, Time, like
-from hetertrain_cloud.control.db.json_values import mended
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
 from hetertrain_cloud.control.db.tables import AuditEntry, Job
 from hetertrain_cloud.control.nodes.node_software import bounded
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.training.job_state import job_state
+from hetertrain_cloud.schemas.fields import Name, Time, like
+from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.system import (
+    ALERTS_MAX,
+    Alerts,
+    AlertShown,
+    AuthorityShown,
+    CertificateShown,
+    ConnectedBroker,
+    Entry,
+    Health,
+    Readiness,
+    ReplicaShown,
+    SettingShown,
+    SettingsShown,
+    Verification,
+)
 
-ALERTS_MAX = 200
 EVENT_SECONDS = 1.0
 """Changes are gathered for this long, whatever the size of the fleet."""
 API = "/api/v1"
 router = APIRouter(tags=["system"])
 AUDIT = [needs("audit:read")]
-
-
-class AlertShown(Body):
-    """A condition that requires attention; it is active while its cause lasts."""
-
-    code: str = Field(description="stable, for programs", examples=["job_stalled"])
-    severity: alerts.Severity
-    kind: str = Field(
-        description="what it is about: job, node, broker, authority, claim, token, server or user",
-        examples=["job"],
-    )
-    name: str = Field(description="of the one thing that it is about", examples=["driving"])
-    text: str = Field(examples=["driving has made no version since 2026-01-01T12:00:00Z."])
-    advice: str = Field(description="what to do")
-    since: datetime | None = Field(description="null: not known")
-    summary: str = Field("", description="the problem in one sentence")
-    node: str | None = Field(
-        None, description="the first vehicle that causes a job's or a release's alert, if any"
-    )
-    rollback_version: int | None = Field(
-        None, description="the version to roll the job back to; null: a rollback is no remedy"
-    )
-
-
-class Alerts(Body):
-    """What requires attention, the most severe first."""
-
-    items: list[AlertShown] = Field(description=f"at most {ALERTS_MAX}")
-    by_code: dict[str, int] = Field(
-        description="how many there are in all", examples=[{"job_stalled": 1}]
-    )
-    by_severity: dict[str, int] = Field(examples=[{"warning": 1}])
-
-
-class Entry(Body):
-    """One change, by whom, from what to what."""
-
-    number: int
-    at: datetime
-    actor: str
-    action: str
-    kind: str
-    object: str
-    # Only what is shown is mended: the digest covers what was stored.
-    before: Annotated[dict[str, Any] | None, BeforeValidator(mended)]
-    after: Annotated[dict[str, Any] | None, BeforeValidator(mended)]
-    digest: str
-
-
-class Verification(Body):
-    """Whether the audit trail is whole."""
-
-    entries: int
-    head: str = Field(description="digest of the newest entry; note it down elsewhere")
-    broken_at: int | None = Field(description="the first entry that was altered; null: none")
-
-
-class SettingShown(Body):
-    """A setting as it is in force."""
-
-    name: str = Field(examples=["listen_port"])
-    description: str
-    value: str | None = Field(description="null: unset", examples=["8443"])
-    is_given: bool = Field(description="by flag, variable or file; otherwise it is the default")
-    variable: str = Field(
-        description="the environment variable that sets it",
-        examples=["HETERTRAIN_CLOUD_LISTEN_PORT"],
-    )
-
-
-class AuthorityShown(Body):
-    """The fleet's certificate authority."""
-
-    fingerprint: str = Field(description="SHA-256 of the certificate, hexadecimal")
-    begins_at: datetime
-    expires_at: datetime
-
-
-class CertificateShown(Body):
-    """One of the cloud's own certificates."""
-
-    name: str = Field(description="what it is for", examples=["the API"])
-    expires_at: datetime
-
-
-class ConnectedBroker(Body):
-    """The broker as nodes reach it."""
-
-    kind: str = Field(
-        description="mosquitto: it enforces our access rights; external: its operator manages "
-        "them; embedded: the built-in broker, without access rights",
-        examples=["mosquitto"],
-    )
-    host: str
-    port: int
-    is_tls: bool
-    websocket_path: str | None
-    error: str = Field(description="empty: the control plane is connected to it")
-    access_error: str = Field(description="empty: its rules are up to date")
-
-
-class ReplicaShown(Body):
-    """One control plane that runs."""
-
-    name: str = Field(description="its host's name and a random suffix", examples=["cloud-3f09a1"])
-    version: str = Field(description="of the software", examples=["0.4.0"])
-    started_at: datetime
-    is_leader: bool = Field(description="whether it sends orders and does the other upkeep")
-
-
-class SettingsShown(Body):
-    """The control plane itself; nothing in it is secret."""
-
-    version: str = Field(description="of the software", examples=["0.4.0"])
-    python: str = Field(examples=["3.11.7"])
-    machine: str = Field(examples=["Linux x86_64"])
-    database: str = Field(description="sqlite or postgresql", examples=["postgresql"])
-    disk_free_share: float | None = Field(
-        description="of the disk of the state directory; null: not known", examples=[0.42]
-    )
-    disk_free_bytes: int
-    authority: AuthorityShown
-    certificates: list[CertificateShown]
-    broker: ConnectedBroker
-    settings: list[SettingShown]
-    replica: str = Field(description="the one that answers", examples=["cloud-3f09a1"])
-    replicas: list[ReplicaShown] = Field(description="all control planes of this database")
-
-
-class Health(Body):
-    """Confirms that the service is running."""
-
-    status: str = Field(examples=["ok"])
-
-
-class Readiness(Body):
-    """Whether the service can do its work, and if not, why."""
-
-    is_ready: bool = Field(description="whether the database answers; the broker does not count")
-    database: str = Field(description="empty: well")
-    broker: str = Field(description="empty: well")
-    access: str = Field(description="empty: the broker's rules are up to date")
 
 
 @router.get(f"{API}/alerts", dependencies=[needs("nodes:read", "jobs:read", "claims:read")])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 import math
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query, Request, Response
@@ -19,7 +19,6 @@ from hetertrain_cloud.control.api.convention import (
     IfMatch,
     Limit,
     NameCursor,
-    Page,
     Plane,
     check_revision,
     listed,
@@ -31,10 +30,21 @@ from hetertrain_cloud.control.api.convention import (
 )
 from hetertrain_cloud.control.api.limits import caller_network, limited, limiter_of
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.fields import Body, Name, Title, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
 from hetertrain_cloud.control.db.tables import Session, Token, User
-from hetertrain_cloud.control.users import NewToken, Principal, UserRole
+from hetertrain_cloud.control.users import NewToken, Principal
+from hetertrain_cloud.schemas.fields import Body, Name, Title, like
+from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.users import (
+    Filters,
+    FilterShown,
+    Me,
+    SessionShown,
+    TokenMade,
+    TokenShown,
+    UserRole,
+    UserShown,
+)
 
 LOGINS_PER_MINUTE = 20
 GUESSES_MAX, GUESS_SECONDS = 5, 900.0
@@ -54,27 +64,6 @@ OwnPassword = Annotated[
     ),
 ]
 router = APIRouter(prefix="/api/v1", tags=["users"])
-
-
-class UserShown(Body):
-    """A user."""
-
-    name: str
-    role: UserRole
-    is_active: bool
-    locked_until: datetime | None = Field(
-        description="until when an address that sent too many wrong passwords cannot log in as "
-        "this user; null: none is locked out"
-    )
-    created_at: datetime
-    revision: int
-    issuer: str | None = Field(None, description="the identity provider; null: a local account")
-    subject: str | None = Field(None, description="the user's identifier at that provider")
-    is_confirmed: bool | None = Field(
-        None,
-        description="whether that provider currently confirms the user's access; it is asked only "
-        "about users with a session or an API token; null: a local account",
-    )
 
 
 class NewUser(Body):
@@ -117,44 +106,6 @@ class PasswordChange(Body):
     new: Password
 
 
-class SessionShown(Body):
-    """A session; its secret is in the cookie."""
-
-    csrf_token: str = Field(description="may be sent as X-CSRF-Token; a wrong one is refused")
-    expires_at: datetime
-
-
-class Me(Body):
-    """Who calls."""
-
-    name: str
-    rights: list[str]
-    csrf_token: str | None = Field(description="of the session; null with an API token")
-    issuer: str | None = Field(None, description="the identity provider; null: a local account")
-    has_recent_login: bool = Field(
-        False, description="whether that provider asked for credentials in the last five minutes"
-    )
-
-
-class TokenShown(Body):
-    """An API token."""
-
-    id: str
-    user: str
-    label: str
-    scopes: list[str]
-    created_at: datetime
-    expires_at: datetime
-    revoked_at: datetime | None
-
-
-class TokenMade(Body):
-    """A new API token."""
-
-    token: TokenShown
-    secret: str = Field(description="shown only now")
-
-
 class FilterChange(Body):
     """What a filter is to be."""
 
@@ -163,20 +114,6 @@ class FilterChange(Body):
         like(r"[A-Za-z0-9._~!$'()*+,;:@/?%=&-]{0,1000}", "a URL's query string, after the ?"),
         Field(examples=["state=active"]),
     ]
-
-
-class FilterShown(Body):
-    """A saved filter of the fleet."""
-
-    name: str
-    query: str
-    changed_at: datetime
-
-
-class Filters(Body):
-    """One's own filters, by name."""
-
-    items: list[FilterShown] = Field(description=f"at most {users.FILTERS_MAX}")
 
 
 @router.post(

@@ -15,12 +15,13 @@ from sqlalchemy import Text, cast, delete, insert, select, update
 
 from hetertrain.core.messages import NOT_ELIGIBLE
 from hetertrain_cloud.control.coverage.reports import LOST, Part, Report
-from hetertrain_cloud.control.coverage.tally import ENOUGH_VEHICLES, Tally, causes_of, tally_of
+from hetertrain_cloud.control.coverage.tally import Tally, causes_of, tally_of
 from hetertrain_cloud.control.db.tables import AuditHead, Job, Node, Participation
 from hetertrain_cloud.control.nodes.events import AT_WORK
 from hetertrain_cloud.control.nodes.fleet import doing_now
 from hetertrain_cloud.control.nodes.share import STORED, Share
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES
 
 LATE = timedelta(minutes=10)
 """Reports count for this long after a job's end, because a short job can end before a failure."""

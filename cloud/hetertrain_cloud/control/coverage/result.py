@@ -5,49 +5,21 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Literal
 
-from pydantic import Field
 from sqlalchemy import select
 
 from hetertrain.core.results.evaluation import Result
 from hetertrain.text import many
 from hetertrain_cloud.control.coverage.reports import LOST, Part, Report
-from hetertrain_cloud.control.coverage.tally import (
-    ENOUGH_VEHICLES,
-    Cause,
-    Tally,
-    causes_of,
-    tally_of,
-)
-from hetertrain_cloud.control.db.fields import Body
+from hetertrain_cloud.control.coverage.tally import Tally, causes_of, tally_of
 from hetertrain_cloud.control.db.tables import Job, Node, Participation
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
 from hetertrain_cloud.options import StopRule
+from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES, Cause, Coverage
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.survivors import are_too_many, failure_of
 
 RECENT_VERSIONS = 8
 """Their contributors count as having trained, even before their heartbeats say so."""
-
-
-class Coverage(Body):
-    """Which of a job's eligible vehicles a result stands for. It names none of them."""
-
-    basis: Literal["evaluation", "sample", "training"] = Field(
-        description="what `covered` counts: the vehicles that have evaluated the version, those "
-        "of a random sample, or those that have trained, if vehicles give no results of their own"
-    )
-    eligible: int = Field(description="active vehicles with the job's labels, online or not")
-    covered: int
-    failed: int = Field(description="in training or in this evaluation, and not recovered")
-    declined: int
-    exempt: int = Field(0, description="by the job's `needs`, or by their owners' choice")
-    excluded: int = Field(description="by an operator")
-    elsewhere: int = Field(description="they work on other jobs")
-    is_biased: bool = Field(description="over a tenth of the vehicles failed or declined")
-    is_poor: bool = Field(
-        description=f"it is biased, or covers under half and under {ENOUGH_VEHICLES} vehicles"
-    )
-    text: str = Field(examples=["1 of 3 eligible vehicles; 1 failed, 1 declined"])
 
 
 def coverage_of(

@@ -9,28 +9,17 @@ from collections.abc import Mapping
 from pydantic import Field
 
 from hetertrain.text import first_of
-from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.schemas.coverage import NAMES_MAX, Cause
+from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.store.survivors import are_too_many
 
-CAUSES_MAX = NAMES_MAX = 3
-ENOUGH_VEHICLES = 16
-"""This many stand for a fleet of any size, as in the smallest complete sample."""
+CAUSES_MAX = 3
 TRIED_SHARE_MIN = 0.2
 """Failures are set against at least this share of the vehicles that were heard. A task that fails
 as it loads shows on all of them, although few may have had a turn, as on a plateau."""
 _PARTICULARS = re.compile(r"(?<![\w.])/[^\s:,]+|\d+")
 """Absolute paths and numbers, which differ between vehicles with the same fault."""
-
-
-class Cause(Body):
-    """Vehicles that fail in a job, or decline it, for the same reason."""
-
-    kind: str = Field(description="failed, declined or exempt", examples=["failed"])
-    vehicles: int
-    nodes: list[str] = Field(description=f"the first {NAMES_MAX} of them")
-    reason: str = Field(description="in the words of the first")
-    text: str = Field(description="the names and the reason together")
 
 
 class Tally(Body):

@@ -36,8 +36,8 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.types import TypeDecorator
 
 from hetertrain.ota.lifecycle import Phase
-from hetertrain_cloud.control.db.json_values import mended
 from hetertrain_cloud.control.db.origin import Origin
+from hetertrain_cloud.schemas.json_values import mended
 
 NAME_CHARACTERS_MAX = 64
 FIRST_DIGEST = "0" * 64

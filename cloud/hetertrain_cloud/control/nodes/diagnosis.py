@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal
 
 from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeState
 from hetertrain.core.reasons import Code
@@ -36,8 +35,8 @@ from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 from hetertrain_cloud.control.training.jobs import is_new
 from hetertrain_cloud.record_options import MEANINGS
+from hetertrain_cloud.schemas.nodes import CheckState
 
-CheckState = Literal["ok", "failing", "waiting", "unknown"]
 JOBS_NAMED_MAX = 3
 PHRASES = {
     ("IsCharging", "false"): "the vehicle is not charging",

@@ -34,11 +34,11 @@ from hetertrain.identity.enrolment import CLAIM_PREFIX
 from hetertrain.identity.security import public_digest, read_request, reported_key_store
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.fields import Body, CellHost, Labels, Name, Role
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.db.tables import AuditEntry, Certificate, Claim, ForgottenNode, Node
 from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.control.users import digest_of
+from hetertrain_cloud.schemas.fields import Body, CellHost, Labels, Name, Role
 
 CERTIFICATE_LIFETIME = timedelta(days=30)
 RENEWAL_GAIN_MIN = CERTIFICATE_LIFETIME / 2

@@ -24,7 +24,6 @@ from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN, NOT_ELIGIBLE, R
 from hetertrain.core.private import PrivateState
 from hetertrain.core.software import UNKNOWN
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.fields import LabelPair, LongLine, Name, NamePart, Role, Word
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.events import LINK_CLOSED, OFFLINE
@@ -39,10 +38,17 @@ from hetertrain_cloud.record_options import (
     UNDISCLOSED,
     RecordingSpan,
 )
+from hetertrain_cloud.schemas.fields import (
+    EnrolmentState,
+    LabelPair,
+    LongLine,
+    Name,
+    NamePart,
+    Role,
+    Word,
+)
+from hetertrain_cloud.schemas.fleet import EXPIRING
 
-EnrolmentState = Literal["pending", "active", "revoked", "decommissioned"]
-EXPIRING = timedelta(days=7)
-"""Nodes renew their certificates ten days before they expire: those with less left did not."""
 LARGE = 1000
 """Smaller fleets are counted each time they are asked about: that takes a few milliseconds."""
 CENSUS_SHARE, CENSUS_SECONDS_MAX = 0.02, 5.0

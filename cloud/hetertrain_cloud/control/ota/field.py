@@ -11,9 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime, timedelta
 from math import isnan
-from typing import Literal, TypeVar
+from typing import TypeVar
 
-from pydantic import Field
 from sqlalchemy import delete, select
 from sqlalchemy.orm import Session as Transaction
 
@@ -25,60 +24,23 @@ from hetertrain.ota.rollout import fresh_windows, without_fallback
 from hetertrain.ota.rollout_state import Fleet, Rollout
 from hetertrain.ota.standing import Standing
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import FieldSample, Release
-from hetertrain_cloud.control.ota.shortfall import Shortfall, find_shortfall
+from hetertrain_cloud.control.ota.shortfall import find_shortfall
 from hetertrain_cloud.control.training.groups import VALUES_MAX
+from hetertrain_cloud.schemas.field import (
+    GROUPS_MAX,
+    OUTLIERS_NAMED,
+    FieldState,
+    FieldStatus,
+    GroupFigures,
+)
 
-OUTLIERS_NAMED, GROUPS_MAX = 20, 50
 SAMPLES_MAX = 500
 """Of one release. Beyond that, every second one of the older half is deleted."""
 SAMPLE_SHARE, SAMPLE_PERIOD_MAX = 0.02, timedelta(hours=12)
 """The time between samples is this share of the release's age, up to the maximum."""
-FieldState = Literal["holds", "uncertain", "decayed", "unknown", "unwatched", "ended"]
 T = TypeVar("T")
-
-
-class GroupFigures(Body):
-    """The recent error of some vehicles, without outliers."""
-
-    vehicles: int = Field(0, description="that have reported a recent window in the last 7 days")
-    value: float | None = Field(
-        None, description="their median; null: there are none, or most are not finite"
-    )
-    limit: float | None = Field(None, description="the median of what the rule allows them")
-    breaking: int = Field(0, description="vehicles whose value breaks the rule")
-
-
-class FieldStatus(GroupFigures):
-    """How a release does now in the vehicles that have passed it."""
-
-    state: FieldState = Field(
-        "unknown",
-        description="holds: the median vehicle meets the rule; uncertain: it breaks it, but within "
-        "the noise; decayed: it clearly breaks it; unknown: too few vehicles report; unwatched: "
-        "there is no rule; ended: the release was replaced or taken back",
-    )
-    metric: str = Field("", description="the rule's, else the first that vehicles report")
-    sign: str = Field("", description="the rule's operator; empty: there is no rule")
-    decayed_at: datetime | None = Field(None, description="null: it is not decayed")
-    has_decayed: bool = Field(
-        False, description="it is decayed, or has been, or late failures found it uncertain"
-    )
-    silent: int = Field(0, description="vehicles that have passed it, and report no recent window")
-    outliers: dict[str, float | None] = Field(
-        {}, description=f"the first {OUTLIERS_NAMED} vehicles far from the rest; null: not finite"
-    )
-    num_outliers: int = 0
-    groups: dict[str, GroupFigures] = Field({}, description="by label, as region=north")
-    ungrouped: list[str] = Field(
-        [], description=f"labels that `groups` lacks, because it holds at most {GROUPS_MAX} values"
-    )
-    kept: str = Field("", description="why it stays although too many vehicles have failed it")
-    shortfall: Shortfall | None = Field(
-        None, description="null: it is not known to be far worse than on its held-out data"
-    )
 
 
 def status_of(release: Release) -> FieldStatus:

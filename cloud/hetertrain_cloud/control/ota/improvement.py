@@ -17,7 +17,6 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.results.comparison import Gain, gain_between, gain_over
 from hetertrain.core.results.evaluation import DOMINANCE_NODES_MIN, Headline, Result
 from hetertrain.ota.lifecycle import UNDER_WAY, Phase
-from hetertrain_cloud.control.coverage.result import Coverage
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.db.tables import Job, Node, Release
 from hetertrain_cloud.control.ota import releases as rules
@@ -26,6 +25,7 @@ from hetertrain_cloud.control.ota.lineage import line_of
 from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
+from hetertrain_cloud.schemas.coverage import Coverage
 from hetertrain_cloud.store.code_record import code_at, is_untrained
 from hetertrain_cloud.store.comparison_record import STALE_SECONDS, Compared, read_comparison
 from hetertrain_cloud.text.comparison_text import percent, verdict_text

@@ -27,12 +27,12 @@ from hetertrain.ota.rollout import Step, fill_stage, measured_vehicles, step
 from hetertrain.ota.rollout_state import Fleet, Rollout
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.fields import Body, Labels, Name
 from hetertrain_cloud.control.db.origin import Origin, Promotion
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.training.groups import valid_worst
+from hetertrain_cloud.schemas.fields import Body, Labels, Name
 
 LATER_SHARES = (0.25, 1.0)
 IS_VEHICLE = (Node.state == "active") & (Node.role == "vehicle")

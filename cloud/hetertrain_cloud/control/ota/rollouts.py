@@ -22,6 +22,7 @@ from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, shadows, verdicts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.schemas.field import FieldStatus
 
 ACTOR = "control plane"
 _FOR_USE, _AS_SHADOW = Release.frame.is_not(None), Release.shadow_frame.is_not(None)
@@ -49,7 +50,7 @@ class Rollouts:
         """By vehicle and digest."""
         self._is_loaded = False
         self._orders: dict[str, tuple[Labels, VehicleOrder]] = {}
-        self._fields: dict[str, field.FieldStatus] = {}
+        self._fields: dict[str, FieldStatus] = {}
         """By release, as they are stored."""
         self._origins: dict[str, Origin] = {}
         self._assessed_at, self._has_news = -inf, False
@@ -116,7 +117,7 @@ class Rollouts:
                 self._keep(rollout, status)
         self._assessed_at, self._has_news, self._why_kept = now.timestamp(), False, {}
 
-    def _keep(self, rollout: Rollout, status: field.FieldStatus) -> None:
+    def _keep(self, rollout: Rollout, status: FieldStatus) -> None:
         if status != self._fields[rollout.name]:
             with self._plane.change(ACTOR) as change:
                 field.store(change, rollout.name, status)

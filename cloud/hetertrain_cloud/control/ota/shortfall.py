@@ -10,14 +10,12 @@ import re
 from collections.abc import Mapping
 from math import inf, isfinite
 
-from pydantic import Field
-
 from hetertrain.core.results.evaluation import denotes_error, perfect_value
 from hetertrain.ota.detections import Detections
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.record import Record
-from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.origin import Origin
+from hetertrain_cloud.schemas.field import NAMED_MAX, Shortfall
 from hetertrain_cloud.store.survivors import are_too_many
 
 ERROR_FACTOR = 3.0
@@ -32,17 +30,6 @@ NOISE_ERRORS = 2.0
 """A window must be beyond the limit by this many of its standard errors."""
 REPORTS_MIN = 20
 """A vehicle without a window of the metric counts with the mean of at least this many reports."""
-NAMED_MAX = 3
-
-
-class Shortfall(Body):
-    """The evidence that a release is far worse in production than its evaluation promised."""
-
-    metric: str = Field(examples=["mae"])
-    held_out: float | None = Field(description="null: the release has no such figure")
-    vehicles: int = Field(description="that are far worse, or not finite")
-    reporting: int = Field(description="vehicles that were judged")
-    worst: dict[str, float | None] = Field(description=f"the first {NAMED_MAX}; null: not finite")
 
 
 def find_shortfall(

@@ -19,7 +19,6 @@ from hetertrain.privacy.evaluation import SECONDS_MAX, SECONDS_MIN, Evaluation
 from hetertrain.privacy.records import explain
 from hetertrain.privacy.statistics import Column
 from hetertrain.storage.files import sha256_of
-from hetertrain_cloud.control.db.fields import Word
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.ota.packing import store_file
@@ -27,11 +26,12 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions import rules
 from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.control.shared.tables import Placement
-from hetertrain_cloud.control.training.job_specification import Bounds
 from hetertrain_cloud.control.training.models import model_file
 from hetertrain_cloud.control.training.parameters import headline_of
 from hetertrain_cloud.control.training.private_jobs import privacy_of
 from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_cloud.schemas.fields import Word
+from hetertrain_cloud.schemas.job_specification import Bounds
 from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.text.question_text import UNFINISHED

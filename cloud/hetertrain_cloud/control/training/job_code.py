@@ -21,13 +21,13 @@ from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.shared.placement import is_to_run
-from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.control.training.models import best, kept, model_file
 from hetertrain_cloud.control.training.parameters import (
     installed_layout,
     packaged_layout,
     runs_task,
 )
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.store.checkpoints import read_fitting
 from hetertrain_cloud.store.code_record import code_at
 

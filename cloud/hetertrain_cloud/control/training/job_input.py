@@ -18,9 +18,9 @@ from hetertrain.ota.task_process import read_declaration
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
-from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.control.training.parameters import is_installed
 from hetertrain_cloud.record_options import RecordOptions
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 
 _DECIDING = ("task", "package", "parameters")
 

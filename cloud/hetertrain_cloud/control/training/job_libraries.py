@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import lru_cache
 from importlib.util import find_spec
 
-from pydantic import Field, TypeAdapter
+from pydantic import TypeAdapter
 from sqlalchemy import Text, cast, func, select
 
 from hetertrain.bundles import own_bundle
@@ -18,23 +18,13 @@ from hetertrain.ota.libraries import unmet
 from hetertrain.ota.package_outline import Libraries, read_outline
 from hetertrain.wire.inventory import PLAIN_BYTES_MAX, Machine
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.tables import Job, Json, Node
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.schemas.jobs import REASONS_MAX, LibraryCounts
 
-INVENTORIES_MAX, REASONS_MAX = 256, 8
+INVENTORIES_MAX = 256
 """Vehicles with a rarer inventory count as unknown, so that a request's work is bounded."""
 _MACHINE = TypeAdapter(Machine)
-
-
-class LibraryCounts(Body):
-    """A job's eligible vehicles, by whether their last inventories meet its requirements."""
-
-    met: int
-    unmet: int
-    unknown: int
-    reasons: dict[str, int] = Field(description=f"vehicles by the {REASONS_MAX} commonest reasons")
-    more_reasons: int = Field(description="how many reasons are left out")
 
 
 def find_libraries(package: StoredPackage | None) -> tuple[Json | None, list[str]]:

@@ -33,7 +33,6 @@ from hetertrain.core.strategies import FEDAVG
 from hetertrain.ota.task_declaration import Declaration
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.fields import Body, Labels, Name, expected
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
 from hetertrain_cloud.control.db.tables import AuditEntry, Job, Node, Participation, number_after
 from hetertrain_cloud.control.nodes.fleet import Census, Counts
@@ -41,10 +40,11 @@ from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.questions.rules import detach
 from hetertrain_cloud.control.shared import placement
 from hetertrain_cloud.control.training.job_input import check_record, record_of
-from hetertrain_cloud.control.training.job_specification import JobSpecification as JobSpecification
 from hetertrain_cloud.control.training.private_jobs import check_unchanged, completed
 from hetertrain_cloud.option_kinds import Applies, names_of
 from hetertrain_cloud.options import PRESET_OPTIONS
+from hetertrain_cloud.schemas.fields import Body, Labels, Name, expected
+from hetertrain_cloud.schemas.job_specification import JobSpecification as JobSpecification
 
 FILE_OPTIONS = ("package", "initial_model")
 """Options that name a file."""

@@ -17,10 +17,10 @@ from hetertrain.privacy.plan import NOISE_MAX, read_plan
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.fleet import Census
-from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.key_holders import OWN, KeyHolders
 from hetertrain_cloud.options import DEADLINE_DAYS
 from hetertrain_cloud.privacy_options import VEHICLES_MAX, PrivacyOptions
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 
 SIGNAL_MIN = 400.0
 """Vehicles times μ. The driving task, with 5,889 weights, reaches R² 0.88 at 450 and half at 85."""

@@ -7,6 +7,7 @@ from datetime import datetime
 from hetertrain.wire.cells import CellList
 from hetertrain_cloud.control import cells
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.schemas.fleet import SILENCE
 
 
 class CellWatch:
@@ -21,7 +22,7 @@ class CellWatch:
         """Return the newest list, to be signed; None: there never was a cell."""
         plane, now = self._plane, self._plane.now()
         # While we or the database were away, no cell could check in: that makes none lost.
-        if self._looked_at is None or now > self._looked_at + cells.SILENCE:
+        if self._looked_at is None or now > self._looked_at + SILENCE:
             self._watches_since = now
         lost_before = now - cells.LOST if now - cells.LOST >= self._watches_since else None
         with plane.database.read() as transaction:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from hetertrain_cloud.control.db.fields import WORDS
+from hetertrain_cloud.schemas.fields import WORDS
 from tests.support.cloud.control import Bench, code
 
 

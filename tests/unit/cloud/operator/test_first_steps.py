@@ -13,9 +13,9 @@ import pytest
 from hetertrain import cli, read_table
 from hetertrain.errors import ControlError, SettingsError, TableError, TaskError
 from hetertrain.identity.enrolment import Enrolled
-from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.operator import job_requests, publishing
 from hetertrain_cloud.operator.publishers import Keys
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 from tests.support.cloud.job_arguments import job
 
 

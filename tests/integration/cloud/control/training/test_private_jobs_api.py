@@ -8,7 +8,7 @@ from hetertrain import config
 from hetertrain.errors import PrivacyError
 from hetertrain_cloud.aggregator.service import AggregatorSettings
 from hetertrain_cloud.console import specification as form
-from hetertrain_cloud.control.training.job_specification import JobSpecification
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 from tests.support.cloud.control import code, enrol
 from tests.support.cloud.private_jobs import OPTIONS, TASK, bench, create
 from tests.support.simulation.private_world import JOB, World

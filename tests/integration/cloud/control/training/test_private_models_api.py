@@ -5,10 +5,10 @@ import pytest
 from hetertrain.ota.packages import digest_of
 from hetertrain_cloud.aggregator.initial_model import from_file
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.operator.publishers import Keys
 from hetertrain_cloud.operator.task_package import prepare
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.server.children import frozen_tensors
 from tests.support.cloud.control import code, control_plane
 from tests.support.tasks import frozen_tasks

@@ -1,4 +1,4 @@
-"""The response bodies of the routes for jobs."""
+"""The API's responses about jobs."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from pydantic import Field
 
 from hetertrain.core.results.evaluation import NAMED_MAX
 from hetertrain.signals.declaration import SignalInput
-from hetertrain_cloud.control.api.convention import (
-    Page,
-)
-from hetertrain_cloud.control.api.evaluations import (
+from hetertrain_cloud.record_options import RecordingSpan, RecordOptions
+from hetertrain_cloud.schemas.coverage import Cause, Coverage
+from hetertrain_cloud.schemas.evaluations import (
     ComparisonShown,
     DivergenceShown,
     DriftShown,
@@ -20,12 +19,11 @@ from hetertrain_cloud.control.api.evaluations import (
     HeadlineShown,
     OutlierShown,
 )
-from hetertrain_cloud.control.coverage.result import Coverage
-from hetertrain_cloud.control.coverage.tally import Cause
-from hetertrain_cloud.control.db.fields import Body
-from hetertrain_cloud.control.training import jobs as rules
-from hetertrain_cloud.control.training.job_libraries import LibraryCounts
-from hetertrain_cloud.record_options import RecordingSpan, RecordOptions
+from hetertrain_cloud.schemas.fields import Body
+from hetertrain_cloud.schemas.job_specification import JobSpecification
+from hetertrain_cloud.schemas.pages import Page
+
+REASONS_MAX = 8
 
 
 class JobForm(Body):
@@ -52,7 +50,7 @@ class UploadedCode(Body):
     """A job whose code was uploaded. Its specification names the files, which any job may use."""
 
     job: str
-    specification: rules.JobSpecification
+    specification: JobSpecification
 
 
 class WaitingFor(Body):
@@ -185,7 +183,7 @@ class JobShown(Body):
     """A job."""
 
     name: str
-    specification: rules.JobSpecification
+    specification: JobSpecification
     wanted: Literal["running", "paused", "stopped"] = Field(
         description="the state that an operator requested"
     )
@@ -352,3 +350,13 @@ class RefusalPage(Page[RefusalShown]):
         description="of all that is kept and matches, the most frequent first"
     )
     since: datetime | None = Field(description="the oldest that is kept; null: there is none")
+
+
+class LibraryCounts(Body):
+    """A job's eligible vehicles, by whether their last inventories meet its requirements."""
+
+    met: int
+    unmet: int
+    unknown: int
+    reasons: dict[str, int] = Field(description=f"vehicles by the {REASONS_MAX} commonest reasons")
+    more_reasons: int = Field(description="how many reasons are left out")

@@ -10,10 +10,10 @@ from hetertrain.core.messages import MetricName
 from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.rules.eligibility import RULE_CHARACTERS_MAX, RULES_MAX, check_rules
 from hetertrain.privacy.statistics import BOUND_MAX, Bound
-from hetertrain_cloud.control.db.fields import like
 from hetertrain_cloud.option_kinds import Applies, Section, option
 from hetertrain_cloud.options import TASK_PATTERN, JobOptions, TaskReference
 from hetertrain_cloud.record_options import RecordOptions
+from hetertrain_cloud.schemas.fields import like
 
 Rules = Annotated[
     tuple[Annotated[str, Field(max_length=RULE_CHARACTERS_MAX)], ...],

@@ -1,4 +1,4 @@
-"""What clients send: the base of all bodies, and texts with a form, said in words for people."""
+"""The base of all request and response bodies, and constrained strings with readable errors."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from pydantic import (
 
 from hetertrain.core.messages import NAME_PATTERN
 from hetertrain.core.rules.recording import SIGNAL_PATTERN
+
+EnrolmentState = Literal["pending", "active", "revoked", "decommissioned"]
 
 LABELS_MAX = 16
 WORDS: dict[str, str] = {

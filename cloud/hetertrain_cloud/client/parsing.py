@@ -1,0 +1,102 @@
+"""Reads the API's JSON into the server's models, whichever version of the cloud has sent it.
+
+Validation would refuse a newer cloud's fields, states and limits, so nothing is validated:
+
+- An unknown key is no attribute, but ``as_sent`` keeps it.
+- A field that an older cloud lacks has its default, or its value in ``ADDED``.
+- Any other missing field stays missing, and reading it raises ``AttributeError``. It must not
+  become None, which can mean that all is well.
+- A value of an unexpected type stays as it is, and so only fails the code that uses it.
+
+Whatever a command signs or trusts therefore needs a check of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import fields, is_dataclass
+from datetime import datetime
+from functools import cache, partial
+from types import NoneType, UnionType
+from typing import Annotated, Any, TypeVar, Union, cast, get_args, get_origin
+
+from pydantic import BaseModel
+
+T = TypeVar("T")
+Parser = Callable[[Any], Any]
+_SENT = "_sent"
+ADDED: dict[str, dict[str, object]] = {
+    "ClaimShown": {"cell_hosts": None},
+    "Fleet": {"left_out": {}},
+    "JobPage": {"total": 0},
+    "JobShown": {
+        **dict.fromkeys(("best_evaluation", "newest_evaluation", "node_evaluation", "candidate")),
+        "best": None,
+        "headline": None,
+        "best_metrics": {},
+        "warnings": [],
+    },
+    "LiveState": {"reasons": [], "refused_jobs": {}},
+    "Measurement": {"nodes": None, "examples": None, "is_open": False},
+    "NodeShown": {"software": ""},
+    "QuestionPreview": {"is_swamped": False},
+    "ReleaseStory": {"waiting_for": "", "is_stalled": False, "warnings": []},
+    "UserShown": {"locked_until": None},
+    "VersionShown": {"evaluation": None, "is_best": False, "package": None, "parameters": {}},
+}
+"""By model, the required fields that earlier clouds lack, and what their absence means."""
+
+
+def parse(model: type[T], value: object) -> T:
+    """Return decoded JSON as a ``model``, which can also be a list of models."""
+    kind: Any = model
+    return cast(T, _parser(kind)(value))
+
+
+def as_sent(response: BaseModel) -> dict[str, Any]:
+    """Return the JSON object that a model was parsed from: with unknown keys, without defaults."""
+    return cast(dict[str, Any], response.__dict__[_SENT])
+
+
+@cache
+def _parser(kind: Any) -> Parser:
+    origin, inner = get_origin(kind), [each for each in get_args(kind) if each is not NoneType]
+    if origin is Annotated or (origin in (Union, UnionType) and len(inner) == 1):
+        return _parser(inner[0])
+    if origin in (list, tuple):
+        item = _parser(inner[0])
+        return partial(_if, list, lambda values: origin(map(item, values)))
+    if origin is dict:
+        key, item = int if inner[0] is int else str, _parser(inner[1])
+        return partial(_if, dict, lambda values: {key(k): item(v) for k, v in values.items()})
+    if kind is datetime:
+        return partial(_if, str, datetime.fromisoformat)
+    if isinstance(kind, type) and issubclass(kind, BaseModel):
+        return partial(_if, dict, _model_parser(kind))
+    if isinstance(kind, type) and is_dataclass(kind):
+        return partial(_if, dict, lambda sent: kind(*(sent[each.name] for each in fields(kind))))
+    return lambda value: value
+
+
+def _if(expected: type, convert: Parser, value: object) -> object:
+    if isinstance(value, expected):
+        with suppress(KeyError, ValueError):
+            return convert(value)
+    return value
+
+
+def _model_parser(model: type[BaseModel]) -> Parser:
+    kinds: dict[str, Any] = {name: field.annotation for name, field in model.model_fields.items()}
+    parsers = {name: _parser(kind) for name, kind in kinds.items()}
+    added = [each for base in model.__mro__ for each in ADDED.get(base.__name__, {}).items()]
+
+    def build(sent: dict[str, Any]) -> BaseModel:
+        values = {name: parser(sent[name]) for name, parser in parsers.items() if name in sent}
+        lacking = {name: deepcopy(value) for name, value in added if name not in sent}
+        built = model.model_construct(set(values), **values, **lacking)
+        built.__dict__[_SENT] = sent  # Pydantic ignores it, as it does a cached property.
+        return built
+
+    return build

@@ -1,0 +1,58 @@
+"""A route of the API, and a request for it. Both carry the type of the response."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Generic, TypeVar
+
+from hetertrain.url_paths import url_path
+from hetertrain_cloud.client.parsing import parse
+
+T_co = TypeVar("T_co", covariant=True)
+
+
+@dataclass(frozen=True)
+class Route(Generic[T_co]):
+    """An operation of the API. Call it to build a request."""
+
+    method: str
+    template: str
+    """The path below ``/api/v1``, such as ``/jobs/{name}``."""
+    model: Callable[[], type[T_co]]
+    """Returns the response's type. It is a function so that models are imported on first use."""
+
+    @property
+    def parameters(self) -> list[str]:
+        """The names in the template's braces, in order."""
+        return [each[1:-1] for each in self.template.split("/") if each.startswith("{")]
+
+    def __call__(self, *names: str | int, body: object = None, **query: object) -> Request[T_co]:
+        """Build a request.
+
+        Args:
+            names: one value for each of the path's parameters. They are quoted here.
+            body: a JSON value, or None for a request without a body.
+            query: the query's parameters. Those that are None are not sent.
+        """
+        given = {f"{{{key}}}": name for key, name in zip(self.parameters, names, strict=True)}
+        path = url_path(*(given.get(each, each) for each in self.template.split("/")[1:]))
+        return Request(self, path, query, body)
+
+
+@dataclass(frozen=True)
+class Request(Generic[T_co]):
+    """A request that is ready to send."""
+
+    route: Route[T_co]
+    path: str
+    query: Mapping[str, object]
+    body: object
+
+    def with_query(self, **query: object) -> Request[T_co]:
+        """Return a copy with further query parameters, such as the next page's cursor."""
+        return replace(self, query={**self.query, **query})
+
+    def parse(self, response: object) -> T_co:
+        """Return the model of the response's decoded JSON."""
+        return parse(self.route.model(), response)

@@ -1,0 +1,158 @@
+"""The routes that the commands and the console use, under the names of the server's handlers.
+
+``client.send(routes.show_job("fuel"))`` returns a ``JobShown``. A test compares each line with the
+server's method, path and response model.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from hetertrain_cloud import schemas
+from hetertrain_cloud.client.request import Route
+from hetertrain_cloud.schemas.pages import Page
+
+if TYPE_CHECKING:
+    import hetertrain_cloud.schemas.claims
+    import hetertrain_cloud.schemas.field
+    import hetertrain_cloud.schemas.fleet
+    import hetertrain_cloud.schemas.jobs
+    import hetertrain_cloud.schemas.nodes
+    import hetertrain_cloud.schemas.questions
+    import hetertrain_cloud.schemas.releases
+    import hetertrain_cloud.schemas.system
+    import hetertrain_cloud.schemas.users
+    import hetertrain_cloud.schemas.versions  # noqa: F401  # `schemas` loads them on first use
+
+
+def _no_json() -> type[None]:
+    return type(None)
+
+
+create_first_admin = Route("POST", "/bootstrap", lambda: schemas.users.UserShown)
+log_in = Route("POST", "/sessions", lambda: schemas.users.SessionShown)
+log_out = Route("DELETE", "/sessions/current", _no_json)
+who_am_i = Route("GET", "/me", lambda: schemas.users.Me)
+change_own_password = Route("PUT", "/me/password", _no_json)
+list_users = Route("GET", "/users", lambda: Page[schemas.users.UserShown])
+create_user = Route("POST", "/users", lambda: schemas.users.UserShown)
+show_user = Route("GET", "/users/{name}", lambda: schemas.users.UserShown)
+change_user = Route("PATCH", "/users/{name}", lambda: schemas.users.UserShown)
+list_tokens = Route("GET", "/tokens", lambda: Page[schemas.users.TokenShown])
+create_token = Route("POST", "/tokens", lambda: schemas.users.TokenMade)
+revoke_token = Route("DELETE", "/tokens/{name}", _no_json)
+list_filters = Route("GET", "/me/filters", lambda: schemas.users.Filters)
+save_filter = Route("PUT", "/me/filters/{name}", lambda: schemas.users.FilterShown)
+delete_filter = Route("DELETE", "/me/filters/{name}", _no_json)
+show_provider = Route("GET", "/sso", lambda: schemas.users.SsoShown)
+log_in_with_code = Route("POST", "/sso/sessions", lambda: schemas.users.SessionShown)
+
+show_authority = Route("GET", "/authority", lambda: schemas.claims.Authority)
+show_broker = Route("GET", "/broker", lambda: schemas.claims.BrokerShown)
+list_claims = Route("GET", "/claims", lambda: Page[schemas.claims.ClaimShown])
+create_claim = Route("POST", "/claims", lambda: schemas.claims.ClaimMade)
+show_claim = Route("GET", "/claims/{name}", lambda: schemas.claims.ClaimShown)
+revoke_claim = Route("DELETE", "/claims/{name}", _no_json)
+
+list_cells = Route("GET", "/cells", lambda: Page[schemas.fleet.CellShown])
+show_cell = Route("GET", "/cells/{name}", lambda: schemas.fleet.CellShown)
+drain_cell = Route("POST", "/cells/{name}/drain", lambda: schemas.fleet.CellShown)
+resume_cell = Route("POST", "/cells/{name}/resume", lambda: schemas.fleet.CellShown)
+remove_cell = Route("DELETE", "/cells/{name}", _no_json)
+
+list_nodes = Route("GET", "/nodes", lambda: schemas.nodes.NodePage)
+show_node = Route("GET", "/nodes/{name}", lambda: schemas.nodes.NodeShown)
+explain_node = Route("GET", "/nodes/{name}/explanation", lambda: schemas.nodes.Explanation)
+list_node_releases = Route("GET", "/nodes/{name}/releases", lambda: Page[schemas.nodes.NodeRelease])
+list_node_events = Route("GET", "/nodes/{name}/events", lambda: Page[schemas.nodes.Happening])
+change_node = Route("PATCH", "/nodes/{name}", lambda: schemas.nodes.NodeShown)
+approve_node = Route("POST", "/nodes/{name}/approve", lambda: schemas.nodes.NodeShown)
+revoke_node = Route("POST", "/nodes/{name}/revoke", lambda: schemas.nodes.NodeShown)
+decommission_node = Route("POST", "/nodes/{name}/decommission", lambda: schemas.nodes.NodeShown)
+forget_node = Route("POST", "/nodes/{name}/forget", lambda: schemas.nodes.Erasure)
+act_on_nodes = Route("POST", "/nodes/actions", lambda: schemas.nodes.ActionResults)
+read_node_log = Route("GET", "/nodes/{name}/log", lambda: schemas.nodes.LogTail)
+list_node_recordings = Route(
+    "GET", "/nodes/{name}/recordings", lambda: Page[schemas.nodes.NodeRecording]
+)
+show_node_contribution = Route(
+    "GET", "/nodes/{name}/contribution", lambda: schemas.nodes.NodeContribution
+)
+
+show_fleet = Route("GET", "/fleet", lambda: schemas.fleet.Fleet)
+list_positions = Route("GET", "/fleet/positions", lambda: schemas.fleet.Positions)
+show_history = Route("GET", "/fleet/history", lambda: schemas.fleet.History)
+list_gateways = Route("GET", "/gateways", lambda: Page[schemas.fleet.GatewayShown])
+
+show_job_schema = Route("GET", "/job-schema", lambda: schemas.jobs.JobForm)
+list_uploaded_code = Route("GET", "/uploaded-code", lambda: list[schemas.jobs.UploadedCode])
+list_jobs = Route("GET", "/jobs", lambda: schemas.jobs.JobPage)
+create_job = Route("POST", "/jobs", lambda: schemas.jobs.JobShown)
+show_job = Route("GET", "/jobs/{name}", lambda: schemas.jobs.JobShown)
+change_job = Route("PUT", "/jobs/{name}", lambda: schemas.jobs.JobShown)
+delete_job = Route("DELETE", "/jobs/{name}", _no_json)
+start_job = Route("POST", "/jobs/{name}/start", lambda: schemas.jobs.JobShown)
+pause_job = Route("POST", "/jobs/{name}/pause", lambda: schemas.jobs.JobShown)
+stop_job = Route("POST", "/jobs/{name}/stop", lambda: schemas.jobs.JobShown)
+list_refusals = Route("GET", "/jobs/{job}/refusals", lambda: schemas.jobs.RefusalPage)
+exclude_nodes = Route("POST", "/jobs/{name}/exclude", lambda: schemas.jobs.JobShown)
+include_nodes = Route("POST", "/jobs/{name}/include", lambda: schemas.jobs.JobShown)
+list_supervisors = Route("GET", "/supervisors", lambda: Page[schemas.system.SupervisorShown])
+move_job = Route("POST", "/jobs/{name}/move", lambda: schemas.jobs.JobShown)
+
+list_versions = Route("GET", "/jobs/{job}/versions", lambda: Page[schemas.versions.VersionShown])
+list_metrics = Route("GET", "/jobs/{job}/metrics", lambda: list[schemas.jobs.Measurement])
+show_version = Route(
+    "GET", "/jobs/{job}/versions/{version}", lambda: schemas.versions.VersionWithContributions
+)
+list_groups = Route(
+    "GET", "/jobs/{job}/versions/{version}/groups", lambda: Page[schemas.versions.Group]
+)
+list_results = Route(
+    "GET", "/jobs/{job}/versions/{version}/results", lambda: Page[schemas.versions.ResultShown]
+)
+ready_model = Route("HEAD", "/jobs/{job}/versions/{version}/model", _no_json)
+download_model = Route("GET", "/jobs/{job}/versions/{version}/model", _no_json)
+promote_version = Route(
+    "POST", "/jobs/{job}/versions/{version}/promote", lambda: schemas.jobs.JobShown
+)
+roll_back = Route("POST", "/jobs/{job}/versions/{version}/rollback", lambda: schemas.jobs.JobShown)
+
+list_releases = Route("GET", "/releases", lambda: Page[schemas.releases.ReleaseShown])
+create_release = Route("POST", "/releases", lambda: schemas.releases.ReleaseStory)
+show_release = Route("GET", "/releases/{name}", lambda: schemas.releases.ReleaseStory)
+list_vehicles = Route(
+    "GET", "/releases/{name}/vehicles", lambda: Page[schemas.releases.VehicleShown]
+)
+sign_release = Route("PUT", "/releases/{name}/signature", lambda: schemas.releases.ReleaseStory)
+promote_release = Route("POST", "/releases/{name}/promote", lambda: schemas.releases.ReleaseStory)
+approve_release = Route("POST", "/releases/{name}/approve", lambda: schemas.releases.ReleaseStory)
+take_back_release = Route(
+    "POST", "/releases/{name}/take-back", lambda: schemas.releases.ReleaseStory
+)
+show_proof = Route("GET", "/releases/{name}/proof", lambda: schemas.releases.Proof)
+download_code = Route("GET", "/releases/{name}/code", _no_json)
+list_field_errors = Route(
+    "GET", "/releases/{name}/field", lambda: Page[schemas.field.FieldSampleShown]
+)
+
+preview_evaluation = Route(
+    "POST",
+    "/jobs/{job}/versions/{version}/evaluation-previews",
+    lambda: schemas.questions.QuestionPreview,
+)
+create_evaluation = Route(
+    "POST", "/jobs/{job}/versions/{version}/evaluations", lambda: schemas.questions.QuestionShown
+)
+preview_question = Route("POST", "/question-previews", lambda: schemas.questions.QuestionPreview)
+create_question = Route("POST", "/questions", lambda: schemas.questions.QuestionShown)
+list_questions = Route("GET", "/questions", lambda: Page[schemas.questions.QuestionListed])
+show_question = Route("GET", "/questions/{name}", lambda: schemas.questions.QuestionShown)
+close_question = Route("POST", "/questions/{name}/close", lambda: schemas.questions.QuestionShown)
+cancel_question = Route("POST", "/questions/{name}/cancel", lambda: schemas.questions.QuestionShown)
+delete_question = Route("DELETE", "/questions/{name}", _no_json)
+
+list_alerts = Route("GET", "/alerts", lambda: schemas.system.Alerts)
+list_entries = Route("GET", "/audit", lambda: Page[schemas.system.Entry])
+verify_entries = Route("GET", "/audit/verification", lambda: schemas.system.Verification)
+show_settings = Route("GET", "/settings", lambda: schemas.system.SettingsShown)

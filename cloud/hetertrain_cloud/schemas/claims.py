@@ -1,0 +1,65 @@
+"""The API's responses about enrolment and its tokens."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from pydantic import Field
+
+from hetertrain_cloud.schemas.fields import Body, EnrolmentState, Role
+
+
+class ClaimShown(Body):
+    """The right to enrol nodes."""
+
+    id: str
+    role: Role
+    node: str | None
+    labels: dict[str, str]
+    uses_max: int
+    uses: int
+    needs_approval: bool
+    created_by: str
+    created_at: datetime
+    expires_at: datetime
+    revoked_at: datetime | None
+    cell_hosts: list[str] | None = Field(description="set: it is for a data centre's cells")
+
+
+class ClaimMade(Body):
+    """A new claim."""
+
+    claim: ClaimShown
+    secret: str = Field(description="the token that a node enrols with; shown only now")
+
+
+class BrokerShown(Body):
+    """Where the broker is."""
+
+    host: str
+    port: int
+    is_tls: bool
+    websocket_path: str | None
+    ca: str | None = Field(None, description="PEM of the broker's own CA; trust it for MQTT only")
+
+
+class Enrolment(Body):
+    """Where a node's enrolment stands, and all that it needs to take part."""
+
+    node: str
+    role: Role
+    state: EnrolmentState
+    certificate: str | None = Field(description="PEM; null: approval is pending, so retry later")
+    expires_at: datetime | None
+    authority: str = Field(description="PEM certificate of the fleet's authority")
+    broker: BrokerShown
+    jobs: list[str] = Field(description="the jobs whose topics the node may use")
+    publish: list[str] = Field(description="topics that it may publish on")
+    subscribe: list[str] = Field(description="topics that it may subscribe to")
+
+
+class Authority(Body):
+    """The fleet's certificate authority."""
+
+    certificate: str = Field(description="PEM")
+    fingerprint: str = Field(description="SHA-256 of the certificate, hexadecimal")

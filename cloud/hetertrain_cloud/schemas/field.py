@@ -1,0 +1,74 @@
+"""The API's responses about a release's error in production."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Literal
+
+from pydantic import Field
+
+from hetertrain_cloud.schemas.fields import Body
+
+NAMED_MAX = 3
+OUTLIERS_NAMED = 20
+GROUPS_MAX = 50
+FieldState = Literal["holds", "uncertain", "decayed", "unknown", "unwatched", "ended"]
+
+
+class Shortfall(Body):
+    """The evidence that a release is far worse in production than its evaluation promised."""
+
+    metric: str = Field(examples=["mae"])
+    held_out: float | None = Field(description="null: the release has no such figure")
+    vehicles: int = Field(description="that are far worse, or not finite")
+    reporting: int = Field(description="vehicles that were judged")
+    worst: dict[str, float | None] = Field(description=f"the first {NAMED_MAX}; null: not finite")
+
+
+class GroupFigures(Body):
+    """The recent error of some vehicles, without outliers."""
+
+    vehicles: int = Field(0, description="that have reported a recent window in the last 7 days")
+    value: float | None = Field(
+        None, description="their median; null: there are none, or most are not finite"
+    )
+    limit: float | None = Field(None, description="the median of what the rule allows them")
+    breaking: int = Field(0, description="vehicles whose value breaks the rule")
+
+
+class FieldStatus(GroupFigures):
+    """How a release does now in the vehicles that have passed it."""
+
+    state: FieldState = Field(
+        "unknown",
+        description="holds: the median vehicle meets the rule; uncertain: it breaks it, but within "
+        "the noise; decayed: it clearly breaks it; unknown: too few vehicles report; unwatched: "
+        "there is no rule; ended: the release was replaced or taken back",
+    )
+    metric: str = Field("", description="the rule's, else the first that vehicles report")
+    sign: str = Field("", description="the rule's operator; empty: there is no rule")
+    decayed_at: datetime | None = Field(None, description="null: it is not decayed")
+    has_decayed: bool = Field(
+        False, description="it is decayed, or has been, or late failures found it uncertain"
+    )
+    silent: int = Field(0, description="vehicles that have passed it, and report no recent window")
+    outliers: dict[str, float | None] = Field(
+        {}, description=f"the first {OUTLIERS_NAMED} vehicles far from the rest; null: not finite"
+    )
+    num_outliers: int = 0
+    groups: dict[str, GroupFigures] = Field({}, description="by label, as region=north")
+    ungrouped: list[str] = Field(
+        [], description=f"labels that `groups` lacks, because it holds at most {GROUPS_MAX} values"
+    )
+    kept: str = Field("", description="why it stays although too many vehicles have failed it")
+    shortfall: Shortfall | None = Field(
+        None, description="null: it is not known to be far worse than on its held-out data"
+    )
+
+
+class FieldSampleShown(GroupFigures):
+    """A release's recent error at one time."""
+
+    at: datetime
+    state: FieldState
+    groups: dict[str, GroupFigures] = Field(description="by label, as region=north")

@@ -1,0 +1,16 @@
+"""The pages in which the API returns its lists."""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+from pydantic import BaseModel, Field
+
+T = TypeVar("T")
+
+
+class Page(BaseModel, Generic[T]):
+    """Some of a list; ask for the rest with ``cursor``."""
+
+    items: list[T]
+    next_cursor: str | None = Field(description="null: this is the last page")
