@@ -83,7 +83,8 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
     """Write certificates and first access rights for a Mosquitto."""
     from hetertrain.identity.security import utc_now
     from hetertrain_cloud.backup.resume import check_complete
-    from hetertrain_cloud.control.pki.authority import Authority, write_broker_files
+    from hetertrain_cloud.control.broker.first_files import write_broker_files
+    from hetertrain_cloud.control.pki.authority import Authority
     from hetertrain_cloud.control.settings import split_hosts
 
     settings = arguments.settings

@@ -18,7 +18,7 @@ from hetertrain.errors import FrameError, HetertrainError, TaskError
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.task_process import examine_task
 from hetertrain.task.private import Suitability, examine_layout, origin_of, recorded_in
-from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.training.parameters import is_installed
 from hetertrain_cloud.store.checkpoints import metadata_of
 

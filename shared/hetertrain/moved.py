@@ -49,9 +49,9 @@ _FOLDERS = {
         "audit database problems readiness tables"
     ),
     ("hetertrain_cloud.control", "hetertrain_cloud.control.nodes"): (
-        "diagnosis enrolment events fleet live node_logs parked"
+        "enrolment events fleet live node_logs parked"
     ),
-    ("hetertrain_cloud.control", "hetertrain_cloud.control.ota"): "release_files releases",
+    ("hetertrain_cloud.control", "hetertrain_cloud.control.ota"): "releases",
     ("hetertrain_cloud.control", "hetertrain_cloud.control.pki"): (
         "authority fleet_certificate shared_authority"
     ),
@@ -62,7 +62,7 @@ _FOLDERS = {
         "groups job_state jobs models parameters private_jobs strategies"
     ),
     ("hetertrain_cloud.control", "hetertrain_cloud.control.upkeep"): (
-        "cell_list history own_certificates retention"
+        "cell_list history own_certificates release_files retention"
     ),
     ("hetertrain_cloud.control", "hetertrain_cloud.operator"): (
         "calls commands login publishing release_commands tracking"
@@ -106,6 +106,24 @@ _FOLDERS = {
     ),
 }
 """The modules that went from one package to another."""
+_IN_CONTROL = {
+    "diagnosis": "findings.diagnosis",
+    "nodes.diagnosis": "findings.diagnosis",
+    "nodes.forgetting": "operations.forgetting",
+    "ota.release_files": "upkeep.release_files",
+    "ota.release_news": "nodes.release_news",
+    "ota.rollouts": "upkeep.rollouts",
+    "ota.stored_package": "stored_package",
+    "questions.tables": "db.question_tables",
+    "shared.tables": "db.shared_tables",
+    "sso.settings": "sso_settings",
+    "sso.sign_in": "operations.sign_in",
+    "training.divergence": "findings.divergence",
+    "training.drift": "findings.drift",
+    "training.outliers": "findings.outliers",
+    "training.yielding": "upkeep.yielding",
+}
+"""The modules that went to another layer of the control plane."""
 _TRIAL_MODULES = "comparison data fleet probe rehearsal settings timing updates"
 MOVED = {
     **{
@@ -116,6 +134,10 @@ MOVED = {
     **{
         f"hetertrain_lab.trial_{name}": f"hetertrain_lab.trial.{name}"
         for name in _TRIAL_MODULES.split()
+    },
+    **{
+        f"hetertrain_cloud.control.{old}": f"hetertrain_cloud.control.{new}"
+        for old, new in _IN_CONTROL.items()
     },
     "hetertrain_lab.sim.schedule": "hetertrain_cloud.forecast.schedule",
     "hetertrain_lab.private_trial": "hetertrain_lab.trial.private",

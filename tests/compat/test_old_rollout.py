@@ -6,7 +6,7 @@ from hetertrain.core.frames import unpack
 from hetertrain.ota.released import find_release
 from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.control.ota import verdicts
-from hetertrain_cloud.control.ota.rollouts import Rollouts
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from tests.support.cloud.control import control_plane, say
 from tests.support.compat.releases import extract
 from tests.support.nodes.car import Car

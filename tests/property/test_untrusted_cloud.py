@@ -23,8 +23,8 @@ from hetertrain.ota.messages import Release
 from hetertrain.ota.packages import archive, check_release, digest_of, publish
 from hetertrain.ota.release import Manifest
 from hetertrain_cloud.control.db import tables
-from hetertrain_cloud.control.ota.release_files import export_next
 from hetertrain_cloud.control.pki.authority import Authority
+from hetertrain_cloud.control.upkeep.release_files import export_next
 from hetertrain_cloud.operator import login, publishing
 from hetertrain_cloud.operator.commands import COMMANDS
 from hetertrain_cloud.operator.publishers import Keys

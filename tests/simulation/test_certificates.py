@@ -20,11 +20,8 @@ from hetertrain.identity.security import Signer, Verifier, read_certificate
 from hetertrain.wire import topics
 from hetertrain.wire.reports import CellMembers, Member
 from hetertrain.wire.signing import check_signature
-from hetertrain_cloud.control.pki.authority import (
-    Authority,
-    write_broker_files,
-    write_server,
-)
+from hetertrain_cloud.control.broker.first_files import write_broker_files
+from hetertrain_cloud.control.pki.authority import Authority, write_server
 from hetertrain_cloud.control.upkeep.own_certificates import OwnCertificates
 from tests.support.cloud.control import code
 from tests.support.nodes.conversation import Conversation

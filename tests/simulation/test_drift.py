@@ -8,7 +8,7 @@ from safetensors.numpy import load_file
 
 from hetertrain.core.messages import Trained
 from hetertrain.wire.node.evaluation_client import EvaluationClient
-from hetertrain_cloud.control.training.divergence import judge
+from hetertrain_cloud.control.findings.divergence import judge
 from hetertrain_cloud.control.training.models import best, model_file
 from hetertrain_cloud.store.comparison_record import read_comparison
 from hetertrain_cloud.store.history import JobHistory

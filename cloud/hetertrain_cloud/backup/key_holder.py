@@ -16,9 +16,9 @@ from hetertrain.logging import get_logger
 from hetertrain.privacy.plan import read_plan
 from hetertrain.storage.database import store_errors
 from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.question_tables import Question
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.pki.authority import PASSPHRASE_FILE
-from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.key_holders import OWN
 from hetertrain_cloud.own_key_holder import (

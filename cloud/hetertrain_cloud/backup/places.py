@@ -13,8 +13,8 @@ from sqlalchemy.exc import DBAPIError
 from hetertrain.errors import BackupError, StoreError
 from hetertrain.storage.database import store_errors
 from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.shared_tables import SharedStore
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.shared.tables import SharedStore
 
 
 @contextmanager

@@ -41,11 +41,7 @@ from hetertrain_cloud.cluster.lease import (
     write_mark,
 )
 from hetertrain_cloud.cluster.publisher import MIRRORED, Publisher, models_in
-from hetertrain_cloud.control.nodes import forgetting
-from hetertrain_cloud.control.shared.history import SharedHistory
-from hetertrain_cloud.control.shared.objects import CONTROL, DamagedObjectError, Objects
-from hetertrain_cloud.control.shared.placement import HANDOVER, JOURNAL, loss_of, reassign
-from hetertrain_cloud.control.shared.tables import (
+from hetertrain_cloud.control.db.shared_tables import (
     HISTORY,
     Placement,
     RetiredFolder,
@@ -53,6 +49,10 @@ from hetertrain_cloud.control.shared.tables import (
     StoredObject,
     columns_of,
 )
+from hetertrain_cloud.control.operations import forgetting
+from hetertrain_cloud.control.shared.history import SharedHistory
+from hetertrain_cloud.control.shared.objects import CONTROL, DamagedObjectError, Objects
+from hetertrain_cloud.control.shared.placement import HANDOVER, JOURNAL, loss_of, reassign
 from hetertrain_cloud.control.training.jobs import clean_up, delete_folder
 from hetertrain_cloud.control.training.models import order_rollback
 from hetertrain_cloud.store.checkpoints import EXPORTS, PROMOTED, kept_versions

@@ -20,8 +20,8 @@ from hetertrain.errors import TransportError
 from hetertrain.storage.files import write_whole
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.engines import SILENCE_SECONDS, limit_silence
+from hetertrain_cloud.control.db.shared_tables import Placement
 from hetertrain_cloud.control.shared.placement import end_sessions, session_name
-from hetertrain_cloud.control.shared.tables import Placement
 
 LEASE_SECONDS = 3.0
 """A confirmation allows sending for this long; a takeover waits as long."""

@@ -34,12 +34,12 @@ from hetertrain_cloud.cluster.publisher import reason_of
 from hetertrain_cloud.control.alerts import disk_free
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.db.shared_tables import Placement, RetiredFolder, Supervisor, upsert
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.nodes import forgetting
+from hetertrain_cloud.control.operations import forgetting
 from hetertrain_cloud.control.shared import placement as placing
 from hetertrain_cloud.control.shared.objects import BucketStore, DamagedObjectError, Objects
 from hetertrain_cloud.control.shared.placement import SILENT, is_to_run
-from hetertrain_cloud.control.shared.tables import Placement, RetiredFolder, Supervisor, upsert
 from hetertrain_cloud.control.training import jobs as rules
 from hetertrain_cloud.control.training.models import order_rollback
 from hetertrain_cloud.control.upkeep.retention import forget_half_written

@@ -40,6 +40,7 @@ from hetertrain_cloud.cluster.lease import Lease
 from hetertrain_cloud.cluster.publisher import models_in
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.shared_tables import HISTORY, Placement, SharedStore, StoredObject
 from hetertrain_cloud.control.db.tables import AuditEntry, AuditHead, Job
 from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
 from hetertrain_cloud.control.pki.shared_authority import bind_certificate
@@ -47,7 +48,6 @@ from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.shared.objects import CONTROL, Objects, set_names
 from hetertrain_cloud.control.shared.opening import begin_sharing
 from hetertrain_cloud.control.shared.placement import place
-from hetertrain_cloud.control.shared.tables import HISTORY, Placement, SharedStore, StoredObject
 from hetertrain_cloud.control.training.jobs import unknown_folders
 from hetertrain_cloud.key_holders import OWN
 from hetertrain_cloud.own_key_holder import OwnKeyHolder

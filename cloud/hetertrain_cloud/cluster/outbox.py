@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.storage.database import read_database, store_errors
 from hetertrain.storage.store import FILE
-from hetertrain_cloud.control.shared.tables import HISTORY, columns_of, upsert
+from hetertrain_cloud.control.db.shared_tables import HISTORY, columns_of, upsert
 from hetertrain_cloud.store.history import LADDER
 
 BATCH_ROWS_MAX = 1000

@@ -17,8 +17,8 @@ from hetertrain.storage.database import store_errors
 from hetertrain_cloud.backup.snapshot import pinned
 from hetertrain_cloud.cluster import outbox
 from hetertrain_cloud.cluster.lease import Lease
+from hetertrain_cloud.control.db.shared_tables import StoredObject
 from hetertrain_cloud.control.shared.objects import BucketStore, Objects, digest_of, set_names
-from hetertrain_cloud.control.shared.tables import StoredObject
 from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,

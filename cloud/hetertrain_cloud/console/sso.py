@@ -17,10 +17,10 @@ from hetertrain_cloud.console.gate import LOGIN, MOUNT, STATIC
 from hetertrain_cloud.control.api.convention import Plane, set_session_cookie
 from hetertrain_cloud.control.api.limits import caller_network, limited
 from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.operations import sign_in
+from hetertrain_cloud.control.operations.sign_in import ATTEMPT_LIFETIME, Attempt, party_of
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.sso import sign_in
 from hetertrain_cloud.control.sso.accounts import CODE_LIFETIME
-from hetertrain_cloud.control.sso.sign_in import ATTEMPT_LIFETIME, Attempt, party_of
 
 START, CALLBACK = "/sso/login", "/sso/callback"
 COOKIE_PREFIX = "__Host-hetertrain_sso_"

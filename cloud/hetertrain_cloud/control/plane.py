@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -25,7 +25,7 @@ from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.broker.acl_source import AclSource
 from hetertrain_cloud.control.broker.audiences import fleet_rights
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.database import BATCH, Database
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import AuditHead, Job, Node, Release
 from hetertrain_cloud.control.nodes import enrolment, events, node_software
@@ -38,17 +38,15 @@ from hetertrain_cloud.control.questions import rules as questions
 from hetertrain_cloud.control.replicas import leader_requests
 from hetertrain_cloud.control.replicas.leadership import Leadership, NotLeaderError
 from hetertrain_cloud.control.settings import ShownSetting
-from hetertrain_cloud.control.shared.history import SharedHistory
-from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore, Objects
+from hetertrain_cloud.control.shared.objects import Objects
 from hetertrain_cloud.control.sso.relying_party import RelyingParty
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.jobs import unknown_folders
 from hetertrain_cloud.key_holders import KeyHolders
-from hetertrain_cloud.store.file_store import FileStore, FolderStore
+from hetertrain_cloud.store.file_store import FileStore
 from hetertrain_cloud.store.history import JobHistory
 
 FILE_SECONDS = 86_400.0
-BATCH = 500
-"""Rows that are written in one transaction."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,7 +123,7 @@ class ControlPlane:
     """The signed list, and what it was made of."""
     _revoking: threading.Lock = field(default_factory=threading.Lock)
     """Held while the list is made, which takes a second if it is very long."""
-    _histories: dict[str, JobHistory] = field(default_factory=dict)
+    _histories: dict[Path, JobHistory] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def __post_init__(self) -> None:
@@ -133,33 +131,37 @@ class ControlPlane:
         self.acl = AclSource(self.database, self.authority, self.now)
         self._follower = events.JobFollower(self.live.events)
 
-    @contextmanager
-    def change(self, actor: str) -> Iterator[Change]:
+    @property
+    def stores(self) -> Stores:
+        """The part of the control plane that the layers below it work with."""
+        return Stores(
+            database=self.database,
+            now=self.now,
+            jobs_directory=self.jobs_directory,
+            files_directory=self.files_directory,
+            objects=self.objects,
+            local_history=self._local_history,
+            allow_older_landlock=self.allow_older_landlock,
+        )
+
+    def _local_history(self, folder: Path) -> JobHistory:
+        with self._lock:
+            if folder not in self._histories:
+                self._histories[folder] = JobHistory(folder)
+            return self._histories[folder]
+
+    def change(self, actor: str) -> AbstractContextManager[Change]:
         """Make a change: committed at the end, undone if an error leaves it."""
-        with self.database.begin() as transaction:
-            yield Change(transaction, actor, self.now())
+        return self.stores.change(actor)
 
     @property
     def files(self) -> FileStore:
         """Packages, initial models and release files, by SHA-256."""
-        if self.objects is None:
-            return FolderStore(self.files_directory)
-        return BucketStore(self.objects, CONTROL)
-
-    def models(self, job: str) -> FileStore:
-        """Return a job's models."""
-        if self.objects is None:
-            return FolderStore(self.jobs_directory / job)
-        return BucketStore(self.objects, job)
+        return self.stores.files
 
     def history(self, job: str) -> JobHistory:
         """Return a job's history."""
-        if self.objects is not None:
-            return SharedHistory(self.database, job)
-        with self._lock:
-            if job not in self._histories:
-                self._histories[job] = JobHistory(self.jobs_directory / job)
-            return self._histories[job]
+        return self.stores.history(job)
 
     def bootstrap_token(self) -> str | None:
         """Return the one-time token for the first admin; None: there is an admin."""

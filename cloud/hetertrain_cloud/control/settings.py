@@ -15,7 +15,7 @@ from hetertrain.errors import SettingsError
 from hetertrain.identity.known_brokers import read_broker_ca
 from hetertrain.service import ConnectionSettings
 from hetertrain.wire import topics
-from hetertrain_cloud.control.sso.settings import SsoSettings
+from hetertrain_cloud.control.sso_settings import SsoSettings
 from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.store.bucket import StoreSettings
 

@@ -25,13 +25,13 @@ from hetertrain.wire import questions as wire
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import Check, Sign, check_signature, signed
+from hetertrain_cloud.control.db.question_tables import Addressee, Question
 from hetertrain_cloud.control.nodes.live import REPORT_SECONDS_MAX
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions import replies
 from hetertrain_cloud.control.questions.last_versions import LastVersions
 from hetertrain_cloud.control.questions.opening import ACTOR, Opener
 from hetertrain_cloud.control.questions.rules import shuffled
-from hetertrain_cloud.control.questions.tables import Addressee, Question
 
 LOOK_SECONDS = 1.0
 ASKED_PER_LOOK, TAKEN_PER_LOOK = 200, 500
@@ -70,7 +70,8 @@ class Asker:
         """By a question's instance: the vehicles that have yet to reply, in random order."""
         self._term: int | None = None
         self._stopping = threading.Event()
-        self._opener, self._last_versions = Opener(plane), LastVersions(plane)
+        self._opener = Opener(plane.stores, plane.key_holders)
+        self._last_versions = LastVersions(plane.stores, plane.key_holders)
 
     def hear(self, topic: str, message: Message) -> bool:
         """Take what comes on a log topic; False: it is about something else."""
@@ -110,8 +111,9 @@ class Asker:
         """Do what is due."""
         term = self._plane.leadership.term
         if term != self._term:
-            self._term, self._waiting, self._opener = term, {}, Opener(self._plane)
-            self._last_versions = LastVersions(self._plane)
+            self._term, self._waiting = term, {}
+            self._opener = Opener(self._plane.stores, self._plane.key_holders)
+            self._last_versions = LastVersions(self._plane.stores, self._plane.key_holders)
         if term is None:
             return
         with self._plane.leadership.fenced(term):

@@ -70,7 +70,7 @@ def frozen_tensors(
     Raises:
         StoreError: its package cannot be fetched now; the supervisor tries again.
     """
-    from hetertrain_cloud.control.ota.stored_package import StoredPackage
+    from hetertrain_cloud.control.stored_package import StoredPackage
     from hetertrain_cloud.suitability import examine_job
 
     def package() -> StoredPackage | None:

@@ -1,4 +1,4 @@
-"""Finishes what ``control.nodes.forgetting`` began, at the supervisor and the control plane."""
+"""Finishes what ``operations.forgetting`` began, at the supervisor and the control plane."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import ForgottenNode
-from hetertrain_cloud.control.nodes import forgetting
+from hetertrain_cloud.control.operations import forgetting
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.store.erasure import compact, erase_history
 

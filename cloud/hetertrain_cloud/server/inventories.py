@@ -12,8 +12,9 @@ from hetertrain.core.private import PrivateState
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.inventory import Inventory, InventoryRequest
+from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import Node
-from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.control.plane import ControlPlane
 
 REPEAT_SECONDS = 60.0
 

@@ -14,8 +14,9 @@ from hetertrain.transport.mosquitto import LIMIT_OPTIONS, PLUGIN_OPTIONS, TLS_OP
 from hetertrain.transport.mosquitto import raise_open_files_limit as raise_open_files_limit
 from hetertrain_cloud.control.broker.access import CONTROL
 from hetertrain_cloud.control.broker.acl_source import AclSource
+from hetertrain_cloud.control.broker.first_files import write_broker_files
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.pki.authority import Authority, write_broker_files, write_server
+from hetertrain_cloud.control.pki.authority import Authority, write_server
 from hetertrain_cloud.control.settings import CloudSettings
 
 FOLDER = "managed-broker"

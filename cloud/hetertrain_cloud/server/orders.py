@@ -22,11 +22,12 @@ from hetertrain.wire import topics
 from hetertrain.wire.cells import CellList
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import signed
+from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import AuditEntry, AuditHead, Job, Node, number_messages
-from hetertrain_cloud.control.ota.rollouts import Rollouts
-from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.jobs import order_to_nodes, record_frames, wanted_jobs
 from hetertrain_cloud.control.upkeep.cell_list import CellWatch
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.server.leader_link import LeaderLink
 from hetertrain_cloud.server.repeats import Repeats
 from hetertrain_cloud.server.splitter import Splitter

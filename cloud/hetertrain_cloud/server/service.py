@@ -176,7 +176,12 @@ class ControlService:
             threading.Thread(target=self._upkeep.export, name="export", daemon=True),
             threading.Thread(target=self._upkeep.desk.run, name="requests", daemon=True),
             threading.Thread(target=self._asker.run, name="questions", daemon=True),
-            threading.Thread(target=rechecks.run, args=(self.plane,), name="sso", daemon=True),
+            threading.Thread(
+                target=rechecks.run,
+                args=(self.plane.stores, self.plane.sso, self.plane.stopping),
+                name="sso",
+                daemon=True,
+            ),
         ]
         self._connection.start()
         for thread in (*threads, *self.plane.broker_watches.values()):

@@ -22,10 +22,11 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.recipe import RECIPE
 from hetertrain.wire import topics
 from hetertrain.wire.cells import gateway_name
+from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import Cell, Job, Node
 from hetertrain_cloud.control.nodes.live import Seen
 from hetertrain_cloud.control.nodes.share import STORED, Share, is_awake
-from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.split import Contest, Group, Options
 
 PATIENCE = timedelta(minutes=5)

@@ -16,16 +16,16 @@ from hetertrain.errors import TransportError
 from hetertrain.identity.security import Signer
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control.broker.acl_access import AclAccess
-from hetertrain_cloud.control.coverage.ledger import Ledger
-from hetertrain_cloud.control.ota.release_files import export_next, withdraw_attempts
-from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training.yielding import Yielding
 from hetertrain_cloud.control.upkeep import history
+from hetertrain_cloud.control.upkeep.ledger import Ledger
 from hetertrain_cloud.control.upkeep.own_certificates import OwnCertificates
+from hetertrain_cloud.control.upkeep.release_files import export_next, withdraw_attempts
 from hetertrain_cloud.control.upkeep.retention import Retention
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
+from hetertrain_cloud.control.upkeep.yielding import Yielding
 from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.erasing import Eraser
 from hetertrain_cloud.server.follower import Follower, RequestDesk

@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import secrets
+import shutil
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
@@ -109,3 +111,17 @@ def draft_beside(path: Path) -> Iterator[Path]:
             yield draft
         finally:
             draft.unlink(missing_ok=True)
+
+
+def store_file(path: Path, store: FileStore) -> str:
+    """Copy a file to where it has its SHA-256 as name; return that.
+
+    Raises:
+        StoreError: the disk is full or broken.
+    """
+    with path.open("rb") as file:
+        name = hashlib.file_digest(file, "sha256").hexdigest()
+    with store.draft(name) as draft:
+        shutil.copyfile(path, draft)
+        store.put(name, draft)
+    return name

@@ -25,7 +25,7 @@ from hetertrain.ota.packages import digest_of, name_publishers, public_bytes, si
 from hetertrain.ota.release import Manifest
 from hetertrain.ota.released import FOLDER, Released, find_release
 from hetertrain.ota.task_process import export_task
-from hetertrain_cloud.control.ota.release_files import keep_files
+from hetertrain_cloud.control.upkeep.release_files import keep_files
 from hetertrain_lab.case import Case
 from hetertrain_lab.page import Rows
 from hetertrain_vehicle.ota.releases import Releases

@@ -11,7 +11,8 @@ from hetertrain.identity.security import load_or_make_key, utc_now
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
-from hetertrain_cloud.control.pki.authority import OWN_LIFETIME, Authority, write_broker_files
+from hetertrain_cloud.control.broker.first_files import write_broker_files
+from hetertrain_cloud.control.pki.authority import OWN_LIFETIME, Authority
 from tests.support.processes.production import shipped_cell_mosquitto
 from tests.support.waiting import WAIT_SECONDS
 

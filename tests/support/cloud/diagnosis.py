@@ -8,7 +8,7 @@ from typing import Any
 from hetertrain.core.messages import NodeState
 from hetertrain.wire.reports import CellMembers, Member
 from hetertrain_cloud.control.db.tables import Job, Node
-from hetertrain_cloud.control.nodes.diagnosis import Case
+from hetertrain_cloud.control.findings.diagnosis import Case
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from tests.support.builders import make_state, make_status
 

@@ -18,7 +18,7 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.identity.control import ControlClient
 from hetertrain.ota.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
-from hetertrain_cloud.control.ota import release_files
+from hetertrain_cloud.control.upkeep import release_files
 from hetertrain_cloud.operator import calls, publishing
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path, write_model
 from tests.support.builders import note_metrics, note_version

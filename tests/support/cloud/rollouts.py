@@ -8,7 +8,7 @@ from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import releases, shadows
-from hetertrain_cloud.control.ota.rollouts import Rollouts
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from tests.support.cloud.control import Bench, enrol, say
 from tests.support.nodes.releases import as_shadow, make_release
 

@@ -15,7 +15,7 @@ from hetertrain_cloud.console import sso
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from hetertrain_cloud.control.sso.rechecks import Round
 from hetertrain_cloud.control.sso.relying_party import RelyingParty
-from hetertrain_cloud.control.sso.settings import SsoSettings
+from hetertrain_cloud.control.sso_settings import SsoSettings
 from hetertrain_cloud.control.users import ROLES
 from tests.support.cloud.control import Bench
 from tests.support.servers.oidc import IdentityProvider
@@ -89,7 +89,8 @@ class Company:
     def recheck(self, minutes: float = 5.1) -> None:
         """Move the clock, and run the rechecks that are then due."""
         self.bench.clock.move(minutes=minutes)
-        Round(self.bench.plane, self.bench.plane.sso).run()
+        plane = self.bench.plane
+        Round(plane.stores, plane.sso, plane.stopping).run()
 
     def listed(self, path: str, key: str) -> list[str]:
         """Return one field of each item that the local admin finds in a list of the API."""

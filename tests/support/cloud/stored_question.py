@@ -12,7 +12,7 @@ from hetertrain.privacy.estimates import estimate
 from hetertrain.privacy.plan import Scope, make_terms
 from hetertrain.privacy.statistics import Column, Definition, answer_vector
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.questions.tables import Question
+from hetertrain_cloud.control.db.question_tables import Question
 from tests.support.cloud.questions import METRES
 
 

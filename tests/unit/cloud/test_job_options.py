@@ -6,7 +6,7 @@ from pydantic import ValidationError
 from hetertrain.identity.security import utc_now
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.training import jobs
+from hetertrain_cloud.control.operations.jobs import delete
 from hetertrain_cloud.operator.job_requests import _effects
 from hetertrain_cloud.option_kinds import Applies, declarations, names_of
 from hetertrain_cloud.options import JobOptions
@@ -113,7 +113,7 @@ def test_a_deleted_job_leaves_no_folder_though_its_aggregator_was_restarting(
     aggregator = supervised.started[-1]
     with supervised.database.begin() as transaction:
         if is_deleted:
-            jobs.delete(Change(transaction, "operator", utc_now()), "a", settings.jobs_directory)
+            delete(Change(transaction, "operator", utc_now()), "a", settings.jobs_directory)
         else:  # As when another database takes the place of ours.
             transaction.delete(transaction.get(Job, "a"))
     (settings.jobs_directory / "a" / "checkpoints").mkdir(parents=True)

@@ -8,23 +8,23 @@ from datetime import datetime, timedelta
 
 from hetertrain.text import many
 from hetertrain_cloud.control.alerts.catalogue import Alert, advice_for, raised
-from hetertrain_cloud.control.coverage.reports import Part
 from hetertrain_cloud.control.coverage.result import coverage_of
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.nodes.job_news import Part
 from hetertrain_cloud.control.ota.released_versions import in_use_of, releases_of, replacement_of
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.stores import Stores
 
 ENDED = timedelta(days=7)
 """The alerts of a job without a release in use last this long after its end."""
 
 
-def check(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
+def check(stores: Stores, job: Job, now: datetime) -> Iterator[Alert]:
     """Yield one alert for a job's failures and one for its refusals, each with its causes."""
-    if job.tally is None or not _matters(plane, job, now):
+    if job.tally is None or not _matters(stores, job, now):
         return
-    rounds = plane.history(job.name).newest_evaluations("nodes", 2)
+    rounds = stores.history(job.name).newest_evaluations("nodes", 2)
     coverage, causes = coverage_of(
-        plane, job, next((r.version for r in rounds if r.is_complete), None)
+        stores, job, next((r.version for r in rounds if r.is_complete), None)
     )
     if coverage is None:
         return
@@ -52,11 +52,11 @@ def check(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
         yield replace(alert, node=node)
 
 
-def _matters(plane: ControlPlane, job: Job, now: datetime) -> bool:
+def _matters(stores: Stores, job: Job, now: datetime) -> bool:
     """Tell whether a job trains, or its model is in use or may yet be released."""
     if job.trains:
         return True
-    with plane.database.read() as transaction:
+    with stores.database.read() as transaction:
         if job.promoted and in_use_of(transaction, releases_of(transaction, job)):
             return True
         return now - job.state_at < ENDED and replacement_of(transaction, job) is None

@@ -16,13 +16,13 @@ from hetertrain_cloud.control.alerts.coverage import check as check_coverage
 from hetertrain_cloud.control.alerts.nodes import PARKED
 from hetertrain_cloud.control.db.problems import many, some_names, time_text
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.findings.divergence import diverging
+from hetertrain_cloud.control.findings.drift import standings_of
+from hetertrain_cloud.control.findings.outliers import outliers
 from hetertrain_cloud.control.nodes.fleet import Census
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.training.divergence import diverging
-from hetertrain_cloud.control.training.drift import standings_of
 from hetertrain_cloud.control.training.job_state import job_state
-from hetertrain_cloud.control.training.outliers import outliers
 from hetertrain_cloud.schemas.system import Severity
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.mismatch_record import MISMATCH_NOTE, Mismatch
@@ -70,12 +70,12 @@ def check(
 ) -> Iterator[Alert]:
     """Yield the alerts about jobs."""
     for job in jobs:
-        state = job_state(plane, job, census)
+        state = job_state(plane.stores, job, census, plane.live)
         if state.problem:
             yield raised("store_behind", f"{job.name}: {state.problem}.", name=job.name)
         times = plane.history(job.name).times(TIMES)
         yield from job_alerts(job, state.waiting, times, plane.live, now)
-        yield from check_coverage(plane, job, now)
+        yield from check_coverage(plane.stores, job, now)
         if _is_watched(job, now):
             yield from _worsening(plane, job)
         yield from _outliers(plane, job, now)
@@ -163,7 +163,7 @@ def _is_watched(job: Job, now: datetime) -> bool:
 
 
 def _outliers(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
-    if _is_watched(job, now) and (found := outliers(plane, job)):
+    if _is_watched(job, now) and (found := outliers(plane.stores, job)):
         text = f"In {job.name}, {found[0].text}."
         if others := [each.node for each in found[1:]]:
             text += (
@@ -180,13 +180,13 @@ def _is_parked(times: Sequence[float], now: datetime) -> bool:
 
 
 def _worsening(plane: ControlPlane, job: Job) -> Iterator[Alert]:
-    if (found := diverging(plane, job)) is not None:
+    if (found := diverging(plane.stores, job, plane.live)) is not None:
         verb = "diverged before it completed" if job.state == "completed" else "is diverging"
         text = f"{job.name} {verb}: {found.text}."
         advice = " ".join([*(cause.text for cause in found.causes), found.recovery])
         alert = raised("job_diverging", text, name=job.name, advice=advice)
         yield replace(alert, rollback_version=found.rollback_version)
-    standings = standings_of(plane, job, is_diverging=found is not None)
+    standings = standings_of(plane.stores, job, is_diverging=found is not None)
     if standings is not None and (drift := standings.drift) is not None:
         yield raised(
             "job_data_drifted",

@@ -22,9 +22,9 @@ from starlette.datastructures import Headers
 from hetertrain.core.messages import NAME_PATTERN
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.db.question_tables import Question
 from hetertrain_cloud.control.db.tables import Claim, Table, Token
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.control.users import Principal, by_session, by_token, csrf_token_of
 from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.schemas.pages import Page, T

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+from hetertrain_cloud.control.findings.divergence import Diverging
+from hetertrain_cloud.control.findings.drift import Standings
+from hetertrain_cloud.control.findings.outliers import Outlier
 from hetertrain_cloud.control.questions.job_results import PrivateRecord
-from hetertrain_cloud.control.training.divergence import Diverging
-from hetertrain_cloud.control.training.drift import Standings
-from hetertrain_cloud.control.training.outliers import Outlier
 from hetertrain_cloud.schemas.evaluations import (
     CauseShown,
     ComparedShown,

@@ -32,10 +32,12 @@ def exclude_nodes(name: JobName, body: Vehicles, caller: Caller, plane: Plane) -
     with plane.database.read() as transaction:
         known = find(transaction, Job, name).excluded or {}
         exclusion.check_vehicles(transaction, body.nodes)
-    sound = {n: exclusion.sound_version(plane, name, n) for n in body.nodes if n not in known}
+    sound = {
+        n: exclusion.sound_version(plane.stores, name, n) for n in body.nodes if n not in known
+    }
     versions = sorted({version for version in sound.values() if version is not None})
     for version in versions:  # Writing takes a while, so no transaction is open meanwhile.
-        model_file(plane.models(name), version, is_promoted=True)
+        model_file(plane.stores.models(name), version, is_promoted=True)
     with plane.change(caller.name) as change:
         for version in versions:
             promote(change, name, version)

@@ -32,9 +32,14 @@ from hetertrain_cloud.control.api.evaluations import (
 )
 from hetertrain_cloud.control.coverage.result import caution, coverage_of, why_not_stopping
 from hetertrain_cloud.control.db.database import find
+from hetertrain_cloud.control.db.declaration import declaration_of, record_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Release
+from hetertrain_cloud.control.findings.divergence import diverging
+from hetertrain_cloud.control.findings.drift import standings_of
+from hetertrain_cloud.control.findings.outliers import outliers
 from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
+from hetertrain_cloud.control.operations.jobs import delete
 from hetertrain_cloud.control.ota.lineage import Parent, find_parent, successor_advice
 from hetertrain_cloud.control.ota.released_versions import (
     in_use_of,
@@ -42,23 +47,14 @@ from hetertrain_cloud.control.ota.released_versions import (
     replacement_of,
     taken_back_versions,
 )
-from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults, PrivateRecord
 from hetertrain_cloud.control.training import job_code
 from hetertrain_cloud.control.training import jobs as rules
-from hetertrain_cloud.control.training.divergence import diverging
 from hetertrain_cloud.control.training.doubts import dominated, far_behind, reversed_rule
-from hetertrain_cloud.control.training.drift import standings_of
-from hetertrain_cloud.control.training.job_input import (
-    check_record,
-    declaration_of,
-    find_declaration,
-    record_of,
-)
+from hetertrain_cloud.control.training.job_input import check_record, find_declaration
 from hetertrain_cloud.control.training.job_libraries import count_libraries, find_libraries
 from hetertrain_cloud.control.training.job_state import job_state
-from hetertrain_cloud.control.training.outliers import outliers
 from hetertrain_cloud.control.training.parameters import check_parameters, schema_of
 from hetertrain_cloud.control.training.private_jobs import (
     budget_warnings,
@@ -119,7 +115,7 @@ def show_job_schema(
         with plane.database.read() as transaction:
             known = find(transaction, Job, job).specification
         if known["task"] is not None:
-            parameters = schema_of(known["task"], _package(plane, known.get("package")))
+            parameters = schema_of(known["task"], plane.stores.package(known.get("package")))
     return JobForm(specification=schema, parameters=parameters, presets=rules.presets())
 
 
@@ -166,14 +162,16 @@ def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
     """
     _check(plane, body.specification)
     if body.check_model:
-        job_code.check_initial_model(plane, body.specification)
+        job_code.check_initial_model(plane.stores, body.specification)
     with plane.database.read() as transaction:
         known = transaction.get(Job, body.name)
     wanted = body.specification
-    declared, warnings = find_declaration(wanted, known, lambda: _package(plane, wanted.package))
+    declared, warnings = find_declaration(
+        wanted, known, lambda: plane.stores.package(wanted.package)
+    )
     warnings += _check_model(plane, wanted, is_new=known is None)
     parent = _parent(plane, wanted) if known is None else None
-    libraries, lacking = find_libraries(_package(plane, wanted.package))
+    libraries, lacking = find_libraries(plane.stores.package(wanted.package))
     warnings += successor_advice(body.name, parent) + lacking
     with plane.change(caller.name) as change:
         job = rules.create(change, body, declared)
@@ -193,7 +191,7 @@ def _check_model(plane: ControlPlane, wanted: rules.JobSpecification, *, is_new:
     if wanted.privacy is None:
         return []
     initial = None if wanted.initial_model is None else plane.files.fetch(wanted.initial_model)
-    found = examine_job(wanted, initial, lambda: _package(plane, wanted.package))
+    found = examine_job(wanted, initial, lambda: plane.stores.package(wanted.package))
     if found.obstacles and is_new and not wanted.privacy.allow_untrained:
         anyway = "To use it anyway, create a job with allow_untrained = true in [privacy]"
         raise ProblemError(422, "model_unsuitable", f"{'; '.join(found.obstacles)}. {anyway}")
@@ -210,16 +208,8 @@ def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
     if wanted.privacy is not None:
         check_key_holder(plane.key_holders, wanted.privacy)
     if wanted.task is not None and wanted.parameters:
-        check_parameters(wanted.task, _package(plane, wanted.package), wanted.parameters)
-    job_code.check_budget(plane, wanted)
-
-
-def _package(plane: ControlPlane, name: str | None) -> StoredPackage | None:
-    if name is None:
-        return None
-    # A file that is absent is reported by whoever unpacks it.
-    file = plane.files.fetch(name) or plane.files_directory / name
-    return StoredPackage(file, plane.allow_older_landlock)
+        check_parameters(wanted.task, plane.stores.package(wanted.package), wanted.parameters)
+    job_code.check_budget(plane.stores, wanted)
 
 
 @router.get("/jobs/{name}", dependencies=READ)
@@ -248,16 +238,16 @@ def change_job(
     with plane.database.read() as transaction:
         seen = find(transaction, Job, name)
     check_revision(if_match, seen.revision)
-    job_code.check_metrics(plane, seen, body)
-    declared, warnings = find_declaration(body, seen, lambda: _package(plane, body.package))
+    job_code.check_metrics(plane.stores, seen, body)
+    declared, warnings = find_declaration(body, seen, lambda: plane.stores.package(body.package))
     check_record(body, declared)  # Before a model is kept for the change.
-    trained, has_begun = None, job_code.has_begun(plane, seen)
+    trained, has_begun = None, job_code.has_begun(plane.stores, seen)
     libraries = seen.libraries
     if rules.changes_code(seen, body):
-        job_code.check_change(plane, seen, body)
-        libraries, lacking = find_libraries(_package(plane, body.package))
+        job_code.check_change(plane.stores, seen, body)
+        libraries, lacking = find_libraries(plane.stores.package(body.package))
         warnings += _check_model(plane, body, is_new=True) + lacking
-        trained = job_code.keep_trained(plane, name)
+        trained = job_code.keep_trained(plane.stores, name)
     parent = seen.parent
     is_new_model = body.generation != seen.specification.get("generation", 0)
     if is_new_model or (rules.changes_code(seen, body) and not has_begun):
@@ -282,7 +272,7 @@ def delete_job(name: JobName, caller: Caller, plane: Plane) -> None:
     plan = plan_of(plane.history(name))
     with plane.change(caller.name) as change:
         privacy = privacy_of(change.find(Job, name))
-        rules.delete(change, name, None if plane.objects else plane.jobs_directory)
+        delete(change, name, None if plane.objects else plane.jobs_directory)
     plane.access_changed.set()
     rules.clean_up(plane.jobs_directory)
     if privacy is not None and plan:
@@ -351,9 +341,9 @@ def _reason(code: str, count: int) -> ReasonShown:
 
 def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobShown:
     """Describe a job as it is now."""
-    census, history = plane.fleet.census(plane.now()), JobResults(plane, job)
+    census, history = plane.fleet.census(plane.now()), JobResults(plane.stores, job)
     nodes = census.job(job.name)
-    standing = job_state(plane, job, census)
+    standing = job_state(plane.stores, job, census, plane.live)
     code, text = standing.waiting
     newest = next(iter(measurements(history, history.metrics(1))), None)
     status, top, headline = plane.live.status(job.name), history.best(), history.headline()
@@ -372,13 +362,13 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
     # From its first report on, the job itself lowers what its vehicles have left.
     is_unspent = not version and not (status and status.open_updates)
     start = model_start(history) if job.excluded else 0
-    split, differing = _split(plane, job, census), outliers(plane, job)
+    split, differing = _split(plane, job, census), outliers(plane.stores, job)
     withdrawn = taken_back_versions(plane.database, job) if job.excluded else set()
-    divergence = diverging(plane, job)
-    standings = standings_of(plane, job, is_diverging=divergence is not None)
+    divergence = diverging(plane.stores, job, plane.live)
+    standings = standings_of(plane.stores, job, is_diverging=divergence is not None)
     record, span, used = record_of(job), census.recording_span(job), _in_use(plane, job)
-    coverage, dropouts = coverage_of(plane, job, top)
-    if (blocked := why_not_stopping(plane, job, of_newest)) and code in AT_WORK:
+    coverage, dropouts = coverage_of(plane.stores, job, top)
+    if (blocked := why_not_stopping(plane.stores, job, of_newest)) and code in AT_WORK:
         code, text, blocked = "coverage", blocked, ""
     # While a job runs, vehicles that are merely parked may still come.
     is_doubtful = coverage is not None and (coverage.is_biased or not job.trains)
@@ -420,7 +410,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
             *([blocked] if blocked else cautions),
             *(budget_warnings(job, census) if is_unspent else ()),
             *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
-            *history.warnings(),
+            *history.warnings(plane.key_holders),
             *_pending(job, history),
             *_quorum_warnings(job, split),
             *season_warnings(record, span),

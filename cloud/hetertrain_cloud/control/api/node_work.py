@@ -13,9 +13,9 @@ from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain_cloud.control.api.convention import Plane, needs
 from hetertrain_cloud.control.api.nodes import NodeName
 from hetertrain_cloud.control.db.database import find
+from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.fleet import recording_status
-from hetertrain_cloud.control.training.job_input import record_of
 from hetertrain_cloud.record_options import MEANINGS, UNDISCLOSED
 from hetertrain_cloud.schemas.nodes import (
     VERSIONS_MAX,

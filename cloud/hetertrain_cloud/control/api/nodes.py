@@ -31,10 +31,12 @@ from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict, number_after
-from hetertrain_cloud.control.nodes import diagnosis, enrolment, events, forgetting
+from hetertrain_cloud.control.findings import diagnosis
+from hetertrain_cloud.control.nodes import enrolment, events
 from hetertrain_cloud.control.nodes.fleet import NodeQuery, doing_now
 from hetertrain_cloud.control.nodes.node_logs import NodeLogs
 from hetertrain_cloud.control.nodes.node_reasons import reasons_of
+from hetertrain_cloud.control.operations import forgetting
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.job_libraries import machine_of
 from hetertrain_cloud.schemas.fields import (

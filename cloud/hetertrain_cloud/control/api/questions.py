@@ -27,12 +27,12 @@ from hetertrain_cloud.control.api.jobs import JobName
 from hetertrain_cloud.control.api.versions import VersionNumber
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.problems import conflict
+from hetertrain_cloud.control.db.question_tables import Question
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions import rules
 from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subject
 from hetertrain_cloud.control.questions.rules import NewQuestion
-from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.schemas.fields import Name
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.questions import (
@@ -96,7 +96,7 @@ def _shown(question: Question) -> QuestionShown:
 def _subject(plane: ControlPlane, name: str) -> Subject:
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    if (subject := Subject.of(plane, job)) is None:
+    if (subject := Subject.of(plane.stores, job)) is None:
         text = f"{name} is a plain job, whose nodes evaluate it with evaluate_on_nodes"
         raise conflict("job_not_private", text)
     return subject
@@ -107,7 +107,7 @@ def preview_evaluation(
     name: JobName, version: VersionNumber, body: NewEvaluation, plane: Plane
 ) -> QuestionPreview:
     """Say what a private evaluation would cost, and what error to expect. No vehicle is asked."""
-    question = _subject(plane, name).draft(version, body).question
+    question = _subject(plane, name).draft(version, body, plane.key_holders).question
     return QuestionPreview.of(question, **_asked(question))
 
 
@@ -118,7 +118,7 @@ def create_evaluation(
     """Ask the vehicles to evaluate a private job's version. From then on it is a question like any
     other, and the version's model is kept.
     """
-    return _shown(_subject(plane, name).ask(version, body, caller.name))
+    return _shown(_subject(plane, name).ask(version, body, plane.key_holders, caller.name))
 
 
 @router.post("/question-previews", dependencies=WRITE)

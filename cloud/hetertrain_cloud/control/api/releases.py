@@ -47,6 +47,7 @@ from hetertrain_cloud.control.training.doubts import figure_doubts, release_doub
 from hetertrain_cloud.control.training.groups import check_worst, worse_groups
 from hetertrain_cloud.control.training.jobs import promote
 from hetertrain_cloud.control.training.models import model_file
+from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.fields import Body, LongLine, Name, like
 from hetertrain_cloud.schemas.pages import Page
@@ -121,24 +122,26 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
         if body.version is not None or body.without_metrics:
             text = "if_better judges the best version by its metrics: leave out version and "
             raise ProblemError(422, "options_contradict", f"{text}without_metrics")
-        check_none_under_way(plane, job, model)
+        check_none_under_way(plane.stores, job, model)
     if body.version is None and job.is_changing_code:
         text = f"{job.name} is changing its code: try again in a few seconds, or name a version"
         raise conflict("code_changing", text)
-    models, history = plane.models(body.job), JobResults(plane, job)
-    version = _best(body.job, history) if body.version is None else body.version
+    models, history = plane.stores.models(body.job), JobResults(plane.stores, job)
+    version = _best(body.job, history, plane.key_holders) if body.version is None else body.version
     origin = _origin(history, version)
     digest = metadata_of(model_file(models, version))["digest"]
     warnings = _check_not_taken_back(plane, job, version, digest, is_default=body.version is None)
-    evidence = evidence_for(plane, job, version, digest, is_waived=body.without_metrics)
-    coverage, _ = coverage_of(plane, job, version)
+    evidence = evidence_for(plane.stores, job, version, digest, is_waived=body.without_metrics)
+    coverage, _ = coverage_of(plane.stores, job, version)
     if body.if_better is not None:
-        origin = origin.changed(improvement=check_better(plane, job, body, version, evidence))
+        origin = origin.changed(
+            improvement=check_better(plane.stores, job, body, version, evidence)
+        )
         check_coverage(job, version, coverage)
     wanted = job.specification.get("release_metrics", ())
     if not body.without_metrics:
         check_carried(evidence, version, wanted)
-    current, parent, of_line = succession_of(plane, job, body, version)
+    current, parent, of_line = succession_of(plane.stores, job, body, version)
     if body.worst is not None:
         check_worst(evidence.groups, body.worst, current.groups if current else None)
     span = plane.fleet.census(plane.now()).recording_span(job)
@@ -175,8 +178,8 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     return _story(plane, release)
 
 
-def _best(job: str, history: JobResults) -> int:
-    if awaited := history.awaited():
+def _best(job: str, history: JobResults, key_holders: KeyHolders) -> int:
+    if awaited := history.awaited(key_holders):
         raise conflict("evaluation_open", f"{job} has no best version yet, because {awaited}")
     if (version := history.best()) is None:
         other = f", or hetertrain version evaluate {job}" * (history.subject is not None)

@@ -11,8 +11,8 @@ from sqlalchemy import select
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, page_of
 from hetertrain_cloud.control.api.jobs import READ, WRITE, JobName, job_shown
 from hetertrain_cloud.control.db.problems import conflict
+from hetertrain_cloud.control.db.shared_tables import Placement, Supervisor
 from hetertrain_cloud.control.shared import placement
-from hetertrain_cloud.control.shared.tables import Placement, Supervisor
 from hetertrain_cloud.schemas.fields import Body, Name
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.pages import Page

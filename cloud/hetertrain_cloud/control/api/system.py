@@ -250,9 +250,9 @@ def _gauge_jobs(registry: CollectorRegistry, plane: ControlPlane) -> None:
         jobs = list(transaction.scalars(select(Job)))
     census = plane.fleet.census(plane.now())
     for job in jobs:
-        state.labels(job.name, job_state(plane, job, census).state).set(1)
+        state.labels(job.name, job_state(plane.stores, job, census, plane.live).state).set(1)
         restarts.labels(job.name).set(job.restarts)
-        for name, mean in JobResults(plane, job).newest_means().items():
+        for name, mean in JobResults(plane.stores, job).newest_means().items():
             metric.labels(job.name, name).set(mean.value or 0.0)
             interval.labels(job.name, name, "low").set(mean.low)
             interval.labels(job.name, name, "high").set(mean.high)

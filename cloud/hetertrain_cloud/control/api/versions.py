@@ -25,15 +25,15 @@ from hetertrain_cloud.control.api.jobs import JobName, job_shown, measurements, 
 from hetertrain_cloud.control.coverage.result import coverage_of
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.problems import ProblemError, not_found
+from hetertrain_cloud.control.db.question_tables import Question
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.findings.outliers import outliers
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
-from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.control.training import jobs as rules
 from hetertrain_cloud.control.training.groups import read_groups
 from hetertrain_cloud.control.training.job_code import check_rollback
 from hetertrain_cloud.control.training.models import kept, model_file
-from hetertrain_cloud.control.training.outliers import outliers
 from hetertrain_cloud.schemas.fields import LabelKey
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.schemas.pages import Page
@@ -68,7 +68,7 @@ def list_versions(
     """List a job's versions, newest first."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    history, models = JobResults(plane, job), plane.models(name)
+    history, models = JobResults(plane.stores, job), plane.stores.models(name)
     top = history.best()
     having = {version for version in kept(models) if not is_best or version == top}
     if is_kept or is_best:
@@ -107,7 +107,7 @@ def list_metrics(
     """List a job's measurements, oldest first, to be drawn."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    history = JobResults(plane, job)
+    history = JobResults(plane.stores, job)
     if after is not None:
         if points is not None:
             raise ProblemError(422, "request_invalid", "give after or points, not both")
@@ -121,14 +121,14 @@ def show_version(name: JobName, version: VersionNumber, plane: Plane) -> Version
     """Show a version and the updates that went into it."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    history, models = JobResults(plane, job), plane.models(name)
+    history, models = JobResults(plane.stores, job), plane.stores.models(name)
     row = history.row(version)
     if row is None:
         raise not_found("version", version)
     records, costs = history.evaluations([version]), history.costs([version])
     shown = _version(job, row, kept(models), history.best(), records, costs)
     shown |= _task(job, code_records(history), row)
-    shown["coverage"], _ = coverage_of(plane, job, version)
+    shown["coverage"], _ = coverage_of(plane.stores, job, version)
     total = sum(weight for *_, weight in row["contributions"])
     contributions = [
         Contribution(
@@ -180,7 +180,7 @@ def list_results(
     """
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    history = JobResults(plane, job)
+    history = JobResults(plane.stores, job)
     if history.row(version) is None:
         raise not_found("version", version)
     if history.subject is not None:
@@ -193,7 +193,7 @@ def list_results(
     pooled = () if record is None else record.summary.pooled
     rows = history.results(version, cursor or "", limit + 1)
     results, next_cursor = page_of(rows, limit, lambda result: result.node)
-    differing = {each.node: outlier_shown(each) for each in outliers(plane, job)}
+    differing = {each.node: outlier_shown(each) for each in outliers(plane.stores, job)}
     items = [
         ResultShown.of(
             each,
@@ -271,7 +271,7 @@ def roll_back(name: JobName, version: VersionNumber, caller: Caller, plane: Plan
     model = _require_model(plane, name, version)
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    check_rollback(plane, job, version, model)
+    check_rollback(plane.stores, job, version, model)
     with plane.change(caller.name) as change:
         job = rules.roll_back(change, name, version)
     return job_shown(plane, job)
@@ -283,7 +283,7 @@ def _require_model(
     """Return a version's model; writing it takes a while, so no transaction is open meanwhile."""
     with plane.database.read() as transaction:
         find(transaction, Job, name)
-    return model_file(plane.models(name), version, is_promoted=is_promoted)
+    return model_file(plane.stores.models(name), version, is_promoted=is_promoted)
 
 
 def _task(job: Job, codes: list[CodeRecord], row: dict[str, Any]) -> dict[str, str | None]:

@@ -1,5 +1,5 @@
 """Which of a job's eligible vehicles a result stands for.
 
-``reports`` reads heartbeats, the leader's ``ledger`` stores them and keeps each job's ``tally``,
+``nodes.job_news`` reads heartbeats, ``upkeep.ledger`` stores them and keeps each job's ``tally``,
 and ``result`` joins that tally with one version's evaluation.
 """

@@ -9,10 +9,11 @@ from sqlalchemy import select
 
 from hetertrain.core.results.evaluation import Result
 from hetertrain.text import many
-from hetertrain_cloud.control.coverage.reports import LOST, Part, Report
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of, tally_of
+from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import Job, Node, Participation
-from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.control.nodes.job_news import LOST, Part, Report
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES, Cause, Coverage
 from hetertrain_cloud.store.evaluation_record import Record
@@ -23,29 +24,29 @@ RECENT_VERSIONS = 8
 
 
 def coverage_of(
-    plane: ControlPlane, job: Job, version: int | None
+    stores: Stores, job: Job, version: int | None
 ) -> tuple[Coverage | None, list[Cause]]:
     """Return a version's coverage, or None if it is unknown, and why vehicles are missing.
 
     Without a version, or without its evaluation on nodes, this is the coverage of the training.
     """
-    tally, history = tally_of(job), plane.history(job.name)
+    tally, history = tally_of(job), stores.history(job.name)
     if not tally.eligible:
         return None, []
     record = None if version is None else history.evaluations([version], "nodes").get(version)
     if record is not None and record.is_complete:
-        coverage, causes = _of_evaluation(plane, job, tally, record)
+        coverage, causes = _of_evaluation(stores, job, tally, record)
         if record.summary.figures or causes:  # Otherwise the task evaluates nothing.
             return coverage, sorted([*tally.causes, *causes], key=lambda c: c.kind == "exempt")
-    recent = _able(plane, job, history.contributors(RECENT_VERSIONS))
+    recent = _able(stores, job, history.contributors(RECENT_VERSIONS))
     trained = tally.trained + sum(part != Part.TRAINED for part in recent.values())
     return _coverage(tally, "training", trained), tally.causes
 
 
 def _of_evaluation(
-    plane: ControlPlane, job: Job, tally: Tally, record: Record
+    stores: Stores, job: Job, tally: Tally, record: Record
 ) -> tuple[Coverage, list[Cause]]:
-    history, summary = plane.history(job.name), record.summary
+    history, summary = stores.history(job.name), record.summary
     headline, rule = history.headline(), job.specification.get("stop_when")
     metric = headline.name if headline else next(iter(summary.figures), "")
     target = StopRule.parse(rule).metric if rule else metric
@@ -55,7 +56,7 @@ def _of_evaluation(
         if each.node not in record.left_out
         and (summary.sample is None or summary.sample.counts(each.node))
     }
-    able = _able(plane, job, results)
+    able = _able(stores, job, results)
     failed = {
         node: Report(Part.FAILED, f"evaluation: {why}")
         for node in able
@@ -76,13 +77,13 @@ def _has_value(result: Result, metric: str) -> bool:
     return result.value(metric) is not None or bool(result.statistic(metric))
 
 
-def _able(plane: ControlPlane, job: Job, nodes: Collection[str]) -> dict[str, str | None]:
+def _able(stores: Stores, job: Job, nodes: Collection[str]) -> dict[str, str | None]:
     """Return the parts of those nodes that are eligible, and neither excluded nor lost."""
     own = (Participation.job == job.name) & (Participation.node == Node.name)
     query = select(Node.name, Node.labels, Participation.part).outerjoin(Participation, own)
     query = query.where(Node.state == "active", Node.role == "vehicle")
     names = sorted(set(nodes).difference(job.excluded or ()))
-    with plane.database.read() as transaction:
+    with stores.database.read() as transaction:
         return {
             node: part
             for start in range(0, len(names), BATCH)
@@ -133,14 +134,14 @@ def _coverage(
     )
 
 
-def why_not_stopping(plane: ControlPlane, job: Job, newest: Record | None) -> str:
+def why_not_stopping(stores: Stores, job: Job, newest: Record | None) -> str:
     """Say for whom a job waits whose newest evaluation meets ``stop_when``; empty: for nobody."""
     rule, tally = job.specification.get("stop_when"), tally_of(job)
     if not (job.trains and rule and newest and newest.version):
         return ""
     if not StopRule.parse(rule).holds(newest.summary.undominated):
         return ""
-    coverage, _ = coverage_of(plane, job, newest.version if newest.source == "nodes" else None)
+    coverage, _ = coverage_of(stores, job, newest.version if newest.source == "nodes" else None)
     if coverage is None:
         return ""
     met = (

@@ -23,6 +23,7 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import sessionmaker
 
 from hetertrain.errors import FormatError, StoreError
+from hetertrain_cloud.control.db import question_tables, shared_tables  # noqa: F401  # they join the schema
 from hetertrain_cloud.control.db.engines import (
     BULK_SILENCE_SECONDS,
     READ_ONLY,
@@ -32,8 +33,9 @@ from hetertrain_cloud.control.db.engines import (
 )
 from hetertrain_cloud.control.db.problems import not_found
 from hetertrain_cloud.control.db.tables import AuditHead, Table
-from hetertrain_cloud.control.questions import tables as _questions  # noqa: F401  # as below
-from hetertrain_cloud.control.shared import tables as _  # noqa: F401  # they join the schema
+
+BATCH = 500
+"""Rows that are written in one transaction."""
 
 MIGRATION_SECONDS = 300.0
 """How long a process waits for another one's migration."""

@@ -258,7 +258,7 @@ class Node(Table):
 
 
 class ForgottenNode(Table):
-    """A vehicle that is erased, or being erased (``control.nodes.forgetting``). Its name stays, so
+    """A vehicle that is erased, or being erased (``operations.forgetting``). Its name stays, so
     that what it left at gateways and brokers is refused, and no other vehicle inherits its past.
     """
 
@@ -426,7 +426,7 @@ class Job(Table):
 
 
 class Participation(Table):
-    """A vehicle's part in a job (``control.coverage.reports``)."""
+    """A vehicle's part in a job (``control.nodes.job_news``)."""
 
     __tablename__ = "participation"
 

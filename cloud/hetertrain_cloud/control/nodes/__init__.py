@@ -1,1 +1,1 @@
-"""The fleet's nodes: enrolment, heartbeats, events, diagnosis and erasure."""
+"""The fleet's nodes: enrolment, heartbeats, events and the census."""

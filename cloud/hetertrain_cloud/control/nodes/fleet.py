@@ -24,12 +24,12 @@ from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN, NOT_ELIGIBLE, R
 from hetertrain.core.private import PrivateState
 from hetertrain.core.software import UNKNOWN
 from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.events import LINK_CLOSED, OFFLINE
 from hetertrain_cloud.control.nodes.live import LiveFleet, Seen
 from hetertrain_cloud.control.nodes.share import Holders, count_shares
-from hetertrain_cloud.control.training.job_input import record_of
 from hetertrain_cloud.record_options import (
     NOT_HEARD,
     NOT_TOLD,

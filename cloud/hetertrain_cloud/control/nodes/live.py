@@ -20,7 +20,6 @@ from hetertrain.identity.certificate_watch import Presented
 from hetertrain.wire import topics
 from hetertrain.wire.reports import CELL_NODES_MAX, AggregatorStatus, CellMembers, Member
 from hetertrain.wire.server.downlink import silence_seconds
-from hetertrain_cloud.control.coverage.reports import JobNews
 from hetertrain_cloud.control.nodes.events import (
     LINK_CLOSED,
     OFFLINE,
@@ -29,9 +28,10 @@ from hetertrain_cloud.control.nodes.events import (
     differences,
     doing_of,
 )
+from hetertrain_cloud.control.nodes.job_news import JobNews
 from hetertrain_cloud.control.nodes.node_reasons import held_by, reasons_of
 from hetertrain_cloud.control.nodes.node_software import SoftwareNews
-from hetertrain_cloud.control.ota.release_news import ReleaseNews
+from hetertrain_cloud.control.nodes.release_news import ReleaseNews
 
 ONLINE_SECONDS = 20.0
 """A node is online until this long after its last heartbeat, or longer in a large fleet."""

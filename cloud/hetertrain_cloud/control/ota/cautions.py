@@ -17,10 +17,10 @@ from hetertrain.ota.rollout import measured_vehicles
 from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
 from hetertrain.text import first_of
-from hetertrain_cloud.control.coverage.reports import ON_PURPOSE
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Job, Participation, Release, ReleaseVerdict
+from hetertrain_cloud.control.nodes.job_news import ON_PURPOSE
 from hetertrain_cloud.control.ota.releases import (
     active_vehicles,
     earlier_records,

@@ -10,8 +10,8 @@ from hetertrain.core.layout import Role
 from hetertrain.text import first_of
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults, PrivateRecord
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.groups import Groups, read_groups
 from hetertrain_cloud.control.training.models import best
 from hetertrain_cloud.store.evaluation_record import Record
@@ -29,7 +29,7 @@ class Evidence:
 
 
 def evidence_for(
-    plane: ControlPlane, job: Job, version: int, digest: str, *, is_waived: bool
+    stores: Stores, job: Job, version: int, digest: str, *, is_waived: bool
 ) -> Evidence:
     """Return the figures of the model with this digest, or why there are none.
 
@@ -38,12 +38,12 @@ def evidence_for(
     """
     if is_waived:
         return Evidence(caveat="released without metrics, as asked")
-    history = JobResults(plane, job)
-    groups = read_groups(plane.database, history, job.name, version)
+    history = JobResults(stores, job)
+    groups = read_groups(stores.database, history, job.name, version)
     record = history.evaluations([version]).get(version)
     if record is None:
         # An earlier release kept the evaluated model only of the best version, in the cloud.
-        is_best = version == best(plane.models(job.name))
+        is_best = version == best(stores.models(job.name))
         if is_best and history.measured(version) and not job.specification.get("initial_model"):
             return Evidence(history.measured(version), groups)
         return Evidence(
@@ -60,7 +60,7 @@ def evidence_for(
         return Evidence(caveat=f"no metrics: those of version {version} are of an averaged model")
     if not record.is_complete:
         return Evidence(caveat=f"no metrics: nodes are still evaluating version {version}")
-    if names := _local_arrays(plane, job):
+    if names := _local_arrays(stores, job):
         text = f"no metrics: the file lacks the nodes' own {first_of(names, 4)}"
         return Evidence(groups=groups, caveat=text)
     return Evidence(summary.metrics, groups, record, _weakness(record))
@@ -97,10 +97,10 @@ def _weakness(record: Record) -> str:
     return f"the metrics rest on only {nodes} of {fleet} nodes" if 2 * nodes <= fleet else ""
 
 
-def _local_arrays(plane: ControlPlane, job: Job) -> list[str]:
+def _local_arrays(stores: Stores, job: Job) -> list[str]:
     """Name what the loops of a job without a task keep to themselves."""
     if job.specification["task"] is not None:
         return []
     name = job.specification["initial_model"]
-    _, layout = load_initial(plane.files.fetch(name) or plane.files_directory / name)
+    _, layout = load_initial(stores.file(name))
     return [place.name for place in layout.places if place.role is Role.LOCAL]

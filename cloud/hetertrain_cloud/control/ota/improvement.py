@@ -23,8 +23,8 @@ from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.evidence import Evidence
 from hetertrain_cloud.control.ota.lineage import line_of
 from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, stands_for
-from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.coverage import Coverage
 from hetertrain_cloud.store.code_record import code_at, is_untrained
 from hetertrain_cloud.store.comparison_record import STALE_SECONDS, Compared, read_comparison
@@ -37,17 +37,17 @@ UNSIGNED = timedelta(hours=1)
 BY_HAND = "Release it once without --if-better, with a --watch rule"
 
 
-def check_none_under_way(plane: ControlPlane, job: Job, model: str | None = None) -> None:
+def check_none_under_way(stores: Stores, job: Job, model: str | None = None) -> None:
     """Refuse while another release of a ``model`` is under way; by default it has the job's name.
 
     Raises:
         ProblemError: 409, ``release_under_way``, or ``release_stuck`` if it needs an operator.
     """
-    with plane.database.read() as transaction:
+    with stores.database.read() as transaction:
         for release in line_of(transaction, model or job.name):
             if release.state not in UNDER_WAY:
                 continue
-            if why := _why_stuck(transaction, release, plane.now()):
+            if why := _why_stuck(transaction, release, stores.now()):
                 raise conflict("release_stuck", f"{release.name} {why}, or take it back")
             state = release.state.replace("_", " ").replace("shadow", "a shadow")
             raise conflict("release_under_way", f"{release.name} is still {state}")
@@ -63,12 +63,12 @@ def _why_stuck(transaction: Transaction, release: Release, now: datetime) -> str
 
 
 def check_better(
-    plane: ControlPlane, job: Job, wanted: rules.NewRelease, version: int, evidence: Evidence
+    stores: Stores, job: Job, wanted: rules.NewRelease, version: int, evidence: Evidence
 ) -> str:
     """Insist that the best version beats each release that it would replace by ``if_better``.
 
     Args:
-        plane: the control plane.
+        stores: the control plane.
         job: the job to release from.
         wanted: the request, which has the margin and the labels.
         version: the job's best version.
@@ -80,8 +80,8 @@ def check_better(
     Raises:
         ProblemError: 409, with one of the codes that ``docs/how-to/evaluation.md`` lists.
     """
-    history = JobResults(plane, job)
-    with plane.database.read() as transaction:
+    history = JobResults(stores, job)
+    with stores.database.read() as transaction:
         releases, labels = releases_of(transaction, job), rules.labels_for(transaction, wanted)
         line = line_of(transaction, wanted.model or job.name)
     replaced = in_use(line, labels)
@@ -101,7 +101,7 @@ def check_better(
         return f"version {version} replaces no other released model"
     found = []
     for release in others:
-        compare = partial(_gain, plane, job, history, headline, version, release, labels)
+        compare = partial(_gain, stores, job, history, headline, version, release, labels)
         if release in releases:
             other = f"{release.name} (version {release.version})"
             gain = compare(release.version)
@@ -209,7 +209,7 @@ def _measured_headline(history: JobResults, version: int, evidence: Evidence) ->
 
 
 def _gain(
-    plane: ControlPlane,
+    stores: Stores,
     job: Job,
     history: JobResults,
     headline: Headline,
@@ -231,7 +231,7 @@ def _gain(
         raise conflict("not_comparable", text)
     ours = comparison.of(version) if comparison and comparison.best == version else None
     theirs = comparison.of(rival) if comparison else None
-    now = plane.now().timestamp()
+    now = stores.now().timestamp()
     waited_seconds = now - max(release.state_at.timestamp(), _made_at(history, version))
     if comparison is None or ours is None or theirs is None:
         raise _not_compared(job, pair, waited_seconds)
@@ -243,7 +243,7 @@ def _gain(
         raise _not_compared(job, pair, age, f" since {at}")
     gain = theirs.gain
     if labels and ours.request:
-        new, old = _results_with_labels(plane, history, (ours, theirs), labels)
+        new, old = _results_with_labels(stores, history, (ours, theirs), labels)
         if new is None or old is None:
             raise _not_compared(job, pair, age, " on these vehicles in the newest round")
         # Vehicles that do not train have no results, so the whole fleet speaks for them.
@@ -271,12 +271,12 @@ def _not_compared(job: Job, pair: str, waited_seconds: float, qualifier: str = "
 
 
 def _results_with_labels(
-    plane: ControlPlane, history: JobResults, models: Sequence[Compared], labels: Mapping[str, str]
+    stores: Stores, history: JobResults, models: Sequence[Compared], labels: Mapping[str, str]
 ) -> list[dict[str, Result] | None]:
     """Return each model's results on the nodes with these labels; None: a later round has begun to
     replace them, or the round's sample has missed all that take part.
     """
-    with plane.database.read() as transaction:
+    with stores.database.read() as transaction:
         rows = transaction.execute(select(Node.name, Node.labels).where(Node.state == "active"))
         names = {name for name, own in rows if labels.items() <= own.items()}
     is_sample = False

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import shutil
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,7 +14,7 @@ from hetertrain.ota.spans import find_spans
 from hetertrain.ota.ways import BASE_BYTES_MIN, Way, choose_ways, span_name
 from hetertrain.storage.files import sha256_of
 from hetertrain_cloud.control.db.tables import Json
-from hetertrain_cloud.store.file_store import FileStore
+from hetertrain_cloud.store.file_store import FileStore, store_file
 
 WORTHWHILE = 0.9
 """A difference is offered where it is no more than this share of the whole file."""
@@ -144,17 +142,3 @@ def _intact(store: FileStore, name: str) -> Path | None:
         if (path := store.fetch(name)) is not None and sha256_of(path) == name:
             return path
     return None
-
-
-def store_file(path: Path, store: FileStore) -> str:
-    """Copy a file to where it has its SHA-256 as name; return that.
-
-    Raises:
-        StoreError: the disk is full or broken.
-    """
-    with path.open("rb") as file:
-        name = hashlib.file_digest(file, "sha256").hexdigest()
-    with store.draft(name) as draft:
-        shutil.copyfile(path, draft)
-        store.put(name, draft)
-    return name

@@ -10,23 +10,23 @@ from hetertrain.ota.packages import PackageFile
 from hetertrain_cloud.control.db.tables import Job, Json, Release
 from hetertrain_cloud.control.ota.facts import ABOUT, CONTRIBUTOR, GROUP, Facts
 from hetertrain_cloud.control.ota.releases import contributors
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.store.code_record import code_at, code_records
 from hetertrain_cloud.store.history import JobHistory
 
 PAGE_VERSIONS = 500
 
 
-def facts_of(plane: ControlPlane, job: Job, name: str) -> Facts:
+def facts_of(stores: Stores, job: Job, name: str) -> Facts:
     """Return the facts to seal. This reads the job's whole history, which may take seconds.
 
     A private job's contributors stay those of the release's origin, so its card discloses no more.
     """
-    with plane.database.read() as transaction:  # A vehicle may have been forgotten meanwhile.
+    with stores.database.read() as transaction:  # A vehicle may have been forgotten meanwhile.
         release = transaction.get_one(Release, name)
-    origin, history = release.origin, plane.history(job.name)
+    origin, history = release.origin, stores.history(job.name)
     code = code_at(history, release.version).code
-    package = plane.files.fetch(origin.package) if origin.package else None
+    package = stores.files.fetch(origin.package) if origin.package else None
     shares, counted = origin.contributors, None
     if not job.specification.get("privacy"):
         records = (

@@ -11,13 +11,13 @@ from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.lineage import line_of, parent_of, successor_advice
 from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.ota.releases import NewRelease, labels_for
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.groups import read_groups
 from hetertrain_cloud.store.code_record import code_at
 
 
 def succession_of(
-    plane: ControlPlane, job: Job, wanted: NewRelease, version: int
+    stores: Stores, job: Job, wanted: NewRelease, version: int
 ) -> tuple[Current | None, str | None, list[str]]:
     """Return ``current`` and ``parent`` for a new release's origin, and warnings about its name.
 
@@ -27,8 +27,8 @@ def succession_of(
     Raises:
         ProblemError: 409, a shadow would have no release to run beside.
     """
-    model, history = wanted.model or job.name, plane.history(job.name)
-    with plane.database.read() as transaction:
+    model, history = wanted.model or job.name, stores.history(job.name)
+    with stores.database.read() as transaction:
         own, line = releases_of(transaction, job), line_of(transaction, model)
         replaced = next(iter(in_use(line, labels_for(transaction, wanted))), None)
         names = transaction.scalars(select(Release.model).distinct()).all()
@@ -49,7 +49,7 @@ def succession_of(
     if replaced.job != job.name and any(each in own and each.is_signed for each in line):
         warnings.append(f"it replaces {replaced.name}, which the job {replaced.job} has trained")
     rival = replaced.version if replaced in own else 0 if stands_for(job, replaced) else None
-    groups = {} if rival is None else read_groups(plane.database, history, job.name, rival)
+    groups = {} if rival is None else read_groups(stores.database, history, job.name, rival)
     if not any(each["metrics"] for each in groups.values()):
         groups = replaced.origin.groups
     elif replaced not in own:  # Changed code may make other use of version 0's weights.

@@ -11,7 +11,6 @@ aggregators, which log in at the broker with theirs.
 from __future__ import annotations
 
 import ipaddress
-import json
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -26,19 +25,10 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from hetertrain.errors import CredentialError, SettingsError
-from hetertrain.identity.acl_folder import (
-    ACL_FILE,
-    REVOCATIONS_FILE,
-    SESSIONS_FILE,
-    write_sessions_file,
-)
 from hetertrain.identity.issued import AUTHORITY_NAME
 from hetertrain.identity.security import is_issued_by, load_or_make_key, rewrite, write_private
 from hetertrain.storage.files import reserved_temporary, write_whole
-from hetertrain.storage.outputs import set_aside
-from hetertrain_cloud.control.broker.access import AGGREGATOR, CONTROL
-from hetertrain_cloud.control.broker.acl import cloud_acl
-from hetertrain_cloud.control.broker.dynamic_security import initial_configuration
+from hetertrain.wire.signing import CLOUD_SIGNER, CONTROL_SIGNER
 from hetertrain_cloud.control.db.problems import time_text
 
 KEY_FILE = "authority.key"
@@ -53,7 +43,6 @@ CELL_UNIT = "cell"
 """The organizational unit of the broker of a data centre's cell."""
 OWN_LIFETIME, OWN_RENEWAL = timedelta(days=90), timedelta(days=30)
 """How long the cloud's own certificates are valid, and what is left of it when they are renewed."""
-DYNSEC_FILE = "dynamic-security.json"
 E = TypeVar("E", bound=x509.ExtensionType)
 
 
@@ -347,7 +336,7 @@ def _general_name(host: str) -> x509.GeneralName:
 
 def write_own(authority: Authority, directory: Path, now: datetime) -> None:
     """Make the certificates of control plane and aggregators, where they are missing or old."""
-    for user in (CONTROL, AGGREGATOR):
+    for user in (CONTROL_SIGNER, CLOUD_SIGNER):
         path = directory / f"{user}.crt"
         if _is_due(path, authority, now):
             key = load_or_make_key(directory / f"{user}.key").public_key()
@@ -367,75 +356,24 @@ def write_server(
     return True
 
 
-def write_broker_files(
-    authority: Authority, directory: Path, hosts: tuple[str, ...], now: datetime
-) -> list[str]:
-    """Write what Mosquitto needs beside its configuration; return what was written.
-
-    The plugin owns its dynamic security file, so an existing one is kept. One that a crash damaged
-    is set aside, and the control plane restores all access rights. A first ACL file admits only
-    the cloud's parts, until ``hetertrain broker renew`` replaces it.
-    """
-    written = []
-    directory.mkdir(parents=True, exist_ok=True)
-    trusted = directory / "authority.crt"
-    before = _read(trusted)
-    is_ours = before is not None and (
-        authority.has_issued(before) or trusted.read_bytes() == authority.pem.encode()
-    )
-    if not is_ours or trusted.read_bytes().count(b"BEGIN") > authority.pem.count("BEGIN"):
-        set_aside(directory, [trusted.name, "broker.crt"])  # Another authority's, or a bundle.
-    if rewrite(trusted, authority.pem):
-        written.append(trusted.name)
-    if write_server(authority, directory, "broker", hosts, now):
-        written += ["broker.crt", "broker.key"]
-    rules = directory / DYNSEC_FILE
-    if not _is_whole(rules):
-        set_aside(directory, [rules.name])
-        write_private(rules, initial_configuration().encode())
-        written.append(rules.name)
-    return written + _write_first_acl(authority, directory, now)
-
-
-def _write_first_acl(authority: Authority, directory: Path, now: datetime) -> list[str]:
-    written = [SESSIONS_FILE] * write_sessions_file(directory)
-    revocations = directory / REVOCATIONS_FILE
-    if not (revocations.exists() and authority.is_current_list(revocations.read_bytes(), now)):
-        # With any other list, nobody could connect. The rights beside it are as outdated.
-        set_aside(directory, [REVOCATIONS_FILE, ACL_FILE])
-        rewrite(revocations, authority.revocations([], now))
-        written.append(REVOCATIONS_FILE)
-    if not (directory / ACL_FILE).exists():
-        rewrite(directory / ACL_FILE, cloud_acl(None))
-        written.append(ACL_FILE)
-    return written
-
-
 def expires_at(path: Path) -> datetime | None:
     """Return when the certificate in a file expires; None where there is none."""
-    certificate = _read(path)
+    certificate = certificate_in(path)
     return None if certificate is None else certificate.not_valid_after_utc
 
 
-def _is_whole(path: Path) -> bool:
-    try:
-        rules = json.loads(path.read_bytes())
-        return any(client["username"] == CONTROL for client in rules["clients"])
-    except (OSError, ValueError, KeyError, TypeError):
-        return False
-
-
 def _is_due(path: Path, authority: Authority, now: datetime) -> bool:
-    certificate = _read(path)
+    certificate = certificate_in(path)
     return certificate is None or authority.is_due(certificate, now)
 
 
 def _hosts(path: Path) -> set[str]:
-    certificate = _read(path)
+    certificate = certificate_in(path)
     return set() if certificate is None else normal_hosts(hosts_of(certificate))
 
 
-def _read(path: Path) -> x509.Certificate | None:
+def certificate_in(path: Path) -> x509.Certificate | None:
+    """Return the certificate in a file, or None if the file is missing or damaged."""
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except (OSError, ValueError):

@@ -20,20 +20,21 @@ from hetertrain.privacy.records import explain
 from hetertrain.privacy.statistics import Column
 from hetertrain.storage.files import sha256_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
+from hetertrain_cloud.control.db.question_tables import Question
+from hetertrain_cloud.control.db.shared_tables import Placement
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota.packing import store_file
-from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions import rules
-from hetertrain_cloud.control.questions.tables import Question
-from hetertrain_cloud.control.shared.tables import Placement
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import model_file
 from hetertrain_cloud.control.training.parameters import headline_of
 from hetertrain_cloud.control.training.private_jobs import privacy_of
+from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_cloud.schemas.fields import Word
 from hetertrain_cloud.schemas.job_specification import Bounds
 from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_cloud.store.code_record import code_at
+from hetertrain_cloud.store.file_store import store_file
 from hetertrain_cloud.text.question_text import UNFINISHED
 
 HOURS = 72.0
@@ -77,19 +78,19 @@ class NewEvaluation(rules.Asking):
 class Subject:
     """A private job, and its evaluations so far, oldest first."""
 
-    plane: ControlPlane
+    stores: Stores
     job: Job
     privacy: PrivacyOptions
     questions: list[Question]
 
     @classmethod
-    def of(cls, plane: ControlPlane, job: Job) -> Subject | None:
+    def of(cls, stores: Stores, job: Job) -> Subject | None:
         """Read them; None: the job is plain."""
         if (privacy := privacy_of(job)) is None:
             return None
         query = select(Question).where(Question.job == job.name).order_by(Question.created_at)
-        with plane.database.read() as transaction:
-            return cls(plane, job, privacy, list(transaction.scalars(query)))
+        with stores.database.read() as transaction:
+            return cls(stores, job, privacy, list(transaction.scalars(query)))
 
     @property
     def is_due(self) -> bool:
@@ -102,7 +103,7 @@ class Subject:
         """Return the metric that job or task declare, or that the cloud's data has fixed."""
         specification = self.job.specification
         name, direction = map(specification.get, ("headline_metric", "headline_direction"))
-        known = self.plane.history(self.job.name).headline()
+        known = self.stores.history(self.job.name).headline()
         declared: tuple[str | None, str | None]
         if known is not None and name in (None, known.name):
             declared = known.name, known.direction
@@ -115,7 +116,7 @@ class Subject:
         return None if name is None else guessed(name, direction)
 
     def _packaged_headline(self) -> tuple[str | None, str | None]:
-        file = self.plane.files.fetch(self.job.specification["initial_model"])
+        file = self.stores.files.fetch(self.job.specification["initial_model"])
         with suppress(SafetensorError, OSError, LookupError, TypeError, ValueError):
             if file is not None:
                 name, direction = json.loads(metadata_of(file)[HEADLINE_KEY])
@@ -160,25 +161,25 @@ class Subject:
             raise conflict("no_reserve", f"the reserve of {name} is for its last version: {advice}")
         return self.privacy.evaluation_epsilon
 
-    def draft(self, version: int, wanted: NewEvaluation) -> rules.Draft:
+    def draft(self, version: int, wanted: NewEvaluation, key_holders: KeyHolders) -> rules.Draft:
         """Work out whom an evaluation would reach, and with how much noise.
 
         Raises:
             ProblemError: 404, the model is not kept; 409 or 422, it cannot be asked.
         """
-        plane, specification = self.plane, self.job.specification
+        stores, specification = self.stores, self.job.specification
         if specification["task"] is None:
             raise conflict("no_task", f"{self.job.name} has no task that vehicles could run")
-        if (row := plane.history(self.job.name).row(version)) is None:
+        if (row := stores.history(self.job.name).row(version)) is None:
             raise not_found("version", version)
         metric = self.metric(wanted.metric, wanted.bounds)
         epsilon = wanted.epsilon or self.reserve()
-        file = model_file(plane.models(self.job.name), version)
+        file = model_file(stores.models(self.job.name), version)
         definition = Evaluation(
             job=self.job.name,
             version=version,
             model=sha256_of(file),
-            task=self.job.task_of(code_at(plane.history(self.job.name), version).code.number),
+            task=self.job.task_of(code_at(stores.history(self.job.name), version).code.number),
             package=row["package"] or "",
             needs=(*specification.get("needs", ()), PRIVATE_NEED),
             metric=metric,
@@ -197,9 +198,9 @@ class Subject:
         cost = rules.Cost(
             epsilon, self.privacy.delta, self.privacy.key_holder, self.privacy.batch_min
         )
-        with plane.database.read() as transaction:
+        with stores.database.read() as transaction:
             drafted = rules.draft_any(
-                transaction, asking, definition, cost, plane.key_holders, self.job.excluded or ()
+                transaction, asking, definition, cost, key_holders, self.job.excluded or ()
             )
         question = drafted.question
         question.job, question.model_digest = self.job.name, metadata_of(file)["digest"]
@@ -207,21 +208,25 @@ class Subject:
         question.is_reserved = wanted.epsilon is None and is_last
         return drafted
 
-    def ask(self, version: int, wanted: NewEvaluation, actor: str) -> Question:
+    def ask(
+        self, version: int, wanted: NewEvaluation, key_holders: KeyHolders, actor: str
+    ) -> Question:
         """Store an evaluation, and offer its model to vehicles. The model is kept from then on.
 
         Raises:
             ProblemError: as ``draft`` and ``rules.create``.
         """
-        plane = self.plane
-        drafted = self.draft(version, wanted)  # Refuse before anything is kept.
+        stores = self.stores
+        drafted = self.draft(version, wanted, key_holders)  # Refuse before anything is kept.
         # A reserve has no other use.
         if drafted.is_swamped and not (wanted.allow_swamped or drafted.question.is_reserved):
             advice = "raise epsilon, ask more vehicles, or set allow_swamped"
             raise conflict("result_swamped", f"noise would swamp the whole result: {advice}")
-        store_file(model_file(plane.models(self.job.name), version, is_promoted=True), plane.files)
-        drafted = self.draft(version, wanted)
-        with plane.change(actor) as change:
+        store_file(
+            model_file(stores.models(self.job.name), version, is_promoted=True), stores.files
+        )
+        drafted = self.draft(version, wanted, key_holders)
+        with stores.change(actor) as change:
             if change.find(Job, self.job.name).created_at != self.job.created_at:  # Locks it.
                 raise not_found("job", self.job.name)
             reserved = select(Question.name).where(Question.job == self.job.name)
@@ -236,12 +241,12 @@ class Subject:
         """
         if self.job.state != "completed":
             return None
-        if self.plane.objects is not None:
-            with self.plane.database.read() as transaction:
+        if self.stores.objects is not None:
+            with self.stores.database.read() as transaction:
                 placement = transaction.get(Placement, self.job.name)
             if placement is not None and not placement.is_published:
                 return None
-        return self.plane.history(self.job.name).newest() or None
+        return self.stores.history(self.job.name).newest() or None
 
 
 def guessed(name: str, direction: str | None = None) -> Headline:

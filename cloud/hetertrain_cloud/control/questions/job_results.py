@@ -17,11 +17,12 @@ from hetertrain.privacy.estimates import MetricFigures, expected_metric
 from hetertrain.privacy.evaluation import CLIP
 from hetertrain.privacy.plan import Terms
 from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.db.question_tables import Question
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subject, guessed
-from hetertrain_cloud.control.questions.tables import Question
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import best
+from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import ALL, JobHistory
@@ -42,9 +43,9 @@ class PrivateRecord(Record):
 class JobResults(JobHistory):
     """Reads as ``JobHistory`` does. Where the cloud's own data has given metrics, those decide."""
 
-    def __init__(self, plane: ControlPlane, job: Job) -> None:
-        self._plane, self._job, self._history = plane, job, plane.history(job.name)
-        self.subject = Subject.of(plane, job)
+    def __init__(self, stores: Stores, job: Job) -> None:
+        self._stores, self._job, self._history = stores, job, stores.history(job.name)
+        self.subject = Subject.of(stores, job)
         self.questions = [] if self.subject is None else self.subject.questions
         labels = job.specification["eligible_labels"].items()
         self._whole = [each for each in self.questions if each.labels.items() <= labels]
@@ -124,7 +125,7 @@ class JobResults(JobHistory):
         older one is better beyond both intervals: else the noise would choose.
         """
         if not self._decides or (headline := self.headline()) is None:
-            return best(self._plane.models(self._job.name))
+            return best(self._stores.models(self._job.name))
         first = code_at(self._history).first_version  # Other code has other metrics.
         scores = {
             version: sorted(map(headline.score, (found.mean.low, found.mean.high)))
@@ -169,7 +170,7 @@ class JobResults(JobHistory):
                 )
         return found
 
-    def awaited(self) -> str:
+    def awaited(self, key_holders: KeyHolders) -> str:
         """Say which evaluation a release without a version must wait for; empty: none."""
         if self.subject is None or self._history.metrics(1):
             return ""
@@ -182,15 +183,17 @@ class JobResults(JobHistory):
             )
         is_next = self.subject.is_due and self._job.state == "completed" and self.newest()
         return (
-            "the last version is about to be evaluated" if is_next and not self._obstacle() else ""
+            "the last version is about to be evaluated"
+            if is_next and not self._obstacle(key_holders)
+            else ""
         )
 
-    def warnings(self) -> list[str]:
+    def warnings(self, key_holders: KeyHolders) -> list[str]:
         """Say why the job may end without a metric, or what qualifies its newest one."""
         subject, found = self.subject, []
         if subject is None:
             return []
-        if subject.is_due and (obstacle := self._obstacle()):
+        if subject.is_due and (obstacle := self._obstacle(key_holders)):
             found.append(f"the vehicles will not evaluate its last version, because {obstacle}")
         elif subject.is_due and not self.newest() and self._expects_swamped(subject):
             found.append(
@@ -208,13 +211,13 @@ class JobResults(JobHistory):
             found += [f"{about}: {note}" for note in notes]
         return found
 
-    def _obstacle(self) -> str:
+    def _obstacle(self, key_holders: KeyHolders) -> str:
         """Say why the automatic evaluation cannot be asked; empty: nothing is known against it."""
         assert self.subject is not None, "the job is private"
         try:
             self.subject.metric()
             if version := self.subject.last_version():
-                self.subject.draft(version, NewEvaluation())
+                self.subject.draft(version, NewEvaluation(), key_holders)
         except ProblemError as error:
             change = f" to hetertrain job change {self._job.name}"
             return error.detail + change * (error.problem == "bounds_unknown")

@@ -12,11 +12,12 @@ from sqlalchemy import select
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.db.question_tables import Question
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subject
 from hetertrain_cloud.control.questions.opening import ACTOR
-from hetertrain_cloud.control.questions.tables import Question
+from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.key_holders import KeyHolders
 
 RETRY = timedelta(seconds=60)
 
@@ -24,8 +25,9 @@ RETRY = timedelta(seconds=60)
 class LastVersions:
     """Of one leader's term; one thread owns it."""
 
-    def __init__(self, plane: ControlPlane) -> None:
-        self._plane, self._log = plane, get_logger(part="control")
+    def __init__(self, stores: Stores, key_holders: KeyHolders) -> None:
+        self._stores, self._key_holders = stores, key_holders
+        self._log = get_logger(part="control")
         self._failed: dict[str, tuple[int, datetime, str]] = {}
         """By job: its revision, and when and why it could not be evaluated."""
 
@@ -35,14 +37,14 @@ class LastVersions:
             Question.is_reserved.is_(True), Question.job.is_not(None)
         )
         query = select(Job).where(Job.state == "completed", Job.name.not_in(asked))
-        with self._plane.database.read() as transaction:
+        with self._stores.database.read() as transaction:
             found = transaction.scalars(query)
             jobs = [
                 j for j in found if (j.specification.get("privacy") or {}).get("evaluation_share")
             ]
         self._failed = {j.name: self._failed[j.name] for j in jobs if j.name in self._failed}
         for job in jobs:
-            now = self._plane.now()
+            now = self._stores.now()
             revision, at, before = self._failed.get(job.name, (None, now, ""))
             if revision == job.revision and abs(now - at) < RETRY:
                 continue
@@ -54,6 +56,6 @@ class LastVersions:
                     self._log.warning("evaluation_not_asked", job=job.name, error=str(error))
 
     def _evaluate(self, job: Job) -> None:
-        subject = Subject.of(self._plane, job)
+        subject = Subject.of(self._stores, job)
         if subject is not None and subject.is_due and (version := subject.last_version()):
-            subject.ask(version, NewEvaluation(), ACTOR)
+            subject.ask(version, NewEvaluation(), self._key_holders, ACTOR)

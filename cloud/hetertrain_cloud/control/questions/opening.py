@@ -21,9 +21,10 @@ from hetertrain.privacy.reports import REASONS, Report
 from hetertrain.text import printable
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import many
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.db.question_tables import Addressee, Question
 from hetertrain_cloud.control.questions import rules
-from hetertrain_cloud.control.questions.tables import Addressee, Question
+from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.text.question_text import UNFINISHED
 
 ACTOR = "control plane"
@@ -35,8 +36,9 @@ GIVE_UP = timedelta(days=7)
 class Opener:
     """Of one leader's term; one thread owns it."""
 
-    def __init__(self, plane: ControlPlane) -> None:
-        self._plane, self._log = plane, get_logger(part="control")
+    def __init__(self, stores: Stores, key_holders: KeyHolders) -> None:
+        self._stores, self._key_holders = stores, key_holders
+        self._log = get_logger(part="control")
         self._failed_at: dict[str, datetime] = {}
         """By key holder."""
         self.confirmed: set[str] = set()
@@ -45,11 +47,11 @@ class Opener:
 
     def tick(self) -> None:
         """Take the next step of each question that has one."""
-        with self._plane.database.read() as transaction:
+        with self._stores.database.read() as transaction:
             questions = list(transaction.scalars(select(Question).where(Question.has_key)))
         self.confirmed &= {question.instance for question in questions}
         for question in questions:
-            now, failed_at = self._plane.now(), self._failed_at.get(question.key_holder)
+            now, failed_at = self._stores.now(), self._failed_at.get(question.key_holder)
             is_collecting = question.state == "open" and question.instance in self.confirmed
             if is_collecting or _is_over(question, now):
                 self._close_if_due(question)
@@ -57,9 +59,9 @@ class Opener:
                 self._step(question)
 
     def _close_if_due(self, seen: Question) -> None:
-        if not _is_over(seen, self._plane.now()):
+        if not _is_over(seen, self._stores.now()):
             return
-        with self._plane.change(ACTOR) as change:
+        with self._stores.change(ACTOR) as change:
             if (question := _unchanged(change, seen)) is None:
                 return
             if question.state == "planning":
@@ -79,17 +81,17 @@ class Opener:
     def _step(self, question: Question) -> None:
         steps = {"planning": self._plan, "open": self._confirm, "closing": self._open}
         try:
-            holder = self._plane.key_holders.reach(question.key_holder).port
+            holder = self._key_holders.reach(question.key_holder).port
             steps.get(question.state, self._end)(question, holder)
         except (KeyHolderError, StoreError, SettingsError) as error:
-            self._failed_at[question.key_holder] = self._plane.now()
+            self._failed_at[question.key_holder] = self._stores.now()
             self._log.warning("key_holder_failed", question=question.name, error=str(error))
             self._note(question, str(error), is_final=False)
         except PrivacyError as error:
             self._note(question, f"the key holder refuses: {error.detail}", is_final=True)
 
     def _note(self, seen: Question, problem: str, *, is_final: bool) -> None:
-        with self._plane.change(ACTOR) as change:
+        with self._stores.change(ACTOR) as change:
             if (question := _unchanged(change, seen)) is None:
                 return
             if question.state not in UNFINISHED:
@@ -101,7 +103,7 @@ class Opener:
 
     def _plan(self, seen: Question, holder: KeyHolderPort) -> None:
         plan = holder.make_plan(Terms.decode(seen.terms))
-        with self._plane.change(ACTOR) as change:
+        with self._stores.change(ACTOR) as change:
             if (question := _unchanged(change, seen)) is not None:
                 question.plan = plan.encoded
                 rules.move(change, question, "open", "question_opened")
@@ -120,10 +122,10 @@ class Opener:
     def _open(self, seen: Question, holder: KeyHolderPort) -> None:
         assert seen.plan is not None, "it was open"
         stored = select(Addressee.report).where(Addressee.question == seen.name)
-        with self._plane.database.read() as transaction:
+        with self._stores.database.read() as transaction:
             reports = [Report.decode(each) for each in transaction.scalars(stored) if each]
         opened = open_batch(holder, read_plan(seen.plan), reports)
-        with self._plane.change(ACTOR) as change:
+        with self._stores.change(ACTOR) as change:
             if (question := _unchanged(change, seen)) is not None:
                 _conclude(change, question, opened)
 
@@ -131,7 +133,7 @@ class Opener:
         # A plan may have been signed although it was never stored.
         plan = read_plan(seen.plan) if seen.plan else holder.make_plan(Terms.decode(seen.terms))
         holder.end(plan)
-        with self._plane.change(ACTOR) as change:
+        with self._stores.change(ACTOR) as change:
             if (question := _unchanged(change, seen)) is not None:
                 question.has_key = False
 

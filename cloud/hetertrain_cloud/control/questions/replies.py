@@ -15,9 +15,9 @@ from hetertrain.privacy.reports import Report
 from hetertrain.text import printable
 from hetertrain.wire.questions import Reply
 from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.question_tables import Addressee, Question
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.questions.rules import note_refusal
-from hetertrain_cloud.control.questions.tables import Addressee, Question
 
 REASON_CHARACTERS_MAX = 200
 _UNKNOWN_FIELD = re.compile(r"Definition: \w+: Extra inputs are not permitted")

@@ -35,8 +35,8 @@ from hetertrain.privacy.statistics import (
 )
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
+from hetertrain_cloud.control.db.question_tables import Addressee, Question
 from hetertrain_cloud.control.db.tables import AuditHead, Node
-from hetertrain_cloud.control.questions.tables import Addressee, Question
 from hetertrain_cloud.key_holders import KeyHolders, NamedKeyHolder
 from hetertrain_cloud.schemas.fields import Body, Labels, Name
 from hetertrain_cloud.text.question_text import UNFINISHED

@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import text
 
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.shared.tables import HISTORY, columns_of
+from hetertrain_cloud.control.db.shared_tables import HISTORY, columns_of
 from hetertrain_cloud.store.history import JobHistory, decoded
 
 _SOURCES = {

@@ -33,9 +33,9 @@ from hetertrain.storage.database import store_errors
 from hetertrain.storage.files import sha256_of, sync
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import not_found
+from hetertrain_cloud.control.db.shared_tables import SharedStore, StoredName, StoredObject, upsert
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.shared.cache import FILES, MODELS, Cache
-from hetertrain_cloud.control.shared.tables import SharedStore, StoredName, StoredObject, upsert
 from hetertrain_cloud.store.bucket import BLOCK_BYTES, Bucket
 from hetertrain_cloud.store.file_store import draft_beside
 

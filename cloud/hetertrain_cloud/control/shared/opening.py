@@ -10,11 +10,11 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.errors import SettingsError
 from hetertrain.identity.security import utc_now
 from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.shared_tables import SharedStore, upsert
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.shared.cache import Cache
 from hetertrain_cloud.control.shared.objects import Objects
-from hetertrain_cloud.control.shared.tables import SharedStore, upsert
 from hetertrain_cloud.store.bucket import S3Bucket
 
 

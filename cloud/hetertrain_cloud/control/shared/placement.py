@@ -22,8 +22,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import conflict
-from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.shared.tables import (
+from hetertrain_cloud.control.db.shared_tables import (
     HISTORY,
     Placement,
     RetiredFolder,
@@ -32,6 +31,7 @@ from hetertrain_cloud.control.shared.tables import (
     Supervisor,
     upsert,
 )
+from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.store.checkpoints import versions_in
 
 SILENT = timedelta(seconds=20)

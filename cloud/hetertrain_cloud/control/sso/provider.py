@@ -22,7 +22,7 @@ from hetertrain.identity.control import is_secure_url
 from hetertrain.text import printable
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.sso.identity import Grant, Identity
-from hetertrain_cloud.control.sso.settings import DISCOVERY_PATH, SsoSettings
+from hetertrain_cloud.control.sso_settings import DISCOVERY_PATH, SsoSettings
 
 TIMEOUT_SECONDS = 10.0
 CLOCK_SKEW_SECONDS = 60

@@ -9,6 +9,7 @@ sees a refresh token twice revokes it.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
@@ -20,10 +21,10 @@ from hetertrain.errors import HetertrainError
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Session, Token, User
-from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.sso import accounts
 from hetertrain_cloud.control.sso.identity import GRANT_PURPOSE, Grant
 from hetertrain_cloud.control.sso.relying_party import RelyingParty
+from hetertrain_cloud.control.stores import Stores
 
 if TYPE_CHECKING:
     from hetertrain_cloud.control.sso.provider import Provider
@@ -36,30 +37,30 @@ GRANT_LIFETIME = timedelta(days=30)
 POLL_SECONDS = 5.0
 
 
-def run(plane: ControlPlane) -> None:
+def run(stores: Stores, party: RelyingParty | None, stopping: threading.Event) -> None:
     """Recheck users until the control plane stops. Without single sign-on, return at once."""
-    while plane.sso is not None and not plane.stopping.is_set():
+    while party is not None and not stopping.is_set():
         try:
-            Round(plane, plane.sso).run()
+            Round(stores, party, stopping).run()
         except Exception as error:  # The thread must survive an outage of the database.
             get_logger(part="control").error("sso_rechecks_failed", error=type(error).__name__)
-        plane.stopping.wait(POLL_SECONDS)
+        stopping.wait(POLL_SECONDS)
 
 
 class Round:
     """One pass over the users who are due for a recheck."""
 
-    def __init__(self, plane: ControlPlane, party: RelyingParty) -> None:
-        self._plane, self._party = plane, party
+    def __init__(self, stores: Stores, party: RelyingParty, stopping: threading.Event) -> None:
+        self._stores, self._party, self._stopping = stores, party, stopping
         self._provider: Provider | None = None
 
     def run(self) -> None:
         """Recheck each user who is due, beginning with the oldest confirmation."""
-        with self._plane.database.read() as transaction:
-            due = select(User.name).where(self._is_due(self._plane.now()))
+        with self._stores.database.read() as transaction:
+            due = select(User.name).where(self._is_due(self._stores.now()))
             names = transaction.scalars(due.order_by(User.confirmed_at)).all()
         for name in names:
-            if self._plane.stopping.is_set():
+            if self._stopping.is_set():
                 return
             if (claimed := self._claim(name)) is not None:
                 self._recheck(name, *claimed)
@@ -75,7 +76,7 @@ class Round:
 
     def _claim(self, name: str) -> tuple[Grant, str] | None:
         """Return a user's grant and its ciphertext, or None if there is nothing to recheck."""
-        with self._plane.change(accounts.ACTOR) as change:
+        with self._stores.change(accounts.ACTOR) as change:
             due = select(User).where(User.name == name, self._is_due(change.now))
             if (user := change.transaction.scalar(due.with_for_update())) is None:
                 return None
@@ -97,7 +98,7 @@ class Round:
                 if user is not None:
                     stored = user.sso_grant = self._party.encrypt(GRANT_PURPOSE, rotated)
 
-        asked_at, identity, failure = self._plane.now(), None, None
+        asked_at, identity, failure = self._stores.now(), None, None
         try:
             self._provider = self._provider or self._party.connect()
             identity = self._provider.refresh(grant, store)
@@ -118,7 +119,7 @@ class Round:
     @contextmanager
     def _holder(self, name: str, stored: str) -> Iterator[tuple[Change, User | None]]:
         """Lock a grant's user. The user is None if a later sign-in has replaced the grant."""
-        with self._plane.change(accounts.ACTOR) as change:
+        with self._stores.change(accounts.ACTOR) as change:
             user = change.find(User, name)
             yield change, user if user.sso_grant == stored else None
 

@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from hetertrain.config import read_text
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain_cloud.control.pki.authority import Authority
-from hetertrain_cloud.control.sso.settings import SsoSettings
+from hetertrain_cloud.control.sso_settings import SsoSettings
 
 if TYPE_CHECKING:
     from hetertrain_cloud.control.sso.provider import Provider

@@ -20,7 +20,7 @@ from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import ForgottenNode, Job, Node
 from hetertrain_cloud.control.nodes.enrolment import CERTIFICATE_LIFETIME
 from hetertrain_cloud.control.nodes.share import STORED, Share
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import kept
 from hetertrain_cloud.store.code_record import model_start
 from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, read_suspects
@@ -75,18 +75,18 @@ def _store(
             job.excluded, job.included, job.changed_at = excluded, sorted(included), change.now
 
 
-def sound_version(plane: ControlPlane, job: str, node: str) -> int | None:
+def sound_version(stores: Stores, job: str, node: str) -> int | None:
     """Return the newest kept version that a vehicle has not harmed: from before it began to differ,
     if it was seen to agree once, else from before its first update. Only the job's present model
     counts. None: no version of it has the vehicle's work, or none from before is kept.
     """
-    history = plane.history(job)
+    history = stores.history(job)
     start = model_start(history)
     if (first := history.first_contribution(node, start)) is None:
         return None
     suspect = read_suspects(history.notes([SUSPECTS_NOTE]).get(SUSPECTS_NOTE)).get(node)
     last = max(first - 1, (suspect and suspect.sound_version) or 0)
-    return max((each for each in kept(plane.models(job)) if start <= each <= last), default=None)
+    return max((each for each in kept(stores.models(job)) if start <= each <= last), default=None)
 
 
 def exclusions_of(transaction: Transaction, job: Job) -> Exclusions:

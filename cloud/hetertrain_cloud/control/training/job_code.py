@@ -18,9 +18,9 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, HetertrainError, SettingsError, StoreError, TaskError
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota.stored_package import StoredPackage
-from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.shared.placement import is_to_run
+from hetertrain_cloud.control.stored_package import StoredPackage
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import best, kept, model_file
 from hetertrain_cloud.control.training.parameters import (
     installed_layout,
@@ -38,12 +38,12 @@ NEW_MODEL = (
 BOUND = "A private job's plan is bound to its model: create another job"
 
 
-def has_begun(plane: ControlPlane, job: Job) -> bool:
+def has_begun(stores: Stores, job: Job) -> bool:
     """Tell whether a job may have versions."""
-    return is_to_run(job) or plane.history(job.name).newest() is not None
+    return is_to_run(job) or stores.history(job.name).newest() is not None
 
 
-def check_metrics(plane: ControlPlane, job: Job, wanted: JobSpecification) -> None:
+def check_metrics(stores: Stores, job: Job, wanted: JobSpecification) -> None:
     """Refuse a change after which the aggregator would lack the metrics that an option needs.
 
     Raises:
@@ -51,12 +51,12 @@ def check_metrics(plane: ControlPlane, job: Job, wanted: JobSpecification) -> No
     """
     name, before = wanted.lacks_metrics(), JobSpecification(**job.specification)
     is_changed = name != before.lacks_metrics() or wanted.package != before.package
-    if name and is_changed and not _builds_task(plane, wanted):
+    if name and is_changed and not _builds_task(stores, wanted):
         text = f"{name} needs metrics, and the cloud does not run this task: set evaluate_on_nodes"
         raise ProblemError(422, "metrics_missing", text)
 
 
-def check_budget(plane: ControlPlane, wanted: JobSpecification) -> None:
+def check_budget(stores: Stores, wanted: JobSpecification) -> None:
     """Refuse a ``megabytes_per_month`` that does not pay for the first model and one turn.
 
     Raises:
@@ -64,26 +64,26 @@ def check_budget(plane: ControlPlane, wanted: JobSpecification) -> None:
     """
     if wanted.megabytes_per_month is not None:
         try:
-            wanted.budget(layout_of(plane, wanted).size)
+            wanted.budget(layout_of(stores, wanted).size)
         except SettingsError as error:
             raise ProblemError(422, "budget_too_small", str(error)) from error
 
 
-def check_change(plane: ControlPlane, job: Job, wanted: JobSpecification) -> None:
+def check_change(stores: Stores, job: Job, wanted: JobSpecification) -> None:
     """Refuse code with which a job could not go on. An installed task is built, in seconds.
 
     Raises:
         ProblemError: 409, naming the tensor that does not fit; 422, there is no such model.
     """
-    before, new = JobSpecification(**job.specification), layout_of(plane, wanted)
+    before, new = JobSpecification(**job.specification), layout_of(stores, wanted)
     if wanted.package is not None and _must_build(before, wanted):
-        _check_package(plane, wanted, new)
-    if not has_begun(plane, job) or wanted.generation > before.generation:
+        _check_package(stores, wanted, new)
+    if not has_begun(stores, job) or wanted.generation > before.generation:
         return
     if (wanted.task, wanted.package) == (before.task, before.package) and not wanted.package:
         raise conflict("task_fixed", f"another initial model would have no effect. {NEW_MODEL}")
     try:
-        old = layout_of(plane, before)
+        old = layout_of(stores, before)
     except ProblemError:
         if wanted.privacy is not None:
             raise
@@ -95,14 +95,14 @@ def check_change(plane: ControlPlane, job: Job, wanted: JobSpecification) -> Non
         raise conflict("model_unfit", f"the job's model does not fit: {why}. {NEW_MODEL}")
 
 
-def check_initial_model(plane: ControlPlane, wanted: JobSpecification) -> None:
+def check_initial_model(stores: Stores, wanted: JobSpecification) -> None:
     """Refuse a new job whose package, with its parameters, does not build its initial model.
 
     Raises:
         ProblemError: 422, naming the tensor that does not fit.
     """
     if wanted.package is not None:
-        _check_package(plane, wanted, layout_of(plane, wanted), "create")
+        _check_package(stores, wanted, layout_of(stores, wanted), "create")
 
 
 def _must_build(before: JobSpecification, wanted: JobSpecification) -> bool:
@@ -112,15 +112,15 @@ def _must_build(before: JobSpecification, wanted: JobSpecification) -> bool:
 
 
 def _check_package(
-    plane: ControlPlane, job: JobSpecification, initial: ParameterLayout, verb: str = "change"
+    stores: Stores, job: JobSpecification, initial: ParameterLayout, verb: str = "change"
 ) -> None:
     """Raise a ``ProblemError`` (422) unless a package builds the ``initial`` layout."""
     if job.task is None:
         raise ProblemError(422, "task_invalid", "a package needs the name of its task")
-    file = _file(plane, job.package)
+    file = _file(stores, job.package)
     try:
         built = packaged_layout(
-            job.task, StoredPackage(file, plane.allow_older_landlock), job.parameters
+            job.task, StoredPackage(file, stores.allow_older_landlock), job.parameters
         )
     except (FrameError, TaskError) as error:
         raise ProblemError(422, "task_invalid", str(error)) from error
@@ -142,37 +142,36 @@ def misfit(old: ParameterLayout, new: ParameterLayout) -> str:
     return ""
 
 
-def layout_of(plane: ControlPlane, job: JobSpecification) -> ParameterLayout:
+def layout_of(stores: Stores, job: JobSpecification) -> ParameterLayout:
     """Return the layout that a job's aggregator would have.
 
     Raises:
         ProblemError: 422, its initial model cannot be read, or its task cannot be built.
     """
     try:
-        if job.task is not None and _builds_task(plane, job):
+        if job.task is not None and _builds_task(stores, job):
             return installed_layout(job.task, job.parameters)
-        return load_initial(_file(plane, job.initial_model))[1]
+        return load_initial(_file(stores, job.initial_model))[1]
     except StoreError:
         raise
     except HetertrainError as error:
         raise ProblemError(422, "task_invalid", str(error)) from error
 
 
-def _builds_task(plane: ControlPlane, job: JobSpecification) -> bool:
-    return runs_task(job, None if job.initial_model is None else _file(plane, job.initial_model))
+def _builds_task(stores: Stores, job: JobSpecification) -> bool:
+    return runs_task(job, None if job.initial_model is None else _file(stores, job.initial_model))
 
 
-def _file(plane: ControlPlane, name: str | None) -> Path:
-    """A file that is absent is reported by whoever reads it."""
+def _file(stores: Stores, name: str | None) -> Path:
     assert name is not None, "the specification names it"
-    return plane.files.fetch(name) or plane.files_directory / name
+    return stores.file(name)
 
 
-def keep_trained(plane: ControlPlane, name: str) -> int | None:
+def keep_trained(stores: Stores, name: str) -> int | None:
     """Keep the model of a job's best version for good, else of its newest one that is kept; return
     that version. It stays within reach, with its own code, if the change turns out badly.
     """
-    models = plane.models(name)
+    models = stores.models(name)
     version = best(models) or max(kept(models), default=0)
     if not version:
         return None
@@ -180,15 +179,15 @@ def keep_trained(plane: ControlPlane, name: str) -> int | None:
     return version
 
 
-def check_rollback(plane: ControlPlane, job: Job, version: int, model: Path) -> None:
+def check_rollback(stores: Stores, job: Job, version: int, model: Path) -> None:
     """Refuse to go back to a ``model`` of earlier code that the present code cannot train.
 
     Raises:
         ProblemError: 409, naming the tensor.
     """
-    if code_at(plane.history(job.name), version).code.number < len(job.earlier_code):
+    if code_at(stores.history(job.name), version).code.number < len(job.earlier_code):
         try:
-            read_fitting(model, layout_of(plane, JobSpecification(**job.specification)))
+            read_fitting(model, layout_of(stores, JobSpecification(**job.specification)))
         except StoreError as error:
             text = f"version {version} does not fit the job's current code: {error}"
             raise conflict("model_unfit", text) from error

@@ -15,9 +15,10 @@ from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.task_bases import is_signal_task
 from hetertrain.ota.task_declaration import Declaration
 from hetertrain.ota.task_process import read_declaration
+from hetertrain_cloud.control.db.declaration import declaration_of
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.training.parameters import is_installed
 from hetertrain_cloud.record_options import RecordOptions
 from hetertrain_cloud.schemas.job_specification import JobSpecification
@@ -95,19 +96,3 @@ def check_record(wanted: JobSpecification, declared: Declaration | None) -> JobS
     except ValueError as error:
         raise ProblemError(422, "record_invalid", f"record: {error}") from error
     return wanted
-
-
-def declaration_of(job: Job) -> Declaration | None:
-    """Return what a job's present code declares with its present parameters."""
-    return Declaration.model_validate(job.declaration) if job.declaration else None
-
-
-def record_of(job: Job) -> RecordOptions | None:
-    """Return what vehicles record for a job, with all keys; None: nothing."""
-    given, declared = job.specification.get("record"), declaration_of(job)
-    if declared is None:
-        return RecordOptions(**given).completed() if given else None
-    try:
-        return RecordOptions(**given or {}).completed(declared.input, declared.default_signals)
-    except ValueError:  # Only logs can have these signals, as the job's creator was told.
-        return None

@@ -19,7 +19,7 @@ from hetertrain.ota.package_outline import Libraries, read_outline
 from hetertrain.wire.inventory import PLAIN_BYTES_MAX, Machine
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Job, Json, Node
-from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.schemas.jobs import REASONS_MAX, LibraryCounts
 
 INVENTORIES_MAX = 256

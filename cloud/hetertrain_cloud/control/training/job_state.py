@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from hetertrain_cloud.control.db.problems import time_text
+from hetertrain_cloud.control.db.shared_tables import Placement, Supervisor
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.fleet import Census
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.shared.placement import SILENT, is_to_run, live_supervisors
-from hetertrain_cloud.control.shared.tables import Placement, Supervisor
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.jobs import why_waiting
 
 START = timedelta(seconds=60)
@@ -34,16 +35,16 @@ class JobState:
     """What a recent forced move has lost."""
 
 
-def job_state(plane: ControlPlane, job: Job, census: Census) -> JobState:
+def job_state(stores: Stores, job: Job, census: Census, live: LiveFleet) -> JobState:
     """Return a job's state; it is ``running`` only while aggregator and supervisor are heard."""
-    now, state, waiting = plane.now(), job.state, why_waiting(job, census, plane.live)
-    if state == "running" and plane.live.status(job.name) is None:
+    now, state, waiting = stores.now(), job.state, why_waiting(job, census, live)
+    if state == "running" and live.status(job.name) is None:
         age = now - job.state_at
-        is_new = age < START and plane.live.silence_of(job.name) > age.total_seconds()
+        is_new = age < START and live.silence_of(job.name) > age.total_seconds()
         state = "starting" if is_new else "silent"
-    if plane.objects is None:
+    if stores.objects is None:
         return JobState(state, waiting)
-    with plane.database.read() as transaction:
+    with stores.database.read() as transaction:
         placement = transaction.get(Placement, job.name)
         if placement is None or not placement.supervisor:
             if is_to_run(job) and not live_supervisors(transaction, now):

@@ -33,13 +33,12 @@ from hetertrain.core.strategies import FEDAVG
 from hetertrain.ota.task_declaration import Declaration
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
-from hetertrain_cloud.control.db.tables import AuditEntry, Job, Node, Participation, number_after
+from hetertrain_cloud.control.db.tables import AuditEntry, Job, Node, number_after
 from hetertrain_cloud.control.nodes.fleet import Census, Counts
 from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
-from hetertrain_cloud.control.questions.rules import detach
-from hetertrain_cloud.control.shared import placement
-from hetertrain_cloud.control.training.job_input import check_record, record_of
+from hetertrain_cloud.control.training.job_input import check_record
 from hetertrain_cloud.control.training.private_jobs import check_unchanged, completed
 from hetertrain_cloud.option_kinds import Applies, names_of
 from hetertrain_cloud.options import PRESET_OPTIONS
@@ -213,34 +212,6 @@ def order(change: Change, name: str, action: Action) -> Job:
     return job
 
 
-def delete(change: Change, name: str, jobs_directory: Path | None) -> None:
-    """Delete a job that does not run, with its versions and models. ``jobs_directory``: where
-    its folder is; None: its supervisor deletes that.
-
-    Raises:
-        ProblemError: 404; 409, it runs, or has not quite stopped.
-    """
-    job = change.find(Job, name)
-    if job.wanted == "running" and job.state != "completed":
-        raise conflict("job_running", f"{name} is running: stop it first")
-    if job.state in ("starting", "running"):
-        raise conflict(
-            "job_running",
-            f"{name} is still stopping: try again in a few seconds; if its supervisor is lost, "
-            "use job move --force",
-        )
-    if job.is_changing_code and not job.code_failure:
-        raise conflict("job_running", f"{name} is changing its code: try again in a few seconds")
-    placement.forget(change.transaction, name)
-    detach(change, name)
-    change.transaction.query(Participation).filter_by(job=name).delete()
-    change.note("job_deleted", job, before=job.audited())
-    change.transaction.delete(job)
-    change.transaction.flush()
-    if jobs_directory is not None:
-        delete_folder(jobs_directory, name)
-
-
 def was_deleted(transaction: Transaction, name: str, created_at: datetime) -> bool:
     """Tell whether an operator has deleted a job. Its absence alone may be another database's."""
     entries = select(AuditEntry.number).filter_by(
@@ -330,7 +301,7 @@ def jobs_of(node: Node, jobs: list[Job]) -> list[str]:
 def precedence(job: Job) -> tuple[bool, bool, bool, float, int]:
     """Return the key that sorts jobs by their claim to vehicles; equal jobs share the fleet.
 
-    Jobs that yield (``control.training.yielding``) follow the other running ones. Jobs that do not
+    Jobs that yield (``control.upkeep.yielding``) follow the other running ones. Jobs that do not
     run come last: without another job, a vehicle waits for their start.
     """
     runs, priority = job.trains, job.specification.get("priority", 0)

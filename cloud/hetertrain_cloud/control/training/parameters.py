@@ -22,7 +22,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, TaskError
 from hetertrain.ota.task_process import INITIAL_MODEL, try_task
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.store.checkpoints import metadata_of
 

@@ -25,7 +25,8 @@ from hetertrain_cloud.control.broker import acl_access
 from hetertrain_cloud.control.broker.access import AGGREGATOR, CONTROL
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC
-from hetertrain_cloud.control.pki.authority import OWN_LIFETIME, write_broker_files
+from hetertrain_cloud.control.broker.first_files import write_broker_files
+from hetertrain_cloud.control.pki.authority import OWN_LIFETIME
 from tests.support.cloud.control import TASK, Bench, code, say
 from tests.support.processes.production import Production, shipped_mosquitto
 from tests.support.servers.mosquitto import Mosquitto

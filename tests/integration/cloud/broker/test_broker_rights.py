@@ -21,7 +21,8 @@ from hetertrain_cloud.control.broker.dynamic_security import (
     DynamicSecurity,
     initial_configuration,
 )
-from hetertrain_cloud.control.pki.authority import DYNSEC_FILE, OWN_LIFETIME, write_broker_files
+from hetertrain_cloud.control.broker.first_files import DYNSEC_FILE, write_broker_files
+from hetertrain_cloud.control.pki.authority import OWN_LIFETIME
 from tests.support.cloud.control import TASK, Bench, code, enrol
 from tests.support.processes.production import shipped_mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until

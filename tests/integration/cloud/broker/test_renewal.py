@@ -14,7 +14,7 @@ from hetertrain.identity.certificate_watch import presented_expiry
 from hetertrain.identity.security import read_key, rewrite, utc_now
 from hetertrain.transport import backoff, mqtt
 from hetertrain.wire import topics
-from hetertrain_cloud.control.pki.authority import write_broker_files
+from hetertrain_cloud.control.broker.first_files import write_broker_files
 from tests.support.processes.production import CONFIGURATION, Production, shipped_mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 

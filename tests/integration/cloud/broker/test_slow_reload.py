@@ -14,7 +14,8 @@ from hetertrain.identity.broker_renewal import reload_broker
 from hetertrain.identity.security import rewrite, utc_now
 from hetertrain.transport import reload
 from hetertrain.transport.mosquitto import Mosquitto
-from hetertrain_cloud.control.pki.authority import Authority, write_broker_files, write_own
+from hetertrain_cloud.control.broker.first_files import write_broker_files
+from hetertrain_cloud.control.pki.authority import Authority, write_own
 from hetertrain_cloud.server.mosquitto import OPTIONS
 from tests.support.paths import ROOT
 from tests.support.processes.production import shipped_mosquitto

@@ -24,7 +24,7 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.cluster.lease import LEASE_SECONDS
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.shared.tables import (
+from hetertrain_cloud.control.db.shared_tables import (
     HISTORY,
     Placement,
     StoredName,

@@ -17,10 +17,10 @@ from hetertrain.errors import SettingsError, StoreError
 from hetertrain_cloud.cluster import handover, member
 from hetertrain_cloud.cluster.lease import LeaseError, take_lease
 from hetertrain_cloud.cluster.publisher import MIRRORED, models_in
+from hetertrain_cloud.control.db.shared_tables import HISTORY, RetiredFolder
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.shared.history import SharedHistory
 from hetertrain_cloud.control.shared.opening import check_store
-from hetertrain_cloud.control.shared.tables import HISTORY, RetiredFolder
 from hetertrain_cloud.store import history
 from hetertrain_cloud.store.history import ALL, JobHistory, add_metrics, add_row
 from tests.support.builders import make_status

@@ -12,7 +12,7 @@ from hetertrain.errors import CredentialError, SettingsError
 from hetertrain.ota.packages import public_bytes
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import facts
-from hetertrain_cloud.control.ota.release_files import export_next
+from hetertrain_cloud.control.upkeep.release_files import export_next
 from hetertrain_cloud.operator.login import AUTHORITY_VARIABLE
 from hetertrain_cloud.operator.publishers import Keys, create_at_login
 from hetertrain_lab.sim.hostile.keys import AUTHORITY, certificate_pem

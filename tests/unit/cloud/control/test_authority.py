@@ -12,7 +12,8 @@ import pytest
 from hetertrain import cli
 from hetertrain.errors import CredentialError, SettingsError
 from hetertrain.identity.security import utc_now
-from hetertrain_cloud.control.pki.authority import Authority, write_broker_files, write_server
+from hetertrain_cloud.control.broker.first_files import write_broker_files
+from hetertrain_cloud.control.pki.authority import Authority, write_server
 
 COMPLETE = ("basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign,cRLSign")
 

@@ -13,7 +13,7 @@ from hetertrain.core.messages import NOT_ELIGIBLE, JobOrder
 from hetertrain.core.node.worker import State
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain_cloud.control.nodes.diagnosis import CHECKS, Case, explain
+from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case, explain
 from tests.support.builders import make_state
 from tests.support.cloud.diagnosis import CHARGING, NOW, TRAINS, case, job, says
 from tests.support.nodes.vehicle import Wire, at_work

@@ -7,10 +7,10 @@ import pytest
 from sqlalchemy import select
 
 from hetertrain.ota.lifecycle import Phase
-from hetertrain_cloud.control.api import releases as api
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Release
+from hetertrain_cloud.schemas import releases as api
 from tests.support.compat.stored import RELEASES, unpacked
 
 

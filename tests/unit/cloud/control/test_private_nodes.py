@@ -7,7 +7,7 @@ import pytest
 from hetertrain.core.messages import NOT_ELIGIBLE, STANDBY
 from hetertrain_cloud.console.screens import node
 from hetertrain_cloud.control.alerts import refusal_alerts
-from hetertrain_cloud.control.nodes.diagnosis import explain
+from hetertrain_cloud.control.findings.diagnosis import explain
 from tests.support.builders import make_state
 from tests.support.cloud.diagnosis import NOW, case, job
 from tests.support.cloud.events import Fleet

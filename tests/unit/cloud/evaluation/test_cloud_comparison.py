@@ -13,7 +13,7 @@ from hetertrain.core.results.evaluation import Result
 from hetertrain.logging import silent_logger
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.driver import JobDriver
-from hetertrain_cloud.control.training.divergence import judge
+from hetertrain_cloud.control.findings.divergence import judge
 from hetertrain_cloud.control.training.models import best
 from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
 from hetertrain_cloud.evaluation.job import EvaluationSetup

@@ -12,7 +12,7 @@ import pytest
 
 from hetertrain.core.results.divergence import Divergence, Point, find_divergence
 from hetertrain.core.results.evaluation import Headline, Result, summarise
-from hetertrain_cloud.control.training.divergence import _point, is_older
+from hetertrain_cloud.control.findings.divergence import _point, is_older
 from hetertrain_cloud.store.evaluation_record import Record
 
 R2, MSE = Headline("r2", "max"), Headline("mse", "min")

@@ -8,7 +8,8 @@ import pytest
 from hetertrain.errors import ControlError
 from hetertrain.identity.broker_renewal import BrokerRenewer
 from hetertrain.identity.security import utc_now
-from hetertrain_cloud.control.pki.authority import Authority, write_broker_files
+from hetertrain_cloud.control.broker.first_files import write_broker_files
+from hetertrain_cloud.control.pki.authority import Authority
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.files import FileChunk, FileRequest
 from hetertrain_cloud.control.alerts import alerts
-from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_edge.relay.cell_files import CellFiles
 from hetertrain_vehicle.ota.assignment import REPAIRS_MAX, Choice
 from tests.support.cloud.control import control_plane

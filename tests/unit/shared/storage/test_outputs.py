@@ -10,7 +10,8 @@ from hetertrain.cli import main
 from hetertrain.errors import SettingsError
 from hetertrain.identity.security import write_private
 from hetertrain.storage.outputs import RECORD_FILE, replacing
-from hetertrain_cloud.control.pki.authority import DYNSEC_FILE, Authority, write_broker_files
+from hetertrain_cloud.control.broker.first_files import DYNSEC_FILE, write_broker_files
+from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.operator.commands import _download
 from hetertrain_lab.page import is_page, write_page
 from hetertrain_lab.trial import deal_rows

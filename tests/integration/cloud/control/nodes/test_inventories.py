@@ -16,7 +16,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.inventory import Inventory
 from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.training.job_libraries import find_libraries, machine_of
 from hetertrain_cloud.server.inventories import Inventories
 from hetertrain_cloud.server.listener import Listener

@@ -6,7 +6,7 @@ import pytest
 
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain_cloud.control.ota.rollouts import Rollouts
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.server import repeats
 from hetertrain_cloud.server.listener import Listener
 from hetertrain_cloud.server.orders import Orders

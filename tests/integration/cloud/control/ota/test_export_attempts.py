@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 
 from hetertrain.errors import TaskError
-from hetertrain_cloud.control.ota import release_files
 from hetertrain_cloud.control.replicas.leadership import Leadership, NotLeaderError
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.upkeep import release_files
 from hetertrain_cloud.server.upkeep import Reconciler
 from tests.support.cloud.releases import PATH, client, create, weights_only  # noqa: F401
 

@@ -17,7 +17,7 @@ from hetertrain_cloud.console.screens.releases import ONE
 from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.db.tables import FieldSample, Job, Node, Release
 from hetertrain_cloud.control.ota import field, releases
-from hetertrain_cloud.control.training.yielding import Yielding
+from hetertrain_cloud.control.upkeep.yielding import Yielding
 from hetertrain_cloud.operator import calls, field_command
 from hetertrain_cloud.operator.commands import COMMANDS
 from hetertrain_cloud.server import exclusions

@@ -8,7 +8,7 @@ import pytest
 from hetertrain.errors import CredentialError
 from hetertrain.ota.packages import archive, digest_of, publish
 from hetertrain_cloud.control.db.tables import Job, Release
-from hetertrain_cloud.control.nodes.forgetting import erase_mentions
+from hetertrain_cloud.control.operations.forgetting import erase_mentions
 from hetertrain_cloud.control.ota.provenance import facts_of
 from hetertrain_cloud.control.ota.releases import files_in_use
 from hetertrain_cloud.operator.card_command import card_of
@@ -88,4 +88,4 @@ def test_a_private_jobs_facts_name_no_more_than_its_release_shows(bench, client,
         job = transaction.get_one(Job, "fleet")
     job.specification = job.specification | {"privacy": {"epsilon": 1.0}}
     shown = client.get(f"{PATH}/fleet-1").json()["origin"]["contributors"]
-    assert facts_of(bench.plane, job, "fleet-1")["contributor"] == shown
+    assert facts_of(bench.plane.stores, job, "fleet-1")["contributor"] == shown

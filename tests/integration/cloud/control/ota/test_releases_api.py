@@ -22,8 +22,8 @@ from hetertrain.errors import SettingsError, TaskError
 from hetertrain.ota.released import Released
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota import releases
-from hetertrain_cloud.control.ota.release_files import export_next
-from hetertrain_cloud.control.ota.rollouts import Rollouts
+from hetertrain_cloud.control.upkeep.release_files import export_next
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.operator import publishing
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path, metadata_of
 from hetertrain_cloud.store.history import HEADLINE_NOTE

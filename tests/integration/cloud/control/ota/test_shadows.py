@@ -11,8 +11,8 @@ from hetertrain.ota.messages import Shadows
 from hetertrain.ota.packages import digest_of
 from hetertrain.ota.release import UNCHECKED
 from hetertrain.ota.shadow import Paired
-from hetertrain_cloud.control.ota.release_files import export_next
-from hetertrain_cloud.control.ota.rollouts import Rollouts
+from hetertrain_cloud.control.upkeep.release_files import export_next
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from tests.support.cloud.control import code, enrol, say
 from tests.support.cloud.releases import PATH, client, create, run, sign, signature, weights_only
 

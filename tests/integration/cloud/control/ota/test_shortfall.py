@@ -8,7 +8,7 @@ import pytest
 from hetertrain.ota.field_error import Window
 from hetertrain_cloud.console.screens.releases import ONE
 from hetertrain_cloud.control.db.tables import Release
-from hetertrain_cloud.control.nodes.forgetting import erase_mentions
+from hetertrain_cloud.control.operations.forgetting import erase_mentions
 from hetertrain_cloud.control.ota.shortfall import find_shortfall
 from tests.support.cloud.console import visit
 from tests.support.cloud.rollouts import ORIGIN, Cloud

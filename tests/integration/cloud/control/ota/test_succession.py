@@ -15,9 +15,9 @@ from hetertrain.ota.packages import digest_of
 from hetertrain.ota.release import Manifest
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.db.tables import Job, Release
-from hetertrain_cloud.control.ota import release_files
 from hetertrain_cloud.control.ota.released_versions import released_versions
-from hetertrain_cloud.control.ota.rollouts import Rollouts
+from hetertrain_cloud.control.upkeep import release_files
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_lab.bench.cost.inference import linear_graph
 from tests.support.cloud.comparisons import Rounds
 from tests.support.cloud.control import JOB, TASK, code, enrol

@@ -12,8 +12,8 @@ from hetertrain_cloud.console import evaluations
 from hetertrain_cloud.console.charts import metric_curve
 from hetertrain_cloud.control.api import jobs
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota import release_files
 from hetertrain_cloud.control.questions import evaluations as drafting
+from hetertrain_cloud.control.upkeep import release_files
 from hetertrain_cloud.operator import calls, question_commands, tracking
 from hetertrain_cloud.operator.job_requests import _check_private_metric
 from tests.support.cloud.asked_fleet import NUM_VEHICLES, Client, Fleet
@@ -117,10 +117,10 @@ def test_a_completed_job_is_evaluated_once_within_its_epsilon(fleet):
 def test_two_replicas_cannot_both_spend_the_reserve(fleet):
     fleet.train(EXACT)
     with fleet.plane.database.read() as transaction:
-        stale = drafting.Subject.of(fleet.plane, transaction.get(Job, JOB))
+        stale = drafting.Subject.of(fleet.plane.stores, transaction.get(Job, JOB))
     fleet.run(1)
     with pytest.raises(drafting.ProblemError, match="has just been given an evaluation"):
-        stale.ask(3, drafting.NewEvaluation(), "other")
+        stale.ask(3, drafting.NewEvaluation(), fleet.plane.key_holders, "other")
 
 
 @pytest.mark.slow

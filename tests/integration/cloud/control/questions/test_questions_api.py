@@ -24,8 +24,8 @@ from hetertrain.wire.events import Outgoing
 from hetertrain.wire.questions import Question
 from hetertrain.wire.reports import CellMembers, Member
 from hetertrain.wire.signing import signed
+from hetertrain_cloud.control.db.question_tables import Addressee
 from hetertrain_cloud.control.questions import opening, rules
-from hetertrain_cloud.control.questions.tables import Addressee
 from hetertrain_cloud.key_holders import KeyHolders, NamedKeyHolder
 from hetertrain_cloud.operator import calls, question_commands
 from hetertrain_cloud.server.asker import REPEAT_SECONDS

@@ -9,11 +9,11 @@ from hetertrain.core.frames import normal
 from hetertrain.core.messages import WantedJob
 from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.console.screens import compare
-from hetertrain_cloud.control.coverage.ledger import Ledger
-from hetertrain_cloud.control.coverage.reports import JobNews, Part, Report
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of
 from hetertrain_cloud.control.db.tables import Job, Participation, Release
+from hetertrain_cloud.control.nodes.job_news import JobNews, Part, Report
 from hetertrain_cloud.control.ota.provenance import facts_of
+from hetertrain_cloud.control.upkeep.ledger import Ledger
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.store.survivors import block_reader
 from hetertrain_edge.relay.cell_report import member_of
@@ -208,7 +208,7 @@ def test_a_release_carries_its_coverage_and_keeps_the_alerts_until_it_is_replace
     assert POOR in fleet.client.post(PATH, json={"job": "fleet"}).json()["warnings"][0]
     with fleet.bench.plane.database.read() as transaction:
         job = transaction.get(Job, "fleet")
-    assert facts_of(fleet.bench.plane, job, "fleet-1")["about"]["coverage"]["text"] == POOR
+    assert facts_of(fleet.bench.plane.stores, job, "fleet-1")["about"]["coverage"]["text"] == POOR
     fleet.rounds.set_state("fleet-1", "complete")
     fleet.bench.clock.move(days=8)
     assert len(alerts(fleet.bench)) == 2

@@ -20,8 +20,9 @@ from hetertrain.ota.task_bases import is_signal_task
 from hetertrain.ota.task_process import Built
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota import release_files, verdicts
+from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.training.jobs import record_frames, wanted_jobs
+from hetertrain_cloud.control.upkeep import release_files
 from hetertrain_cloud.operator.summaries import show_release
 from hetertrain_cloud.record_options import RecordOptions
 from tests.support.cloud import releases

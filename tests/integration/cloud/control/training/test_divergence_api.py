@@ -29,7 +29,7 @@ from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.console.screens import alerts
 from hetertrain_cloud.console.screens.alerts import job_findings
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.training.divergence import judge
+from hetertrain_cloud.control.findings.divergence import judge
 from hetertrain_cloud.control.training.models import order_rollback
 from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup

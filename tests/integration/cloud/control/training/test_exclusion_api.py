@@ -10,7 +10,7 @@ from hetertrain.errors import StoreError
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.jobs import end_rollback, wanted_jobs
 from hetertrain_cloud.control.training.models import kept
-from hetertrain_cloud.control.training.yielding import Yielding
+from hetertrain_cloud.control.upkeep.yielding import Yielding
 from hetertrain_cloud.evaluation.groups_file import groups_reader
 from hetertrain_cloud.server import exclusions
 from hetertrain_cloud.store.checkpoints import CheckpointStore

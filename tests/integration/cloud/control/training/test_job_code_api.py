@@ -13,8 +13,8 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Assignment, JobOrder
 from hetertrain_cloud.console.screens import job_form
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.training.jobs import note_change, order_to_nodes, wanted_jobs
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.server.orders import Orders
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path, write_model

@@ -11,9 +11,9 @@ from hetertrain.core.private import PrivateState
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.errors import SettingsError
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.nodes.diagnosis import CHECKS, Case
-from hetertrain_cloud.control.ota.rollouts import Rollouts
+from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case
 from hetertrain_cloud.control.training.jobs import record_frames, wanted_jobs
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.operator.job_requests import create_job
 from hetertrain_cloud.operator.summaries import show_job
 from hetertrain_cloud.server.orders import Orders

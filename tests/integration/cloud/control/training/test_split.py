@@ -8,9 +8,9 @@ import pytest
 from hetertrain.core.frames import unpack
 from hetertrain.wire.reports import CellMembers, Member
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.training.exclusion import exclusions_of
 from hetertrain_cloud.control.training.jobs import note_change
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.server.orders import Orders
 from hetertrain_cloud.text.split_text import split_lines
 from tests.support.builders import make_state, make_status

@@ -15,11 +15,11 @@ from hetertrain.core.results.divergence import WINDOW, Divergence, Point, Score,
 from hetertrain.core.results.evaluation import Headline
 from hetertrain_cloud.control.db.problems import many, some_names
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.findings.outliers import outliers
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.ota.released_versions import taken_back_versions
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import best
-from hetertrain_cloud.control.training.outliers import outliers
 from hetertrain_cloud.store.comparison_record import read_comparison
 from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT, Record, Source
 from hetertrain_cloud.store.history import JobHistory
@@ -60,18 +60,18 @@ class Diverging:
     """The version that ``recovery`` says to roll back to; None: it advises something else."""
 
 
-def diverging(plane: ControlPlane, job: Job) -> Diverging | None:
+def diverging(stores: Stores, job: Job, live: LiveFleet) -> Diverging | None:
     """Judge a job in any state by its stored evaluations; None: it does not diverge."""
-    history = plane.history(job.name)
+    history = stores.history(job.name)
     if (headline := history.headline()) is None:
         return None
-    kept = best(plane.models(job.name))
+    kept = best(stores.models(job.name))
     if (found := judge(history, headline, kept)) is None:
         return None
     causes = [
-        *_odd_nodes(plane, job, (found.version, kept)),
+        *_odd_nodes(stores, job, (found.version, kept)),
         *_changed_parameters(history, found),
-        *_older_nodes(plane.live, job.name),
+        *_older_nodes(live, job.name),
         *_suspect_nodes(history, found),
         _rates(job),
     ]
@@ -82,7 +82,7 @@ def diverging(plane: ControlPlane, job: Job) -> Diverging | None:
         text = f"A node may have faulty data: see `{look}`, and repair or revoke it."
         causes.append(Cause("faulty_data", text))
     text = _evidence(headline, found)
-    obstacle = _obstacle(plane, job, headline, kept)
+    obstacle = _obstacle(stores, job, headline, kept)
     version = None if obstacle or job.rollback_to is not None or _has_ended(job) else kept
     return Diverging(headline.name, found, text, causes, obstacle or _recovery(job, kept), version)
 
@@ -176,12 +176,12 @@ def _evidence(headline: Headline, found: Divergence) -> str:
     return f"{text}; {found.num_bad} of the last {found.num_judged} evaluations {verdict}"
 
 
-def _odd_nodes(plane: ControlPlane, job: Job, versions: Iterable[int | None]) -> Iterator[Cause]:
+def _odd_nodes(stores: Stores, job: Job, versions: Iterable[int | None]) -> Iterator[Cause]:
     """Name the nodes that differ from the fleet, or that dominate a figure of these versions."""
-    records = plane.history(job.name).evaluations(v for v in versions if v is not None)
+    records = stores.history(job.name).evaluations(v for v in versions if v is not None)
     figures = (figure for each in records.values() for figure in each.summary.figures.values())
     names = {figure.dominant for figure in figures if figure.dominant} - {*(job.included or ())}
-    names |= {each.node for each in outliers(plane, job)}
+    names |= {each.node for each in outliers(stores, job)}
     if active := sorted(names - {*(job.excluded or ())}):
         node = active[0] if len(active) == 1 else "NODE"
         text = f"The results of {some_names(active)} are far from the other nodes', and faulty "
@@ -262,16 +262,16 @@ def _rates(job: Job) -> Cause:
     return Cause("rate_too_high", text)
 
 
-def _obstacle(plane: ControlPlane, job: Job, headline: Headline, kept: int | None) -> str:
+def _obstacle(stores: Stores, job: Job, headline: Headline, kept: int | None) -> str:
     """Say why a rollback to the best version is no remedy; empty: nothing speaks against it."""
     if kept is None or job.rollback_to is not None:
         return ""
-    if kept in taken_back_versions(plane.database, job):
+    if kept in taken_back_versions(stores.database, job):
         return (
             f"The best version, {kept}, was taken back from vehicles. Remove the cause, then let "
             f"the job train on, or choose another one with `hetertrain version list {job.name}`."
         )
-    record = plane.history(job.name).evaluations([kept]).get(kept)
+    record = stores.history(job.name).evaluations([kept]).get(kept)
     if record is not None and record.is_complete and headline.name not in record.summary.figures:
         return (
             f"The best version, {kept}, has no value on the present data either, so a rollback "

@@ -18,10 +18,11 @@ from hetertrain.ota.record import Record
 from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
 from hetertrain.ota.rollout_state import Fleet, Labels, Rollout
 from hetertrain.ota.standing import PRESENT
+from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, shadows, verdicts
-from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.field import FieldStatus
 
 ACTOR = "control plane"

@@ -14,13 +14,14 @@ from functools import cache
 from sqlalchemy import Text, cast, delete, insert, select, update
 
 from hetertrain.core.messages import NOT_ELIGIBLE
-from hetertrain_cloud.control.coverage.reports import LOST, Part, Report
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of, tally_of
+from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import AuditHead, Job, Node, Participation
 from hetertrain_cloud.control.nodes.events import AT_WORK
 from hetertrain_cloud.control.nodes.fleet import doing_now
+from hetertrain_cloud.control.nodes.job_news import LOST, Part, Report
 from hetertrain_cloud.control.nodes.share import STORED, Share
-from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES
 
 LATE = timedelta(minutes=10)

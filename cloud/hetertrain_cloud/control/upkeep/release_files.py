@@ -32,9 +32,9 @@ from hetertrain_cloud.control.ota.packing import Packing
 from hetertrain_cloud.control.ota.provenance import facts_of
 from hetertrain_cloud.control.ota.released_versions import in_use
 from hetertrain_cloud.control.ota.releases import end_export
-from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
+from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.training.models import model_file
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
@@ -132,7 +132,7 @@ def _attempt(
             packing = Packing(exported, plane.files, known, Path(folder) / CODE)
         packed, downloads = packing.ways, packing.downloads(before[0].name if before else "")
         serial = Manifest.model_validate_json(last).serial if last else 0
-        made_of = facts_of(plane, job, release.name)
+        made_of = facts_of(plane.stores, job, release.name)
         sealed, code = facts.seal(made_of), made_of[facts.ABOUT]["code"]
         origin = release.origin
         figures = origin.evaluation.figures if origin.evaluation else {}
@@ -242,7 +242,7 @@ def _export(
     """Let the task write its model; return the folder with its files. Without a task there are the
     weights alone.
     """
-    weights = model_file(plane.models(job.name), release.version)
+    weights = model_file(plane.stores.models(job.name), release.version)
     task = job.task_of(code_at(plane.history(job.name), release.version).code.number)
     package = release.origin.package
     if task is None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.released_versions import in_use_of, releases_of, taken_back
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.comparison_record import Compared, Comparison, read_comparison
 from hetertrain_cloud.text.comparison_text import verdict_text
@@ -51,15 +51,15 @@ class Standings:
     """It replaces a release in use by a better one, on the same terms; None: none is in use."""
 
 
-def standings_of(plane: ControlPlane, job: Job, *, is_diverging: bool) -> Standings | None:
+def standings_of(stores: Stores, job: Job, *, is_diverging: bool) -> Standings | None:
     """Describe a job's newest comparison; None: it has none, as with private evaluations.
 
     If the job ``is_diverging`` too, the advice on drift follows on from the advice on that.
     """
-    history = plane.history(job.name)
+    history = stores.history(job.name)
     if (comparison := read_comparison(history)) is None or (headline := history.headline()) is None:
         return None
-    with plane.database.read() as transaction:
+    with stores.database.read() as transaction:
         releases = releases_of(transaction, job)
         used = {each.version: each for each in reversed(in_use_of(transaction, releases))}
     names = {version: each.name for version, each in used.items()}

@@ -24,6 +24,7 @@ from hetertrain_cloud.control.coverage import tally
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import conflict
+from hetertrain_cloud.control.db.question_tables import Addressee, Question
 from hetertrain_cloud.control.db.tables import (
     AuditEntry,
     Claim,
@@ -40,7 +41,6 @@ from hetertrain_cloud.control.db.tables import (
 )
 from hetertrain_cloud.control.ota import facts, field, verdicts
 from hetertrain_cloud.control.questions.rules import note_refusal
-from hetertrain_cloud.control.questions.tables import Addressee, Question
 from hetertrain_cloud.store.erasure import ERASED, in_record, in_text, new_alias
 
 CONTROL_PLANE = "control plane"

@@ -11,7 +11,7 @@ from sqlalchemy import select
 from hetertrain.core.results.outliers import Evidence
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.ota.released_versions import taken_back_versions
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import kept
 from hetertrain_cloud.store.code_record import model_start
 from hetertrain_cloud.store.suspects import (
@@ -38,12 +38,12 @@ class Outlier:
     advice: str
 
 
-def outliers(plane: ControlPlane, job: Job) -> list[Outlier]:
+def outliers(stores: Stores, job: Job) -> list[Outlier]:
     """Return a job's nodes that differ, by name, without those that the operator has seen to."""
     given = job.specification
     if not given.get("evaluate_on_nodes") or given.get("outliers") == "ignore":
         return []
-    notes = plane.history(job.name).notes([SUSPECTS_NOTE, ROLLBACKS_NOTE])
+    notes = stores.history(job.name).notes([SUSPECTS_NOTE, ROLLBACKS_NOTE])
     # A completed job has no further round to confirm what its last one found.
     named = {
         node: each
@@ -52,12 +52,12 @@ def outliers(plane: ControlPlane, job: Job) -> list[Outlier]:
     }
     if not named:
         return []
-    with plane.database.read() as transaction:
+    with stores.database.read() as transaction:
         query = select(Node.name).where(Node.name.in_(named), Node.state != "active")
         gone = {*transaction.scalars(query), *(job.excluded or ()), *(job.included or ())}
-    start = model_start(plane.history(job.name))
-    versions = {each for each in kept(plane.models(job.name)) if each >= start}
-    versions -= taken_back_versions(plane.database, job)
+    start = model_start(stores.history(job.name))
+    versions = {each for each in kept(stores.models(job.name)) if each >= start}
+    versions -= taken_back_versions(stores.database, job)
     rollbacks = read_rollbacks(notes.get(ROLLBACKS_NOTE))
     caused = {node: each for each in rollbacks if each.version for node in each.nodes}
     return [

@@ -1,0 +1,23 @@
+"""Reads the input that a stored job declares, and what vehicles therefore record for it."""
+
+from __future__ import annotations
+
+from hetertrain.ota.task_declaration import Declaration
+from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.record_options import RecordOptions
+
+
+def declaration_of(job: Job) -> Declaration | None:
+    """Return what a job's present code declares with its present parameters."""
+    return Declaration.model_validate(job.declaration) if job.declaration else None
+
+
+def record_of(job: Job) -> RecordOptions | None:
+    """Return what vehicles record for a job, with all keys; None: nothing."""
+    given, declared = job.specification.get("record"), declaration_of(job)
+    if declared is None:
+        return RecordOptions(**given).completed() if given else None
+    try:
+        return RecordOptions(**given or {}).completed(declared.input, declared.default_signals)
+    except ValueError:  # Only logs can have these signals, as the job's creator was told.
+        return None

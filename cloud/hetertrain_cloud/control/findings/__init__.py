@@ -1,0 +1,1 @@
+"""What is wrong with a node or a job, judged from its heartbeats, results and releases."""
