@@ -107,6 +107,8 @@ _FOLDERS = {
 }
 """The modules that went from one package to another."""
 _IN_CONTROL = {
+    "api.evaluations": "questions.evaluation_view",
+    "api.shared_limits": "replicas.shared_limits",
     "diagnosis": "findings.diagnosis",
     "nodes.diagnosis": "findings.diagnosis",
     "nodes.forgetting": "operations.forgetting",

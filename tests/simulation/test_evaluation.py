@@ -15,8 +15,8 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.evaluation import ReportTaken
 from hetertrain.wire.server import evaluation_server
-from hetertrain_cloud.control.api.jobs import measurements
 from hetertrain_cloud.control.findings.divergence import judge
+from hetertrain_cloud.control.questions.evaluation_view import measurements
 from hetertrain_cloud.control.training.models import best, model_file
 from hetertrain_cloud.evaluation import sampling
 from hetertrain_cloud.store.history import JobHistory

@@ -21,7 +21,13 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.identity.check_in import GATEWAYS_MAX, SIGNED_PREFIX, CellJob, CheckIn
+from hetertrain.identity.check_in import (
+    GATEWAYS_MAX,
+    SIGNED_PREFIX,
+    CellJob,
+    CheckIn,
+    GatewayFigures,
+)
 from hetertrain.identity.security import read_request
 from hetertrain.wire import topics
 from hetertrain.wire.cells import (
@@ -43,7 +49,7 @@ from hetertrain_cloud.control.pki.authority import (
     normal_hosts,
 )
 from hetertrain_cloud.control.training.jobs import running_first
-from hetertrain_cloud.schemas.fleet import SILENCE
+from hetertrain_cloud.schemas.fleet import SILENCE, CellShown
 
 LOST = timedelta(seconds=120)
 """A cell that is silent for this long leaves the list. Its vehicles have moved on long before."""
@@ -325,3 +331,18 @@ def store_list(transaction: Transaction, now: datetime) -> None:
     row.number, row.spread_seconds = number_after(row.number, now), seconds
     transaction.add(row)
     transaction.flush()
+
+
+def describe(cell: Cell, now: datetime) -> CellShown:
+    """Describe a cell. One that has fallen silent has no sessions, whatever it said last."""
+    is_heard = is_up(cell, now)
+    down = {} if is_heard else {"is_up": False, "sessions": 0}
+    return CellShown.of(
+        cell,
+        state=cell.state if is_heard or cell.state == "drained" else "lost",
+        is_up=is_heard,
+        sessions=total(cell, "sessions") * is_heard,
+        backlog_updates=total(cell, "backlog_updates"),
+        backlog_bytes=total(cell, "backlog_bytes"),
+        gateways=[GatewayFigures(**each | down) for each in cell.gateways],
+    )

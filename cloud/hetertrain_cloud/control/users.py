@@ -18,10 +18,11 @@ from datetime import datetime, timedelta
 from argon2 import PasswordHasher
 from argon2.exceptions import VerificationError
 from pydantic import Field
-from sqlalchemy import delete, func, select, update
+from sqlalchemy import Select, delete, func, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.pages import newest_first
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.db.tables import AuditHead, Filter, Session, Token, User
 from hetertrain_cloud.schemas.fields import Body, Line, Word
@@ -414,3 +415,13 @@ def delete_filter(change: Change, name: str) -> None:
     if row is None:
         raise not_found("filter", name)
     change.transaction.delete(row)
+
+
+def tokens_query(caller: Principal, user: str | None, cursor: str | None) -> Select[Token]:
+    """Select the API tokens that the caller may see, newest first, optionally of one ``user``."""
+    query = newest_first(Token, cursor)
+    if "users:read" not in caller.rights:
+        query = query.where(Token.user == caller.name)
+    if user is not None:
+        query = query.where(Token.user == user)
+    return query

@@ -33,7 +33,6 @@ from hetertrain.wire.reports import LogRequest
 from hetertrain.wire.signing import signed
 from hetertrain_cloud.console import mount_console
 from hetertrain_cloud.control.api.app import build_app
-from hetertrain_cloud.control.api.shared_limits import SharedLimiter
 from hetertrain_cloud.control.broker.access import CONTROL, WATCHED, WATCHED_EXTERNALLY
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
@@ -42,6 +41,7 @@ from hetertrain_cloud.control.nodes.node_logs import NodeLogs
 from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE, write_server
 from hetertrain_cloud.control.pki.shared_authority import open_authority
 from hetertrain_cloud.control.plane import Advertised, ControlPlane
+from hetertrain_cloud.control.replicas.shared_limits import SharedLimiter
 from hetertrain_cloud.control.settings import CloudSettings, split_hosts
 from hetertrain_cloud.control.shared.opening import open_objects
 from hetertrain_cloud.control.sso import rechecks

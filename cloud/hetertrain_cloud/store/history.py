@@ -17,6 +17,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import asdict, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from string import Template
 from typing import Any, TypeVar
@@ -486,3 +487,8 @@ def noted_newest(directory: Path) -> tuple[str, int]:
     noted = unseal(path.read_text(encoding="utf-8", errors="replace")) if path.exists() else None
     run_id, _, version = (noted or " 0").partition(" ")
     return run_id, int(version)
+
+
+def time_of(at: float) -> datetime:
+    """Return a time that a history has in seconds since 1970."""
+    return datetime.fromtimestamp(at, UTC)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from hetertrain_cloud.control import alerts
-from hetertrain_cloud.control.api import cells, field, system
+from hetertrain_cloud.control.operations import metrics
 from hetertrain_tools.reference.markdown import code, codes, prose, sentence, table
 from hetertrain_tools.reference.source import calls, texts
 
@@ -32,7 +32,7 @@ class Metric:
 
 def declared() -> Iterator[Metric]:
     """Yield the metrics: each is a call of a local function that adds a prefix and labels."""
-    for scope in (s for m in (system, cells, field) for s in ast.parse(inspect.getsource(m)).body):
+    for scope in ast.parse(inspect.getsource(metrics)).body:
         for helper in getattr(scope, "body", ()):
             if not isinstance(helper, ast.FunctionDef):
                 continue

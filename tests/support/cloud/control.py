@@ -22,10 +22,10 @@ from hetertrain.core.messages import NodeState
 from hetertrain.identity.security import load_or_make_key, make_request
 from hetertrain_cloud.control import users
 from hetertrain_cloud.control.api.app import build_app
-from hetertrain_cloud.control.api.limits import Limiter
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
 from hetertrain_cloud.control.db.tables import Session, User
+from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.control.plane import Advertised, ControlPlane

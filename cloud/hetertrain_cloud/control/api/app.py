@@ -7,13 +7,10 @@ from typing import Any
 from fastapi import FastAPI, Request, Response
 from fastapi.exceptions import RequestValidationError
 from fastapi.openapi.utils import get_openapi
-from sqlalchemy.exc import IntegrityError, OperationalError
-from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from starlette.exceptions import HTTPException
 from starlette.routing import Match, Route
 
 from hetertrain import __version__
-from hetertrain.errors import StoreError
 from hetertrain.text import first_of
 from hetertrain_cloud.control.api import (
     brokers,
@@ -35,13 +32,7 @@ from hetertrain_cloud.control.api import (
     users,
     versions,
 )
-from hetertrain_cloud.control.api.convention import (
-    REFUSALS,
-    Invalid,
-    Problem,
-    problem_response,
-    store_unavailable,
-)
+from hetertrain_cloud.control.api.convention import REFUSALS, Invalid, Problem, problem_response
 from hetertrain_cloud.control.api.guard import (
     BODY_BYTES_MAX,  # noqa: F401  # released here
     HEADERS,  # noqa: F401
@@ -49,9 +40,10 @@ from hetertrain_cloud.control.api.guard import (
     Guard,
     UnfitValue,
 )
-from hetertrain_cloud.control.api.limits import Limiter
+from hetertrain_cloud.control.db.failures import OUTAGES, RACES, store_unavailable
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
+from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.fields import expected
 
@@ -103,10 +95,10 @@ def build_app(plane: ControlPlane) -> FastAPI:
     app.add_exception_handler(ProblemError, _refused)
     app.add_exception_handler(RequestValidationError, _malformed)
     app.add_exception_handler(HTTPException, _unknown)
-    app.add_exception_handler(OperationalError, _unavailable)
-    app.add_exception_handler(PoolTimeoutError, _unavailable)
-    app.add_exception_handler(StoreError, _unavailable)
-    app.add_exception_handler(IntegrityError, _raced)
+    for outage in OUTAGES:
+        app.add_exception_handler(outage, _unavailable)
+    for race in RACES:
+        app.add_exception_handler(race, _raced)
     _describe(app)
     return app
 

@@ -4,32 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query, Request, Response
 from pydantic import Field, StringConstraints
-from sqlalchemy import and_, not_, select
 
 from hetertrain.identity.security import REQUEST_CHARACTERS_MAX
-from hetertrain_cloud.control.api.convention import (
-    Caller,
-    Limit,
-    NameCursor,
-    Plane,
-    listed,
-    needs,
-    newest_first,
-)
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.api.limits import caller_network, limited, limiter_of
-from hetertrain_cloud.control.broker.access import node_rights
-from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.problems import time_text
-from hetertrain_cloud.control.db.tables import Claim, Job, Node
+from hetertrain_cloud.control.db.pages import listed
+from hetertrain_cloud.control.db.tables import Claim
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.nodes.enrolment import NewClaim
-from hetertrain_cloud.control.nodes.events import Event
-from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.training.jobs import jobs_of
+from hetertrain_cloud.control.operations import admission
 from hetertrain_cloud.schemas.claims import Authority, BrokerShown, ClaimMade, ClaimShown, Enrolment
 from hetertrain_cloud.schemas.fields import Body, Name
 from hetertrain_cloud.schemas.pages import Page
@@ -98,12 +86,8 @@ def list_claims(
     cursor: NameCursor = None,
 ) -> Page[ClaimShown]:
     """List claims, newest first."""
-    query = newest_first(Claim, cursor)
-    if is_usable is not None:
-        is_valid = and_(Claim.revoked_at.is_(None), Claim.expires_at > plane.now())
-        usable = and_(is_valid, Claim.uses < Claim.uses_max)
-        query = query.where(usable if is_usable else not_(usable))
-    return listed(plane, query, limit, "id", ClaimShown)
+    query = enrolment.claims_query(cursor, plane.now(), is_usable=is_usable)
+    return listed(plane.database, query, limit, "id", ClaimShown)
 
 
 @router.post("/claims", status_code=201, dependencies=[needs("claims:write")])
@@ -117,8 +101,7 @@ def create_claim(body: NewClaim, caller: Caller, plane: Plane) -> ClaimMade:
 @router.get("/claims/{identifier}", dependencies=[needs("claims:read")])
 def show_claim(identifier: Name, plane: Plane) -> ClaimShown:
     """Show a claim."""
-    with plane.database.read() as transaction:
-        return ClaimShown.of(find(transaction, Claim, identifier))
+    return ClaimShown.of(plane.database.find(Claim, identifier))
 
 
 @router.delete("/claims/{identifier}", status_code=204, dependencies=[needs("claims:write")])
@@ -137,25 +120,16 @@ async def enrol(
     body: EnrolmentRequest, plane: Plane, request: Request, response: Response
 ) -> Enrolment:
     """Join the fleet, with a claim; to ask again with the same key is harmless."""
+    # The claim limits enrolments that change something, and a factory enrols from one address.
+    give_back = partial(limiter_of(request).give_back, "enrolment", caller_network(request))
     loop = asyncio.get_running_loop()
-    enrolled = await loop.run_in_executor(_enrolling, _enrol, plane, body, request)
+    enrolled = await loop.run_in_executor(
+        _enrolling, admission.enrol, plane, body.claim, body.request, give_back
+    )
     if enrolled.state == "pending":
         response.status_code = 202
         response.headers["Retry-After"] = str(RETRY_SECONDS)
     return enrolled
-
-
-def _enrol(plane: ControlPlane, body: EnrolmentRequest, request: Request) -> Enrolment:
-    with plane.change("enrolment") as change:
-        enrolled = enrolment.enrol(change, plane.authority, body.claim, body.request)
-    if enrolled.is_changed:  # The claim limits those, and a factory enrols from one address.
-        limiter_of(request).give_back("enrolment", caller_network(request))
-    # A repeated request may follow one whose rights did not reach the broker.
-    needs_rights = enrolled.is_changed or enrolled.node.state == "active"
-    problem = plane.update_access(enrolled.node) if needs_rights else None
-    if problem is not None:
-        raise problem
-    return _enrolment(plane, enrolled.node)
 
 
 @router.post("/renewals", dependencies=[Depends(limited("enrolment", ENROLMENTS_PER_MINUTE))])
@@ -163,25 +137,4 @@ def renew(body: RenewalRequest, plane: Plane) -> Enrolment:
     """Get a new certificate; the request is signed with the enrolled key, and needs no more. While
     the newest one is valid for long, that one is the answer.
     """
-    with plane.change("renewal") as change:
-        node, is_changed = enrolment.renew(change, plane.authority, body.request)
-    if is_changed:
-        assert node.expires_at is not None, "it has a new certificate"
-        text = f"its certificate is valid until {time_text(node.expires_at)}"
-        plane.live.events.add(Event(node.name, "renewed", text, plane.live.clock()))
-    return _enrolment(plane, node)
-
-
-def _enrolment(plane: ControlPlane, node: Node) -> Enrolment:
-    with plane.database.read() as transaction:
-        jobs = jobs_of(node, list(transaction.scalars(select(Job))))
-    rights = node_rights(node.name, node.role, jobs)
-    return Enrolment.of(
-        node,
-        node=node.name,
-        authority=plane.authority.pem,
-        broker=BrokerShown.of(plane.advertised),
-        jobs=jobs,
-        publish=sorted(rights.publish),
-        subscribe=sorted(rights.subscribe),
-    )
+    return admission.renew(plane, body.request)

@@ -1,33 +1,27 @@
 """What all parts of the API share: who calls and with which rights, problems, pages, ETags.
 
-A handler names the rights that it needs in its decorator. It passes the checked body on to the
-rules, in one transaction, and answers after that is committed. What it refuses is a
-``ProblemError``, which becomes ``application/problem+json`` with a stable ``code`` (RFC 9457).
+A handler names the rights that it needs in its decorator. It passes the checked body on to one
+operation, and renders the result; it holds no query. What is refused is a ``ProblemError``, which
+becomes ``application/problem+json`` with a stable ``code`` (RFC 9457).
 """
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Callable, Sequence
-from typing import Annotated, Any, TypeVar, cast
+from collections.abc import Sequence
+from typing import Annotated, Any, cast
 from urllib.parse import urlsplit
 
 from fastapi import Depends, Header, Query, Request, Response, Security
 from fastapi.responses import JSONResponse
 from fastapi.security import APIKeyCookie, HTTPAuthorizationCredentials, HTTPBearer, SecurityScopes
 from pydantic import BaseModel, Field
-from sqlalchemy import Select, and_, or_, select
 from starlette.datastructures import Headers
 
 from hetertrain.core.messages import NAME_PATTERN
-from hetertrain.logging import get_logger
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.db.question_tables import Question
-from hetertrain_cloud.control.db.tables import Claim, Table, Token
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.users import Principal, by_session, by_token, csrf_token_of
-from hetertrain_cloud.schemas.fields import Body
-from hetertrain_cloud.schemas.pages import Page, T
 
 SESSION_COOKIE = "hetertrain_session"
 PAGE_MAX = 200
@@ -54,10 +48,6 @@ class Problem(BaseModel):
     errors: list[Invalid] = Field(
         [], description="the errors by field, if the request is malformed"
     )
-
-
-R = TypeVar("R", bound=Table)
-B = TypeVar("B", bound=Body)
 
 
 _REFUSED = {
@@ -145,40 +135,6 @@ NameCursor = Annotated[str | None, Query(pattern=f"^{NAME_PATTERN}$", descriptio
 NumberCursor = Annotated[int | None, Query(ge=0, lt=1 << 62, description=_CURSOR)]
 
 
-def page_of(
-    rows: Sequence[T], limit: int, key: Callable[[T], str | int]
-) -> tuple[Sequence[T], str | None]:
-    """Cut one row more than ``limit`` into a page and the cursor of the next: its last key."""
-    if len(rows) <= limit:
-        return rows, None
-    return rows[:limit], str(key(rows[limit - 1]))
-
-
-def listed(
-    plane: ControlPlane, query: Select[R], limit: int, key: str, shown: type[B] | Callable[[R], B]
-) -> Page[B]:
-    """Answer with a page of a query's rows; ``key`` is the column that the query orders by.
-
-    ``shown`` is the class of the items, or a function that makes an item of a row.
-    """
-    with plane.database.read() as transaction:
-        rows = transaction.scalars(query.limit(limit + 1)).all()
-    page, next_cursor = page_of(rows, limit, lambda row: str(getattr(row, key)))
-    show: Callable[..., B] = getattr(shown, "of", shown)
-    return Page(items=[show(row) for row in page], next_cursor=next_cursor)
-
-
-def newest_first(table: type[Claim | Question | Token], cursor: str | None) -> Select[Any]:
-    """Select a table's rows, newest first, after the row whose primary key is ``cursor``."""
-    (key,) = table.__mapper__.primary_key
-    query = select(table).order_by(table.created_at.desc(), key.desc())
-    if cursor is None:
-        return query
-    at = select(table.created_at).where(key == cursor).scalar_subquery()
-    is_same = and_(table.created_at == at, key < cursor)
-    return query.where(or_(table.created_at < at, is_same))
-
-
 def set_etag(response: Response, revision: int) -> None:
     """Say which revision is answered."""
     response.headers["ETag"] = f'"{revision}"'
@@ -187,26 +143,6 @@ def set_etag(response: Response, revision: int) -> None:
 IfMatch = Annotated[
     str | None, Header(description="ETag of the revision that is to be changed", max_length=64)
 ]
-
-
-def check_revision(if_match: str | None, revision: int) -> None:
-    """Insist that the client knows what it changes.
-
-    Raises:
-        ProblemError: 428, it did not say; 412, it was changed meanwhile.
-    """
-    if if_match is None:
-        raise ProblemError(428, "if_match_missing", "send the ETag of what you read as If-Match")
-    if if_match.strip() not in ("*", f'"{revision}"'):
-        text = "somebody else has changed it meanwhile: read it again, then change it"
-        raise ProblemError(412, "changed_meanwhile", text)
-
-
-def store_unavailable(error: Exception) -> ProblemError:
-    """Log why the database or the disk fails, and return what a caller is told."""
-    get_logger().error("request_failed", error=str(error))
-    text = "the database or the disk cannot be used right now: see the server's log"
-    return ProblemError(503, "store_unavailable", text, 5)
 
 
 def problem_response(error: ProblemError, errors: Sequence[Invalid] = ()) -> JSONResponse:

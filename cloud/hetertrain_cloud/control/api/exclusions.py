@@ -6,12 +6,9 @@ from fastapi import APIRouter
 from pydantic import Field
 
 from hetertrain_cloud.control.api.convention import Caller, Plane
-from hetertrain_cloud.control.api.jobs import WRITE, JobName, job_shown
-from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.api.jobs import WRITE, JobName
+from hetertrain_cloud.control.operations.job_view import job_shown
 from hetertrain_cloud.control.training import exclusion
-from hetertrain_cloud.control.training.jobs import promote
-from hetertrain_cloud.control.training.models import model_file
 from hetertrain_cloud.schemas.fields import Body, Name
 from hetertrain_cloud.schemas.jobs import JobShown
 
@@ -29,20 +26,7 @@ def exclude_nodes(name: JobName, body: Vehicles, caller: Caller, plane: Plane) -
     """Leave vehicles out of a job's training, evaluation and quorums, within seconds. The newest
     version that each has not harmed is promoted, so that it stays there to roll back to.
     """
-    with plane.database.read() as transaction:
-        known = find(transaction, Job, name).excluded or {}
-        exclusion.check_vehicles(transaction, body.nodes)
-    sound = {
-        n: exclusion.sound_version(plane.stores, name, n) for n in body.nodes if n not in known
-    }
-    versions = sorted({version for version in sound.values() if version is not None})
-    for version in versions:  # Writing takes a while, so no transaction is open meanwhile.
-        model_file(plane.stores.models(name), version, is_promoted=True)
-    with plane.change(caller.name) as change:
-        for version in versions:
-            promote(change, name, version)
-        job = exclusion.exclude(change, name, sound)
-    return job_shown(plane, job)
+    return job_shown(plane, exclusion.leave_out(plane.stores, caller.name, name, body.nodes))
 
 
 @router.post("/jobs/{name}/include", dependencies=WRITE)

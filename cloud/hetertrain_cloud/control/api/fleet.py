@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Annotated
 
 from fastapi import APIRouter, Query
-from sqlalchemy import select
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain_cloud.control.api.convention import Limit, NameCursor, Plane, needs, page_of
-from hetertrain_cloud.control.db.tables import Node, Sample
+from hetertrain_cloud.control.api.convention import Limit, NameCursor, Plane, needs
+from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.nodes.fleet import NodeFilter, most
-from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_cloud.control.upkeep.history import KEPT
+from hetertrain_cloud.control.nodes.gateways import gateway_page
+from hetertrain_cloud.control.upkeep.history import samples
 from hetertrain_cloud.schemas.fleet import (
     KEYS_SHOWN,
     POSITIONS_MAX,
@@ -75,32 +72,11 @@ def list_positions(plane: Plane, wanted: Wanted) -> Positions:
 @router.get("/fleet/history")
 def show_history(plane: Plane) -> History:
     """Show how many nodes were online and trained, and how many alerts there were, for 24 hours."""
-    query = select(Sample).where(Sample.at >= plane.now() - KEPT).order_by(Sample.at)
-    with plane.database.read() as transaction:
-        rows = transaction.scalars(query).all()
+    rows = samples(plane.database, plane.now())
     return History(items=[SampleShown.of(row) for row in rows])
 
 
 @router.get("/gateways")
 def list_gateways(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[GatewayShown]:
     """List gateways, by name; `/nodes?cell=NAME` lists the nodes of a cell."""
-    query = select(Node).where(Node.role == GATEWAY_ROLE, Node.name > (cursor or ""))
-    with plane.database.read() as transaction:
-        rows = transaction.scalars(query.order_by(Node.name).limit(limit + 1)).all()
-    gateways, next_cursor = page_of(rows, limit, lambda node: node.name)
-    cells = plane.fleet.census(plane.now()).total.cells
-    items = [_gateway(plane.live, node, most(cells.get(node.name, Counter()))) for node in gateways]
-    return Page(items=items, next_cursor=next_cursor)
-
-
-def _gateway(live: LiveFleet, node: Node, members: dict[str, int]) -> GatewayShown:
-    ((seen, is_online),) = live.presence([node.name])
-    said = None if seen is None else seen.state
-    status = None if said is None else live.status(said.job, node.name)
-    return GatewayShown.model_validate(
-        {name: getattr(said, name, None) for name in GatewayShown.model_fields}
-        | {"name": node.name, "state": node.state, "seen_at": node.seen_at}
-        | {"is_online": is_online, "members": members}
-        | {"has_own_broker": live.has_own_broker(node.name)}
-        | {"local": status and status.local, "cell_bytes_up": status and status.uplink_bytes}
-    )
+    return gateway_page(plane.stores, plane.fleet, plane.live, limit, cursor)

@@ -14,24 +14,13 @@ from hetertrain.privacy.estimates import (
 from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.privacy.plan import Terms
 from hetertrain.privacy.statistics import Definition
-from hetertrain_cloud.control.api.convention import (
-    Caller,
-    Limit,
-    NameCursor,
-    Plane,
-    listed,
-    needs,
-    newest_first,
-)
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.api.jobs import JobName
 from hetertrain_cloud.control.api.versions import VersionNumber
-from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.problems import conflict
+from hetertrain_cloud.control.db.pages import listed, newest_first
 from hetertrain_cloud.control.db.question_tables import Question
-from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions import rules
-from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subject
+from hetertrain_cloud.control.questions.evaluations import NewEvaluation, subject_named
 from hetertrain_cloud.control.questions.rules import NewQuestion
 from hetertrain_cloud.schemas.fields import Name
 from hetertrain_cloud.schemas.pages import Page
@@ -93,21 +82,12 @@ def _shown(question: Question) -> QuestionShown:
     return QuestionShown.of(question, result=result or None, **asked)
 
 
-def _subject(plane: ControlPlane, name: str) -> Subject:
-    with plane.database.read() as transaction:
-        job = find(transaction, Job, name)
-    if (subject := Subject.of(plane.stores, job)) is None:
-        text = f"{name} is a plain job, whose nodes evaluate it with evaluate_on_nodes"
-        raise conflict("job_not_private", text)
-    return subject
-
-
 @router.post("/jobs/{name}/versions/{version}/evaluation-previews", dependencies=WRITE)
 def preview_evaluation(
     name: JobName, version: VersionNumber, body: NewEvaluation, plane: Plane
 ) -> QuestionPreview:
     """Say what a private evaluation would cost, and what error to expect. No vehicle is asked."""
-    question = _subject(plane, name).draft(version, body, plane.key_holders).question
+    question = subject_named(plane.stores, name).draft(version, body, plane.key_holders).question
     return QuestionPreview.of(question, **_asked(question))
 
 
@@ -118,7 +98,9 @@ def create_evaluation(
     """Ask the vehicles to evaluate a private job's version. From then on it is a question like any
     other, and the version's model is kept.
     """
-    return _shown(_subject(plane, name).ask(version, body, plane.key_holders, caller.name))
+    return _shown(
+        subject_named(plane.stores, name).ask(version, body, plane.key_holders, caller.name)
+    )
 
 
 @router.post("/question-previews", dependencies=WRITE)
@@ -132,11 +114,7 @@ def preview_question(body: NewQuestion, plane: Plane) -> QuestionPreview:
 @router.post("/questions", status_code=201, dependencies=WRITE)
 def create_question(body: NewQuestion, caller: Caller, plane: Plane) -> QuestionShown:
     """Ask the fleet about a table. Each vehicle that answers spends ε for good."""
-    with plane.database.read() as transaction:
-        drafted = rules.draft(transaction, body, plane.key_holders)
-    with plane.change(caller.name) as change:
-        question = rules.create(change, drafted, body.hours)
-    return _shown(question)
+    return _shown(rules.ask(plane.stores, plane.key_holders, caller.name, body))
 
 
 @router.get("/questions", dependencies=READ)
@@ -144,14 +122,13 @@ def list_questions(
     plane: Plane, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[QuestionListed]:
     """List questions, newest first."""
-    return listed(plane, newest_first(Question, cursor), limit, "name", _listed)
+    return listed(plane.database, newest_first(Question, cursor), limit, "name", _listed)
 
 
 @router.get("/questions/{name}", dependencies=READ)
 def show_question(name: Name, plane: Plane) -> QuestionShown:
     """Show a question's progress or result."""
-    with plane.database.read() as transaction:
-        return _shown(find(transaction, Question, name))
+    return _shown(plane.database.find(Question, name))
 
 
 @router.post("/questions/{name}/close", dependencies=WRITE)

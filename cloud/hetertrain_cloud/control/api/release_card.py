@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -10,14 +9,13 @@ from pathlib import Path
 from fastapi import APIRouter
 from fastapi.responses import StreamingResponse
 
-from hetertrain.core.frames import read_head, unpack_as
-from hetertrain.ota.messages import Release as SignedRelease
+from hetertrain.core.frames import read_head
 from hetertrain.ota.messages import TaskPackage
 from hetertrain_cloud.control.api.convention import Plane
 from hetertrain_cloud.control.api.releases import READ, WRITE, ReleaseName
-from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.problems import conflict, not_found
+from hetertrain_cloud.control.db.problems import not_found
 from hetertrain_cloud.control.db.tables import Release
+from hetertrain_cloud.control.ota import release_view
 from hetertrain_cloud.schemas.releases import Proof
 
 BLOCK_BYTES = 1 << 20
@@ -27,20 +25,7 @@ router = APIRouter(prefix="/api/v1", tags=["releases"])
 @router.get("/releases/{name}/proof", dependencies=READ)
 def show_proof(name: ReleaseName, plane: Plane) -> Proof:
     """Return what `release card` verifies."""
-    with plane.database.read() as transaction:
-        release = find(transaction, Release, name)
-        facts = release.facts or []
-    if (frame := release.frame or release.shadow_frame) is None:
-        raise conflict("release_unsigned", f"nobody has signed {name}, so nothing is proven")
-    signed = unpack_as(SignedRelease, frame)
-    return Proof(
-        manifest=release.manifest,
-        publisher=signed.publisher,
-        publishers=base64.b64encode(signed.publishers).decode(),
-        signature=base64.b64encode(signed.signature).decode(),
-        is_shadow=release.frame is None,
-        facts=facts,
-    )
+    return release_view.proof(plane.database, name)
 
 
 @router.get(
@@ -51,8 +36,7 @@ def show_proof(name: ReleaseName, plane: Plane) -> Proof:
 )
 def download_code(name: ReleaseName, plane: Plane) -> StreamingResponse:
     """Download the code that trained a release. The archive's SHA-256 is `origin.code`."""
-    with plane.database.read() as transaction:
-        package = find(transaction, Release, name).origin.package
+    package = plane.database.find(Release, name).origin.package
     if not package or (path := plane.files.fetch(package)) is None:
         raise not_found(
             "package", f"of {name}: its task is installed, or its code is no longer kept"

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-
 from fastapi import APIRouter
 from pydantic import Field
-from sqlalchemy import select
 
-from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, page_of
-from hetertrain_cloud.control.api.jobs import READ, WRITE, JobName, job_shown
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane
+from hetertrain_cloud.control.api.jobs import READ, WRITE, JobName
 from hetertrain_cloud.control.db.problems import conflict
-from hetertrain_cloud.control.db.shared_tables import Placement, Supervisor
+from hetertrain_cloud.control.operations.job_view import job_shown
 from hetertrain_cloud.control.shared import placement
 from hetertrain_cloud.schemas.fields import Body, Name
 from hetertrain_cloud.schemas.jobs import JobShown
@@ -37,18 +34,7 @@ def list_supervisors(
     plane: Plane, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[SupervisorShown]:
     """List supervisors and their jobs. Without a shared store there are none."""
-    query = select(Supervisor).where(Supervisor.name > (cursor or "")).order_by(Supervisor.name)
-    jobs: defaultdict[str, list[str]] = defaultdict(list)
-    with plane.database.read() as transaction:
-        rows = transaction.scalars(query.limit(limit + 1)).all()
-        live = placement.live_supervisors(transaction, plane.now())
-        for each in transaction.scalars(select(Placement).order_by(Placement.job)):
-            jobs[each.supervisor].append(each.job)
-    found, next_cursor = page_of(rows, limit, lambda row: row.name)
-    items = [
-        SupervisorShown.of(row, is_live=row.name in live, jobs=jobs[row.name]) for row in found
-    ]
-    return Page(items=items, next_cursor=next_cursor)
+    return placement.supervisor_page(plane.database, plane.now(), limit, cursor)
 
 
 @router.post("/jobs/{name}/move", dependencies=WRITE)

@@ -13,30 +13,22 @@ from typing import Annotated
 
 from fastapi import APIRouter, Query, Request, Response
 from fastapi.sse import EventSourceResponse, ServerSentEvent
-from prometheus_client import CollectorRegistry, Gauge, generate_latest
-from sqlalchemy import select
 from starlette.concurrency import run_in_threadpool
 
 from hetertrain import __version__
 from hetertrain_cloud.control import alerts, users
-from hetertrain_cloud.control.api.cells import gauge_cells
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
     NumberCursor,
     Plane,
-    listed,
     needs,
     plane_of,
 )
-from hetertrain_cloud.control.api.field import gauge_releases
 from hetertrain_cloud.control.db import audit
+from hetertrain_cloud.control.db.pages import listed
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
-from hetertrain_cloud.control.db.tables import AuditEntry, Job
-from hetertrain_cloud.control.nodes.node_software import bounded
-from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.questions.job_results import JobResults
-from hetertrain_cloud.control.training.job_state import job_state
+from hetertrain_cloud.control.operations.metrics import scrape
 from hetertrain_cloud.schemas.fields import Name, Time, like
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.system import (
@@ -89,16 +81,10 @@ def list_entries(
     cursor: NumberCursor = None,
 ) -> Page[Entry]:
     """List changes, newest first."""
-    query = select(AuditEntry).order_by(AuditEntry.number.desc())
-    columns = {AuditEntry.kind: kind, AuditEntry.object: object, AuditEntry.actor: actor}
-    query = query.where(*(column == asked for column, asked in columns.items() if asked))
-    if cursor is not None:
-        query = query.where(AuditEntry.number < cursor)
-    if since is not None:
-        query = query.where(AuditEntry.at >= since)
-    if until is not None:
-        query = query.where(AuditEntry.at < until)
-    return listed(plane, query, limit, "number", Entry)
+    query = audit.entries_query(
+        cursor, kind=kind, key=object, actor=actor, since=since, until=until
+    )
+    return listed(plane.database, query, limit, "number", Entry)
 
 
 @router.get(f"{API}/audit/verification", dependencies=AUDIT)
@@ -199,70 +185,4 @@ async def show_readiness(request: Request, response: Response) -> Readiness:
 )
 def show_metrics(plane: Plane) -> Response:
     """Give figures to Prometheus."""
-    registry = CollectorRegistry()
-    _gauge_fleet(registry, plane)
-    _gauge_jobs(registry, plane)
-    gauge_cells(registry, plane)
-    gauge_releases(registry, plane)
-    return Response(generate_latest(registry), media_type="text/plain; version=0.0.4")
-
-
-def _gauge_fleet(registry: CollectorRegistry, plane: ControlPlane) -> None:
-    def gauge(name: str, text: str, *labels: str) -> Gauge:
-        return Gauge(f"hetertrain_{name}", text, labels, registry=registry)
-
-    counts = plane.fleet.census(plane.now()).total
-    nodes = gauge("nodes", "Enrolled nodes by role and enrolment state", "role", "state")
-    for enrolment, count in counts.by_enrolment.items():
-        nodes.labels(*enrolment).set(count)
-    gauge("nodes_online", "Active nodes that are online").set(counts.online)
-    software = gauge("nodes_by_software", "Active nodes by the version they last ran", "version")
-    for version, count in bounded(counts.by_software).items():
-        software.labels(version).set(count)
-    is_connected = not plane.live.broker_error
-    gauge("broker_connected", "1 if the broker is connected, else 0").set(is_connected)
-    leadership = plane.leadership
-    gauge("leader", "1 if this control plane leads, else 0").set(leadership.term is not None)
-    gauge("replicas", "Control planes that run").set(len(leadership.members()))
-    lost = "Node events dropped because the queue was full, since the control plane started"
-    gauge("node_events_lost", lost).set(plane.live.events.num_lost)
-    needing = gauge("alerts", "Active alerts", "code", "severity")
-    for code, entry in alerts.CATALOGUE.items():
-        needing.labels(code, entry.severity).set(0)
-    for alert in alerts.alerts(plane):
-        needing.labels(alert.code, alert.severity).inc()
-
-
-def _gauge_jobs(registry: CollectorRegistry, plane: ControlPlane) -> None:
-    def gauge(name: str, text: str, *labels: str) -> Gauge:
-        return Gauge(f"hetertrain_job_{name}", text, ["job", *labels], registry=registry)
-
-    state = gauge("state", "1 for the job's current state", "state")
-    version = gauge("version", "Number of the newest model version")
-    active = gauge("active_nodes", "Nodes that work on the job")
-    opened = gauge("open_updates", "Accepted updates that await the next aggregation step")
-    refused = gauge("refused", "Updates and frames that the aggregator has refused", "reason")
-    metric = gauge("metric", "Latest value of each evaluation metric", "metric")
-    ends = "The 95 % interval of a private evaluation's metric"
-    interval = gauge("metric_interval", ends, "metric", "end")
-    restarts = gauge("restarts", "Aggregator failures since the job was started")
-    with plane.database.read() as transaction:
-        jobs = list(transaction.scalars(select(Job)))
-    census = plane.fleet.census(plane.now())
-    for job in jobs:
-        state.labels(job.name, job_state(plane.stores, job, census, plane.live).state).set(1)
-        restarts.labels(job.name).set(job.restarts)
-        for name, mean in JobResults(plane.stores, job).newest_means().items():
-            metric.labels(job.name, name).set(mean.value or 0.0)
-            interval.labels(job.name, name, "low").set(mean.low)
-            interval.labels(job.name, name, "high").set(mean.high)
-        status = plane.live.status(job.name)
-        if status is None:
-            continue
-        version.labels(job.name).set(status.version)
-        active.labels(job.name).set(status.active)
-        opened.labels(job.name).set(status.open_updates)
-        for reason, count in status.refused.items():
-            refused.labels(job.name, reason).set(count)
-        for name, value in status.metrics.items():
-            metric.labels(job.name, name).set(value)
+    return Response(scrape(plane), media_type="text/plain; version=0.0.4")

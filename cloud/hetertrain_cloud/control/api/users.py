@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import hmac
-import math
 from datetime import timedelta
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query, Request, Response
 from pydantic import Field, StringConstraints
-from sqlalchemy import select
 
-from hetertrain.logging import get_logger
 from hetertrain_cloud.control import users
 from hetertrain_cloud.control.api.convention import (
     SESSION_COOKIE,
@@ -20,18 +16,17 @@ from hetertrain_cloud.control.api.convention import (
     Limit,
     NameCursor,
     Plane,
-    check_revision,
-    listed,
     needs,
-    newest_first,
     plane_of,
     set_etag,
     set_session_cookie,
 )
 from hetertrain_cloud.control.api.limits import caller_network, limited, limiter_of
-from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
-from hetertrain_cloud.control.db.tables import Session, Token, User
+from hetertrain_cloud.control.db.pages import by_name, listed
+from hetertrain_cloud.control.db.problems import ProblemError, check_revision
+from hetertrain_cloud.control.db.tables import Session, User
+from hetertrain_cloud.control.operations import logins
+from hetertrain_cloud.control.operations.logins import GUESS_SECONDS, GUESSES_MAX, guesses_at
 from hetertrain_cloud.control.users import NewToken, Principal
 from hetertrain_cloud.schemas.fields import Body, Name, Title, like
 from hetertrain_cloud.schemas.pages import Page
@@ -47,8 +42,6 @@ from hetertrain_cloud.schemas.users import (
 )
 
 LOGINS_PER_MINUTE = 20
-GUESSES_MAX, GUESS_SECONDS = 5, 900.0
-"""Most wrong passwords for one name, from one address, in this time."""
 Password = Annotated[
     str,
     StringConstraints(min_length=12, max_length=128),
@@ -121,32 +114,15 @@ class FilterChange(Body):
 )
 def create_first_admin(body: FirstAdmin, plane: Plane, request: Request) -> UserShown:
     """Create the first admin, with the one-time token that the server wrote at its first start."""
-    expected = plane.bootstrap_token() or ""
-    is_token = hmac.compare_digest(expected.encode(), body.token.encode()) and bool(expected)
-    password_hash = users.hash_password(body.password) if is_token else ""
-    with plane.change("bootstrap") as change:
-        if users.has_users(change):
-            raise conflict("bootstrap_done", "there is an admin already: ask them for an account")
-        if not is_token:
-            text = "read the token from bootstrap-token in the control plane's state directory"
-            raise ProblemError(403, "bootstrap_refused", text)
-        user = users.create_user(change, body.name, password_hash, "admin")
-    plane.bootstrap_file.unlink(missing_ok=True)
-    return _shown(request, user)
+    return _shown(request, logins.create_first_admin(plane, body.token, body.name, body.password))
 
 
 @router.post(
     "/sessions", status_code=201, dependencies=[Depends(limited("login", LOGINS_PER_MINUTE))]
 )
-def log_in(body: Credentials, plane: Plane, request: Request, response: Response) -> SessionShown:
+def log_in(body: Credentials, request: Request, response: Response) -> SessionShown:
     """Log in; the answer sets a cookie."""
-    user, login = _prove(request, body.name, body.password), None
-    if user is not None:
-        with plane.change(user.name) as change:
-            login = users.log_in(change, user)
-    if login is None:
-        raise ProblemError(401, "credential_invalid", "the name or the password is wrong")
-    return show_session(response, *login)
+    return show_session(response, *_passwords(request).log_in(body.name, body.password))
 
 
 def show_session(response: Response, session: Session, secret: str) -> SessionShown:
@@ -157,45 +133,16 @@ def show_session(response: Response, session: Session, secret: str) -> SessionSh
     )
 
 
-def _guesses_at(name: str) -> str:
-    """Return the kind under which the limiter counts wrong passwords for a name."""
-    return f"password {name}"
+def _passwords(request: Request) -> logins.Passwords:
+    return logins.Passwords(plane_of(request).stores, limiter_of(request), caller_network(request))
 
 
 def _shown(request: Request, user: User) -> UserShown:
-    seconds = limiter_of(request).longest_wait(_guesses_at(user.name), GUESSES_MAX, GUESS_SECONDS)
+    seconds = limiter_of(request).longest_wait(guesses_at(user.name), GUESSES_MAX, GUESS_SECONDS)
     now = plane_of(request).now()
     is_confirmed = None if user.issuer is None else users.is_confirmed(user, now)
     until = now + timedelta(seconds=seconds) if seconds else None
     return UserShown.of(user, locked_until=until, is_confirmed=is_confirmed)
-
-
-def _prove(request: Request, name: str, password: str) -> User | None:
-    """Return the active user with this password; None: it is wrong.
-
-    Guesses are counted by name and address, whether or not there is such a user. So a stranger
-    learns no names, and locks nobody out.
-
-    Raises:
-        ProblemError: 429, too many were wrong, or too many are compared at this moment.
-    """
-    plane, limiter = plane_of(request), limiter_of(request)
-    address = caller_network(request)
-    with users.room_to_compare():
-        guess = (_guesses_at(name), address)
-        wait_seconds = limiter.take(*guess, GUESSES_MAX, GUESS_SECONDS)
-        if wait_seconds:
-            minutes = many(math.ceil(wait_seconds / 60), "minute")
-            text = f"too many wrong passwords from your address: try again in {minutes}"
-            raise ProblemError(429, "guesses_used_up", text, wait_seconds)
-        with plane.database.read() as transaction:
-            user = transaction.get(User, name)
-        is_right = users.is_password(user, password)
-    if user is None or not (is_right and user.is_active):
-        get_logger().warning("password_refused", user=user and user.name, address=address)
-        return None
-    limiter.give_back(*guess)
-    return user
 
 
 @router.delete("/sessions/current", status_code=204)
@@ -215,22 +162,9 @@ def who_am_i(caller: Caller) -> Me:
 
 
 @router.put("/me/password", status_code=204)
-def change_own_password(
-    body: PasswordChange, caller: Caller, plane: Plane, request: Request
-) -> None:
+def change_own_password(body: PasswordChange, caller: Caller, request: Request) -> None:
     """Change one's own password, in a session. All other sessions end, and all API tokens."""
-    if caller.issuer is not None:
-        text = "you use single sign-on: change your password at the identity provider"
-        raise conflict("user_managed_by_provider", text)
-    if caller.session is None:
-        raise conflict("session_needed", "log in to change your password: a token cannot")
-    user, is_changed = _prove(request, caller.name, body.old), False
-    if user is not None:
-        password_hash = users.hash_password(body.new)
-        with plane.change(caller.name) as change:
-            is_changed = users.change_own_password(change, user, password_hash, caller.session)
-    if not is_changed:
-        raise conflict("password_wrong", "that is not your present password")
+    _passwords(request).change_own(caller, body.old, body.new)
 
 
 @router.get("/users", dependencies=[needs("users:read")])
@@ -238,31 +172,18 @@ def list_users(
     plane: Plane, request: Request, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[UserShown]:
     """List users, by name."""
-    query = select(User).order_by(User.name).where(User.name > (cursor or ""))
-    return listed(plane, query, limit, "name", lambda user: _shown(request, user))
+    query = by_name(User, cursor)
+    return listed(plane.database, query, limit, "name", lambda user: _shown(request, user))
 
 
 @router.post("/users", status_code=201, dependencies=[needs("users:write")])
 def create_user(body: NewUser, caller: Caller, plane: Plane, request: Request) -> UserShown:
     """Add a user."""
-    _require_password(request, caller, body.own_password)
+    _passwords(request).require(caller, body.own_password)
     password_hash = users.hash_password(body.password)
     with plane.change(caller.name) as change:
         user = users.create_user(change, body.name, password_hash, body.role)
     return _shown(request, user)
-
-
-def _require_password(request: Request, caller: Principal, password: str) -> None:
-    """Insist on the caller's password. A token that is kept in a file, or a session that was left
-    open, must not be enough to take the control plane over for good. A single sign-on user has no
-    password here, and needs a recent login at the provider instead.
-    """
-    if caller.issuer is not None:
-        if not caller.has_recent_login:
-            text = "changing users needs a login at the identity provider in the last five minutes"
-            raise ProblemError(403, "sso_login_needed", text)
-    elif _prove(request, caller.name, password) is None:
-        raise conflict("password_wrong", "own_password is not your password: nothing was changed")
 
 
 UserName = Annotated[Name, Path(description="the user's name")]
@@ -271,8 +192,7 @@ UserName = Annotated[Name, Path(description="the user's name")]
 @router.get("/users/{name}", dependencies=[needs("users:read")])
 def show_user(name: UserName, plane: Plane, request: Request, response: Response) -> UserShown:
     """Show a user."""
-    with plane.database.read() as transaction:
-        user = find(transaction, User, name)
+    user = plane.database.find(User, name)
     set_etag(response, user.revision)
     return _shown(request, user)
 
@@ -288,7 +208,7 @@ def change_user(
     if_match: IfMatch = None,
 ) -> UserShown:
     """Change a user's role or password, or whether they may log in."""
-    _require_password(request, caller, body.own_password)
+    _passwords(request).require(caller, body.own_password)
     password_hash = None if body.password is None else users.hash_password(body.password)
     with plane.change(caller.name) as change:
         user = change.find(User, name)
@@ -297,7 +217,7 @@ def change_user(
             change, user, role=body.role, is_active=body.is_active, password_hash=password_hash
         )
     if password_hash is not None:
-        limiter_of(request).forget(_guesses_at(name))
+        limiter_of(request).forget(guesses_at(name))
     set_etag(response, user.revision)
     return _shown(request, user)
 
@@ -311,12 +231,8 @@ def list_tokens(
     cursor: NameCursor = None,
 ) -> Page[TokenShown]:
     """List one's own API tokens, newest first; an admin sees all."""
-    query = newest_first(Token, cursor)
-    if "users:read" not in caller.rights:
-        query = query.where(Token.user == caller.name)
-    if user is not None:
-        query = query.where(Token.user == user)
-    return listed(plane, query, limit, "id", TokenShown)
+    query = users.tokens_query(caller, user, cursor)
+    return listed(plane.database, query, limit, "id", TokenShown)
 
 
 @router.post("/tokens", status_code=201)

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
-from sqlalchemy import inspect, select
+from sqlalchemy import Select, inspect, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.database import Row, find
@@ -156,3 +156,25 @@ def follow(start: tuple[int, str], entries: Iterable[AuditEntry]) -> Verificatio
             return Verification(number - start[0], previous, number + 1)
         previous, number = entry.digest, entry.number
     return Verification(number - start[0], previous, None)
+
+
+def entries_query(
+    cursor: int | None,
+    *,
+    kind: str | None,
+    key: str | None,
+    actor: str | None,
+    since: datetime | None,
+    until: datetime | None,
+) -> Select[AuditEntry]:
+    """Select the entries before number ``cursor`` that match each given filter, newest first."""
+    query = select(AuditEntry).order_by(AuditEntry.number.desc())
+    columns = {AuditEntry.kind: kind, AuditEntry.object: key, AuditEntry.actor: actor}
+    query = query.where(*(column == asked for column, asked in columns.items() if asked))
+    if cursor is not None:
+        query = query.where(AuditEntry.number < cursor)
+    if since is not None:
+        query = query.where(AuditEntry.at >= since)
+    if until is not None:
+        query = query.where(AuditEntry.at < until)
+    return query

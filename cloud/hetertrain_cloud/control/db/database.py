@@ -23,7 +23,10 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import sessionmaker
 
 from hetertrain.errors import FormatError, StoreError
-from hetertrain_cloud.control.db import question_tables, shared_tables  # noqa: F401  # they join the schema
+from hetertrain_cloud.control.db import (  # noqa: F401  # they join the schema
+    question_tables,
+    shared_tables,
+)
 from hetertrain_cloud.control.db.engines import (
     BULK_SILENCE_SECONDS,
     READ_ONLY,
@@ -129,6 +132,15 @@ class Database:
         """Read one moment of the database; waits for no writer."""
         with self._transactions(bind=self._reader) as transaction:
             yield transaction
+
+    def find(self, table: type[Row], key: str) -> Row:
+        """Read one row, in a transaction of its own.
+
+        Raises:
+            ProblemError: 404.
+        """
+        with self.read() as transaction:
+            return find(transaction, table, key)
 
     def migrate(self) -> None:
         """Create the schema in a new database, and bring that of an older release up to date.

@@ -48,3 +48,16 @@ def time_text(at: datetime) -> str:
 def some_names(names: Sequence[str]) -> str:
     """List the first few names, and count the others."""
     return first_of(names, NAMES_SHOWN)
+
+
+def check_revision(if_match: str | None, revision: int) -> None:
+    """Insist that the client knows what it changes.
+
+    Raises:
+        ProblemError: 428, it did not say; 412, it was changed meanwhile.
+    """
+    if if_match is None:
+        raise ProblemError(428, "if_match_missing", "send the ETag of what you read as If-Match")
+    if if_match.strip() not in ("*", f'"{revision}"'):
+        text = "somebody else has changed it meanwhile: read it again, then change it"
+        raise ProblemError(412, "changed_meanwhile", text)

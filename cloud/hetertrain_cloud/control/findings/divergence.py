@@ -20,6 +20,7 @@ from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.ota.released_versions import taken_back_versions
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import best
+from hetertrain_cloud.schemas.evaluations import CauseShown, DivergenceShown
 from hetertrain_cloud.store.comparison_record import read_comparison
 from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT, Record, Source
 from hetertrain_cloud.store.history import JobHistory
@@ -294,3 +295,18 @@ def _recovery(job: Job, kept: int | None) -> str:
         return f"{text} Further training needs another job."
     command = f"hetertrain version rollback {job.name} {kept}"
     return f"{text} Remove the cause, then continue from it: `{command}`."
+
+
+def divergence_shown(found: Diverging | None) -> DivergenceShown | None:
+    """Describe a job's divergence; None: there is none."""
+    if found is None:
+        return None
+    causes = [CauseShown.of(cause) for cause in found.causes]
+    return DivergenceShown.of(
+        found.evidence,
+        metric=found.metric,
+        text=found.text,
+        causes=causes,
+        recovery=found.recovery,
+        rollback_version=found.rollback_version,
+    )

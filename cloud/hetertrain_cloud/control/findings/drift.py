@@ -8,10 +8,12 @@ hold, the divergence must end first.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import UTC, datetime
 
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.released_versions import in_use_of, releases_of, taken_back
 from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.schemas.evaluations import ComparedShown, ComparisonShown, DriftShown
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.comparison_record import Compared, Comparison, read_comparison
 from hetertrain_cloud.text.comparison_text import verdict_text
@@ -135,3 +137,33 @@ def _drift(
     return Drift(
         metric, model.version, release, first, value, is_replaceable, text, " ".join(advice)
     )
+
+
+def comparison_shown(found: Standings | None) -> ComparisonShown | None:
+    """Describe a job's newest comparison; None: it has none."""
+    if found is None:
+        return None
+    models = [
+        ComparedShown(
+            version=each.version,
+            release=found.releases.get(each.version),
+            value=each.figure,
+            gain=each.gain.share if each.gain else None,
+            nodes=each.gain.nodes if each.gain else 0,
+            is_of_one_node=each.gain is not None and each.gain.is_of_one_node,
+        )
+        for each in found.comparison.models
+    ]
+    at = datetime.fromtimestamp(found.comparison.at, UTC)
+    return ComparisonShown(
+        at=at,
+        metric=found.metric,
+        best=found.comparison.best,
+        models=models,
+        successor_command=found.successor_command,
+    )
+
+
+def drift_shown(found: Standings | None) -> DriftShown | None:
+    """Describe the drift of a job's data; None: there is none."""
+    return None if found is None or found.drift is None else DriftShown.of(found.drift)

@@ -13,6 +13,7 @@ from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.ota.released_versions import taken_back_versions
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import kept
+from hetertrain_cloud.schemas.evaluations import OutlierShown
 from hetertrain_cloud.store.code_record import model_start
 from hetertrain_cloud.store.suspects import (
     ROLLBACKS_NOTE,
@@ -102,3 +103,9 @@ def evidence_text(found: Evidence) -> str:
         f"{text}; the model's agreement with its data is {found.agreement:.2f}, and the median "
         f"is {found.usual_agreement:.2f} (1 is exact, 0 is unrelated)"
     )
+
+
+def outlier_shown(found: Outlier) -> OutlierShown:
+    """Describe a node that differs."""
+    same = ("node", "is_suspended", "sound_version", "text", "advice")
+    return OutlierShown.of(found.evidence, **{name: getattr(found, name) for name in same})

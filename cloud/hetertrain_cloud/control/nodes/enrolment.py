@@ -25,7 +25,7 @@ from typing import NamedTuple, Self
 
 from cryptography.hazmat.primitives.asymmetric import ec
 from pydantic import Field, model_validator
-from sqlalchemy import delete, func, select, update
+from sqlalchemy import Select, and_, delete, func, not_, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN
@@ -34,6 +34,7 @@ from hetertrain.identity.enrolment import CLAIM_PREFIX
 from hetertrain.identity.security import public_digest, read_request, reported_key_store
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.pages import newest_first
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.db.tables import AuditEntry, Certificate, Claim, ForgottenNode, Node
 from hetertrain_cloud.control.pki.authority import Authority
@@ -421,3 +422,13 @@ def _revoke_certificates(change: Change, node: Node) -> None:
         Certificate.revoked_at.is_(None),
     )
     change.transaction.execute(query.values(revoked_at=change.now))
+
+
+def claims_query(cursor: str | None, now: datetime, *, is_usable: bool | None) -> Select[Claim]:
+    """Select claims, newest first. A usable one is neither revoked nor expired nor used up."""
+    query = newest_first(Claim, cursor)
+    if is_usable is not None:
+        is_valid = and_(Claim.revoked_at.is_(None), Claim.expires_at > now)
+        usable = and_(is_valid, Claim.uses < Claim.uses_max)
+        query = query.where(usable if is_usable else not_(usable))
+    return query

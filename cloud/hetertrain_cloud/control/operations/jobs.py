@@ -5,11 +5,136 @@ from __future__ import annotations
 from pathlib import Path
 
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.problems import conflict
+from hetertrain_cloud.control.db.problems import ProblemError, check_revision, conflict
 from hetertrain_cloud.control.db.tables import Job, Participation
+from hetertrain_cloud.control.ota.lineage import Parent, find_parent, successor_advice
+from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.rules import detach
 from hetertrain_cloud.control.shared import placement
+from hetertrain_cloud.control.training import job_code
+from hetertrain_cloud.control.training import jobs as rules
+from hetertrain_cloud.control.training.job_input import check_record, find_declaration
+from hetertrain_cloud.control.training.job_libraries import find_libraries
 from hetertrain_cloud.control.training.jobs import delete_folder
+from hetertrain_cloud.control.training.parameters import check_parameters
+from hetertrain_cloud.control.training.private_jobs import check_key_holder, end_plan, privacy_of
+from hetertrain_cloud.control.training.strategies import check_strategy
+from hetertrain_cloud.store.privacy_record import plan_of
+from hetertrain_cloud.suitability import examine_job
+
+
+def create_job(plane: ControlPlane, actor: str, new: rules.NewJob) -> tuple[Job, list[str]]:
+    """Check and add a job. Return it, with warnings about its model.
+
+    Raises:
+        ProblemError: 409, another job has its name; 422, it could not run as specified.
+    """
+    wanted = new.specification
+    _check(plane, wanted)
+    if new.check_model:
+        job_code.check_initial_model(plane.stores, wanted)
+    with plane.database.read() as transaction:
+        known = transaction.get(Job, new.name)
+    declared, warnings = find_declaration(
+        wanted, known, lambda: plane.stores.package(wanted.package)
+    )
+    warnings += _check_model(plane, wanted, is_new=known is None)
+    parent = _parent(plane, wanted) if known is None else None
+    libraries, lacking = find_libraries(plane.stores.package(wanted.package))
+    warnings += successor_advice(new.name, parent) + lacking
+    with plane.change(actor) as change:
+        job = rules.create(change, new, declared)
+        job.libraries = libraries
+        job.parent = dict(parent) if parent else job.parent
+    plane.access_changed.set()
+    return job, warnings
+
+
+def change_job(
+    plane: ControlPlane, actor: str, name: str, wanted: rules.JobSpecification, if_match: str | None
+) -> tuple[Job, list[str]]:
+    """Give a job other options or code. Return it, with warnings about its model.
+
+    Raises:
+        ProblemError: 404; 409 or 422, it could not go on; otherwise as ``check_revision``.
+    """
+    _check(plane, wanted)
+    seen = plane.database.find(Job, name)
+    check_revision(if_match, seen.revision)
+    job_code.check_metrics(plane.stores, seen, wanted)
+    declared, warnings = find_declaration(
+        wanted, seen, lambda: plane.stores.package(wanted.package)
+    )
+    check_record(wanted, declared)  # Before a model is kept for the change.
+    trained, has_begun = None, job_code.has_begun(plane.stores, seen)
+    libraries = seen.libraries
+    if rules.changes_code(seen, wanted):
+        job_code.check_change(plane.stores, seen, wanted)
+        libraries, lacking = find_libraries(plane.stores.package(wanted.package))
+        warnings += _check_model(plane, wanted, is_new=True) + lacking
+        trained = job_code.keep_trained(plane.stores, name)
+    parent = seen.parent
+    is_new_model = wanted.generation != seen.specification.get("generation", 0)
+    if is_new_model or (rules.changes_code(seen, wanted) and not has_begun):
+        parent = (found := _parent(plane, wanted)) and dict(found)
+    with plane.change(actor) as change:
+        job = change.find(Job, name)
+        check_revision(if_match, job.revision)
+        job.parent, job.libraries = parent, libraries
+        if job.codes != seen.codes:
+            raise conflict("code_changing", f"the code of {name} has changed meanwhile: try again")
+        rules.reconfigure(change, job, wanted, has_begun=has_begun or job.trains, declared=declared)
+        if trained is not None:
+            rules.promote(change, name, trained)
+    plane.access_changed.set()
+    return job, warnings
+
+
+def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
+    """Refuse missing files, a broken strategy, and parameters that a task does not take."""
+    for name in rules.FILE_OPTIONS:
+        file = getattr(wanted, name)
+        if file is not None and not plane.files.has(file):
+            raise ProblemError(422, "file_unknown", f"{name}: upload the file {file} first")
+    check_strategy(wanted.strategy_config())
+    if wanted.privacy is not None:
+        check_key_holder(plane.key_holders, wanted.privacy)
+    if wanted.task is not None and wanted.parameters:
+        check_parameters(wanted.task, plane.stores.package(wanted.package), wanted.parameters)
+    job_code.check_budget(plane.stores, wanted)
+
+
+def _check_model(plane: ControlPlane, wanted: rules.JobSpecification, *, is_new: bool) -> list[str]:
+    """Refuse a private job's new code if its model cannot train privately; return warnings."""
+    if wanted.privacy is None:
+        return []
+    initial = None if wanted.initial_model is None else plane.files.fetch(wanted.initial_model)
+    found = examine_job(wanted, initial, lambda: plane.stores.package(wanted.package))
+    if found.obstacles and is_new and not wanted.privacy.allow_untrained:
+        anyway = "To use it anyway, create a job with allow_untrained = true in [privacy]"
+        raise ProblemError(422, "model_unsuitable", f"{'; '.join(found.obstacles)}. {anyway}")
+    return [*found.obstacles, *found.warnings]
+
+
+def _parent(plane: ControlPlane, wanted: rules.JobSpecification) -> Parent | None:
+    with plane.database.read() as transaction:
+        return find_parent(transaction, plane.files, wanted.initial_model, wanted.generation)
+
+
+def delete_job(plane: ControlPlane, actor: str, name: str) -> None:
+    """Delete a job, then remove its folder and end its privacy plan.
+
+    Raises:
+        ProblemError: as ``delete``.
+    """
+    plan = plan_of(plane.history(name))
+    with plane.change(actor) as change:
+        privacy = privacy_of(change.find(Job, name))
+        delete(change, name, None if plane.objects else plane.jobs_directory)
+    plane.access_changed.set()
+    rules.clean_up(plane.jobs_directory)
+    if privacy is not None and plan:
+        end_plan(plane.key_holders, privacy, plan)
 
 
 def delete(change: Change, name: str, jobs_directory: Path | None) -> None:

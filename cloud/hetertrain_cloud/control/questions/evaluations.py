@@ -258,3 +258,16 @@ def guessed(name: str, direction: str | None = None) -> Headline:
 def has_reserve(question: Question) -> bool:
     """Tell whether vehicles may have paid, or may yet pay, for a question from a job's reserve."""
     return bool(question.is_reserved and (question.plan or question.state in UNFINISHED))
+
+
+def subject_named(stores: Stores, name: str) -> Subject:
+    """Read a private job and its evaluations.
+
+    Raises:
+        ProblemError: 404; 409, the job is plain.
+    """
+    job = stores.database.find(Job, name)
+    if (subject := Subject.of(stores, job)) is None:
+        text = f"{name} is a plain job, whose nodes evaluate it with evaluate_on_nodes"
+        raise conflict("job_not_private", text)
+    return subject

@@ -37,6 +37,7 @@ from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
 from hetertrain_cloud.control.db.question_tables import Addressee, Question
 from hetertrain_cloud.control.db.tables import AuditHead, Node
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.key_holders import KeyHolders, NamedKeyHolder
 from hetertrain_cloud.schemas.fields import Body, Labels, Name
 from hetertrain_cloud.text.question_text import UNFINISHED
@@ -338,3 +339,15 @@ def note_refusal(transaction: Transaction, question: Question, node: str, reason
     question.refused += 1
     mine = (Addressee.question == question.name) & (Addressee.node == node)
     transaction.execute(delete(Addressee).where(mine))
+
+
+def ask(stores: Stores, key_holders: KeyHolders, actor: str, wanted: NewQuestion) -> Question:
+    """Draft a question without holding a lock, and then store it.
+
+    Raises:
+        ProblemError: as ``draft`` and ``create``.
+    """
+    with stores.database.read() as transaction:
+        drafted = draft(transaction, wanted, key_holders)
+    with stores.change(actor) as change:
+        return create(change, drafted, wanted.hours)

@@ -13,7 +13,7 @@ journal on that volume. One that is only assigned has nothing there, and follows
 from __future__ import annotations
 
 import secrets
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
@@ -21,6 +21,8 @@ from sqlalchemy import delete, select, text
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.pages import by_name, page_of
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.shared_tables import (
     HISTORY,
@@ -32,6 +34,8 @@ from hetertrain_cloud.control.db.shared_tables import (
     upsert,
 )
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.system import SupervisorShown
 from hetertrain_cloud.store.checkpoints import versions_in
 
 SILENT = timedelta(seconds=20)
@@ -174,3 +178,21 @@ def end_sessions(transaction: Transaction, folder: str) -> None:
             "AND pid <> pg_backend_pid() AND usename = current_user"
         )
         transaction.execute(text(theirs), {"name": session_name(folder)})
+
+
+def supervisor_page(
+    database: Database, now: datetime, limit: int, cursor: str | None
+) -> Page[SupervisorShown]:
+    """List supervisors and their jobs, by name."""
+    query = by_name(Supervisor, cursor)
+    jobs: defaultdict[str, list[str]] = defaultdict(list)
+    with database.read() as transaction:
+        rows = transaction.scalars(query.limit(limit + 1)).all()
+        live = live_supervisors(transaction, now)
+        for each in transaction.scalars(select(Placement).order_by(Placement.job)):
+            jobs[each.supervisor].append(each.job)
+    found, next_cursor = page_of(rows, limit, lambda row: row.name)
+    items = [
+        SupervisorShown.of(row, is_live=row.name in live, jobs=jobs[row.name]) for row in found
+    ]
+    return Page(items=items, next_cursor=next_cursor)

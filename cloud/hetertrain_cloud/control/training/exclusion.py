@@ -21,7 +21,8 @@ from hetertrain_cloud.control.db.tables import ForgottenNode, Job, Node
 from hetertrain_cloud.control.nodes.enrolment import CERTIFICATE_LIFETIME
 from hetertrain_cloud.control.nodes.share import STORED, Share
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.models import kept
+from hetertrain_cloud.control.training.jobs import promote
+from hetertrain_cloud.control.training.models import kept, model_file
 from hetertrain_cloud.store.code_record import model_start
 from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, read_suspects
 
@@ -105,3 +106,22 @@ def exclusions_of(transaction: Transaction, job: Job) -> Exclusions:
         departed=frozenset(departed),
         elsewhere=frozenset(others - departed),
     )
+
+
+def leave_out(stores: Stores, actor: str, name: str, nodes: Collection[str]) -> Job:
+    """Exclude vehicles from a job, and keep each one's ``sound_version`` for good.
+
+    Raises:
+        ProblemError: as ``check_vehicles`` and ``exclude``.
+    """
+    with stores.database.read() as transaction:
+        known = find(transaction, Job, name).excluded or {}
+        check_vehicles(transaction, nodes)
+    sound = {n: sound_version(stores, name, n) for n in nodes if n not in known}
+    versions = sorted({version for version in sound.values() if version is not None})
+    for version in versions:  # Writing takes a while, so no transaction is open meanwhile.
+        model_file(stores.models(name), version, is_promoted=True)
+    with stores.change(actor) as change:
+        for version in versions:
+            promote(change, name, version)
+        return exclude(change, name, sound)

@@ -12,10 +12,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from sqlalchemy import select
+
 from hetertrain.arrays import load_initial
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, HetertrainError, SettingsError, StoreError, TaskError
+from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.shared.placement import is_to_run
@@ -28,6 +31,7 @@ from hetertrain_cloud.control.training.parameters import (
     runs_task,
 )
 from hetertrain_cloud.schemas.job_specification import JobSpecification
+from hetertrain_cloud.schemas.jobs import UploadedCode
 from hetertrain_cloud.store.checkpoints import read_fitting
 from hetertrain_cloud.store.code_record import code_at
 
@@ -191,3 +195,14 @@ def check_rollback(stores: Stores, job: Job, version: int, model: Path) -> None:
         except StoreError as error:
             text = f"version {version} does not fit the job's current code: {error}"
             raise conflict("model_unfit", text) from error
+
+
+def uploaded_code(database: Database) -> list[UploadedCode]:
+    """List the jobs that have a package, newest first."""
+    query = select(Job.name, Job.specification).order_by(Job.created_at.desc(), Job.name)
+    with database.read() as transaction:
+        return [
+            UploadedCode(job=name, specification=JobSpecification(**given))
+            for name, given in transaction.execute(query)
+            if given.get("package")
+        ]

@@ -5,11 +5,13 @@ One row every five minutes. While the broker cannot be heard, nothing is known, 
 
 from __future__ import annotations
 
-from datetime import timedelta
+from collections.abc import Sequence
+from datetime import datetime, timedelta
 
 from sqlalchemy import delete, func, select
 
 from hetertrain_cloud.control.alerts import alerts
+from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Sample
 from hetertrain_cloud.control.nodes.live import ONLINE_SECONDS
 from hetertrain_cloud.control.plane import ControlPlane
@@ -35,3 +37,10 @@ def record(plane: ControlPlane) -> None:
     with plane.database.begin() as transaction:
         transaction.add(sample)
         transaction.execute(delete(Sample).where(Sample.at < now - KEPT))
+
+
+def samples(database: Database, now: datetime) -> Sequence[Sample]:
+    """Return the rows of the last 24 hours, oldest first."""
+    query = select(Sample).where(Sample.at >= now - KEPT).order_by(Sample.at)
+    with database.read() as transaction:
+        return transaction.scalars(query).all()

@@ -17,15 +17,14 @@ from sqlalchemy import func, select, text, update
 
 from hetertrain.errors import CredentialError, SettingsError, TransportError
 from hetertrain_cloud.control import alerts
-from hetertrain_cloud.control.api import shared_limits
-from hetertrain_cloud.control.api.shared_limits import SharedLimiter
 from hetertrain_cloud.control.api.users import GUESS_SECONDS, GUESSES_MAX
 from hetertrain_cloud.control.db.tables import AuditHead, Installation, Job, RateLimit
 from hetertrain_cloud.control.nodes.events import Event
 from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.control.pki.shared_authority import bind, open_authority
-from hetertrain_cloud.control.replicas import leader_requests
+from hetertrain_cloud.control.replicas import leader_requests, shared_limits
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
+from hetertrain_cloud.control.replicas.shared_limits import SharedLimiter
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server import bootstrap, election
 from hetertrain_cloud.server.election import Election

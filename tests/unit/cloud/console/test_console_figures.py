@@ -7,8 +7,8 @@ import pytest
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain_cloud.console import charts, evaluations
 from hetertrain_cloud.console.screens import compare, job, jobs, releases
-from hetertrain_cloud.control.api.evaluations import evaluation_shown
 from hetertrain_cloud.control.findings.diagnosis import explain
+from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.text import figure_text
 from tests.support.cloud.diagnosis import says

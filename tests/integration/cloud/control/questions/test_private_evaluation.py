@@ -10,8 +10,8 @@ from hetertrain.ota.release import Manifest
 from hetertrain.task.private import Suitability
 from hetertrain_cloud.console import evaluations
 from hetertrain_cloud.console.charts import metric_curve
-from hetertrain_cloud.control.api import jobs
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.operations import jobs
 from hetertrain_cloud.control.questions import evaluations as drafting
 from hetertrain_cloud.control.upkeep import release_files
 from hetertrain_cloud.operator import calls, question_commands, tracking

@@ -109,7 +109,7 @@ def test_one_differing_result_names_a_node_only_if_the_job_completes_with_it(ben
 @pytest.mark.slow
 def test_status_and_page_count_the_outliers_that_they_do_not_name(bench, capsys, monkeypatch):
     bench.fleet.run_for(25)
-    monkeypatch.setattr("hetertrain_cloud.control.api.jobs.NAMED_MAX", 0)
+    monkeypatch.setattr("hetertrain_cloud.control.operations.job_view.NAMED_MAX", 0)
     assert main(["job", "status", "fleet"]) == 0
     assert "1 more node: " in capsys.readouterr().out
     assert "1 more node: " in str(job_notices(bench.get("/jobs/fleet")))

@@ -9,9 +9,9 @@ from sqlalchemy import delete, func, select, tuple_, update
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain_cloud.control.api.limits import CALLERS_MAX, Limiter
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import RateLimit
+from hetertrain_cloud.control.limiter import CALLERS_MAX, Limiter
 
 PER_REPLICA = frozenset({"enrolment", "broker"})
 """These limits spare a process's CPU, and guard no secret that could be guessed."""

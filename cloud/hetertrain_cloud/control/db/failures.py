@@ -1,0 +1,22 @@
+"""The failures of the database and the disk that a caller is told about."""
+
+from __future__ import annotations
+
+from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
+
+from hetertrain.errors import StoreError
+from hetertrain.logging import get_logger
+from hetertrain_cloud.control.db.problems import ProblemError
+
+OUTAGES = (OperationalError, PoolTimeoutError, StoreError)
+"""The database or the disk cannot be used right now."""
+RACES = (IntegrityError,)
+"""A concurrent transaction has written the same row."""
+
+
+def store_unavailable(error: Exception) -> ProblemError:
+    """Log why the database or the disk fails, and return what a caller is told."""
+    get_logger().error("request_failed", error=str(error))
+    text = "the database or the disk cannot be used right now: see the server's log"
+    return ProblemError(503, "store_unavailable", text, 5)

@@ -1,0 +1,72 @@
+"""Answers a cell's check-in or removes the cell, and tells the broker about its gateways."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+from hetertrain.errors import CredentialError
+from hetertrain.identity.check_in import Instructions
+from hetertrain.identity.security import read_certificate
+from hetertrain_cloud.control import cells
+from hetertrain_cloud.control.db.tables import Node
+from hetertrain_cloud.control.pki.authority import hosts_of
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.settings import split_hosts
+
+
+def check_in(plane: ControlPlane, text: str, signature: str) -> Instructions:
+    """Store a signed check-in, and return the cell's jobs, certificates and access rights.
+
+    Raises:
+        ProblemError: as ``cells.authenticate`` and ``cells.check_in``.
+    """
+    with plane.change("check-in") as change:
+        said, node = cells.authenticate(change, text, signature)
+        cell = cells.check_in(change, said, node, _reserved_hosts(plane))
+        jobs, changed = cells.assign_jobs(change, plane.authority, cell, node)
+    _update_access(plane, changed, must_succeed=False)
+    return Instructions(
+        is_to_drain=cell.is_to_drain,
+        jobs=jobs,
+        broker_host=plane.advertised.host,
+        broker_port=plane.advertised.port,
+        broker_websocket_path=plane.advertised.websocket_path,
+        broker_ca=plane.advertised.ca,
+        certificate=cells.broker_certificate(
+            plane.authority, node, cell.host, said.broker_certificate, plane.now()
+        ),
+        rights=plane.acl.files(said.rights_digest, cells.gateway_names(cell)),
+    )
+
+
+def remove(plane: ControlPlane, actor: str, name: str, *, is_forced: bool) -> None:
+    """Forget a cell, and take its gateways' rights.
+
+    Raises:
+        ProblemError: as ``cells.remove``; 503, the broker has not confirmed it.
+    """
+    with plane.change(actor) as change:
+        nodes = cells.remove(change, name, is_forced=is_forced)
+    _update_access(plane, nodes, must_succeed=True)
+
+
+def _reserved_hosts(plane: ControlPlane) -> set[str]:
+    """Return every name by which the API or the cloud's broker may be reached."""
+    hosts = {plane.advertised.host, *plane.retired_broker_hosts}
+    for setting in plane.settings:
+        if setting.name in ("hosts", "broker_host"):
+            hosts.update(split_hosts(setting.value or ""))
+    for path in plane.certificates.values():
+        with suppress(CredentialError):  # The settings name the same hosts.
+            hosts.update(hosts_of(read_certificate(path)))
+    return hosts
+
+
+def _update_access(plane: ControlPlane, nodes: Iterable[Node], *, must_succeed: bool) -> None:
+    """Tell the broker; after a failure, upkeep tells it of all the rest."""
+    for node in nodes:
+        if (problem := plane.update_access(node)) is not None:
+            if must_succeed:
+                raise problem
+            return

@@ -1,0 +1,262 @@
+"""How the API shows a job: with its state, fleet, results, findings and releases."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+
+from sqlalchemy import func, select
+
+from hetertrain.core.results.evaluation import NAMED_MAX, Headline
+from hetertrain.ota.lifecycle import Phase
+from hetertrain_cloud.control.coverage.result import caution, coverage_of, why_not_stopping
+from hetertrain_cloud.control.db.declaration import declaration_of, record_of
+from hetertrain_cloud.control.db.pages import by_name, page_of
+from hetertrain_cloud.control.db.tables import Job, Release
+from hetertrain_cloud.control.findings.divergence import divergence_shown, diverging
+from hetertrain_cloud.control.findings.drift import comparison_shown, drift_shown, standings_of
+from hetertrain_cloud.control.findings.outliers import outlier_shown, outliers
+from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
+from hetertrain_cloud.control.ota.released_versions import (
+    in_use_of,
+    releases_of,
+    replacement_of,
+    taken_back_versions,
+)
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown, measurements
+from hetertrain_cloud.control.questions.job_results import JobResults
+from hetertrain_cloud.control.training import jobs as rules
+from hetertrain_cloud.control.training.doubts import dominated, far_behind, reversed_rule
+from hetertrain_cloud.control.training.job_libraries import count_libraries
+from hetertrain_cloud.control.training.job_state import job_state
+from hetertrain_cloud.control.training.private_jobs import (
+    budget_warnings,
+    privacy_of,
+    privacy_warnings,
+)
+from hetertrain_cloud.control.training.split import planned_vehicles, split_around
+from hetertrain_cloud.options import StopRule
+from hetertrain_cloud.record_options import season_warnings
+from hetertrain_cloud.schemas.evaluations import HeadlineShown
+from hetertrain_cloud.schemas.jobs import (
+    ExcludedShown,
+    JobLive,
+    JobPage,
+    JobShown,
+    OnNodes,
+    PartShown,
+    PrivacyShown,
+    WaitingFor,
+)
+from hetertrain_cloud.store.code_record import code_at, model_start
+from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.history import JobHistory
+
+RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
+RATE_VERSIONS = 50
+AT_WORK = ("updates", "flush", "turns")
+"""What a job waits for while nothing is wrong with it."""
+
+
+def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobShown:
+    """Describe a job as it is now."""
+    census, history = plane.fleet.census(plane.now()), JobResults(plane.stores, job)
+    nodes = census.job(job.name)
+    standing = job_state(plane.stores, job, census, plane.live)
+    code, text = standing.waiting
+    newest = next(iter(measurements(history, history.metrics(1))), None)
+    status, top, headline = plane.live.status(job.name), history.best(), history.headline()
+    versions = (-1 if top is None else top, -1 if newest is None else newest.version)
+    of_best, of_newest = map(history.evaluations(versions).get, versions)
+    rounds = history.newest_evaluations("nodes", 3)
+    on_nodes = next((each for each in rounds if each.is_complete), None)
+    version, num_eligible = history.newest(), census.num_eligible(job)
+    cost = None
+    if version is not None and history.subject is not None:
+        cost = history.costs([version]).get(version)
+    is_spent = cost is not None and cost.batch >= cost.batches
+    can_continue = privacy_of(job) is None or not (is_spent or job.state == "completed")
+    if not can_continue and job.wanted != "running":
+        text = f"the job is {job.wanted}: {rules.PLAN_ENDED}"
+    # From its first report on, the job itself lowers what its vehicles have left.
+    is_unspent = not version and not (status and status.open_updates)
+    start = model_start(history) if job.excluded else 0
+    split, differing = _split(plane, job, census), outliers(plane.stores, job)
+    withdrawn = taken_back_versions(plane.database, job) if job.excluded else set()
+    divergence = diverging(plane.stores, job, plane.live)
+    standings = standings_of(plane.stores, job, is_diverging=divergence is not None)
+    record, span, used = record_of(job), census.recording_span(job), _in_use(plane, job)
+    coverage, dropouts = coverage_of(plane.stores, job, top)
+    if (blocked := why_not_stopping(plane.stores, job, of_newest)) and code in AT_WORK:
+        code, text, blocked = "coverage", blocked, ""
+    # While a job runs, vehicles that are merely parked may still come.
+    is_doubtful = coverage is not None and (coverage.is_biased or not job.trains)
+    cautions = caution(coverage) if version and is_doubtful and code != "coverage" else []
+    with plane.database.read() as transaction:
+        replaced_by = replacement_of(transaction, job)
+    return JobShown.of(
+        job,
+        coverage=coverage,
+        dropouts=dropouts,
+        libraries=None if is_listed else count_libraries(plane.database, job),
+        replaced_by=replaced_by,
+        can_continue=can_continue,
+        state=standing.state,
+        supervisor=standing.supervisor,
+        version=version,
+        model_warnings=[],
+        excluded=[
+            ExcludedShown(
+                node=node,
+                sound_version=sound if (sound or 0) >= start and sound not in withdrawn else None,
+            )
+            for node, sound in sorted((job.excluded or {}).items())
+        ],
+        included=job.included or [],
+        privacy=None if cost is None else PrivacyShown.of(cost),
+        best=top,
+        code_since=code_at(history).first_version,
+        released=list(dict.fromkeys(each.version for each in used if each.state != Phase.SHADOW)),
+        releases_in_use=[each.name for each in used],
+        headline=None if headline is None else HeadlineShown.of(headline),
+        best_metrics={} if top is None else history.measured(top),
+        best_evaluation=evaluation_shown(of_best),
+        newest_evaluation=evaluation_shown(of_newest),
+        node_evaluation=evaluation_shown(on_nodes),
+        candidate=evaluation_shown(next((e for e in rounds[:1] if not e.is_complete), None)),
+        warnings=[
+            *filter(None, (standing.problem, standing.loss)),
+            *([blocked] if blocked else cautions),
+            *(budget_warnings(job, census) if is_unspent else ()),
+            *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
+            *history.warnings(plane.key_holders),
+            *_pending(job, history),
+            *_quorum_warnings(job, split),
+            *season_warnings(record, span),
+            *(() if top is None else far_behind(history, top, top)),
+            *dominated(job.name, of_newest),
+            *_warnings(job, headline, of_newest),
+        ],
+        outliers=[outlier_shown(each) for each in differing[:NAMED_MAX]],
+        num_outliers=len(differing),
+        divergence=divergence_shown(divergence),
+        drift=drift_shown(standings),
+        comparison=comparison_shown(standings),
+        versions_per_hour=_versions_per_hour(job, history, plane.now()),
+        waiting_for=WaitingFor(
+            code=code,
+            text=text,
+            summary=status.waiting_for if status and status.waiting_code == code else text,
+        ),
+        nodes_eligible=num_eligible,
+        vehicles_eligible=census.num_vehicles(job),
+        nodes_online=nodes.online,
+        split=split,
+        nodes_by_doing=most(nodes.by_doing),
+        input=declared.input if (declared := declaration_of(job)) else None,
+        record=record,
+        recording=census.recording(job),
+        recording_span=span,
+        is_new=rules.is_new(job) and not version,
+        newest=newest,
+        on_nodes=[
+            OnNodes.of(figure, metric=name)
+            for name, figure in sorted(on_nodes.summary.figures.items() if on_nodes else ())
+        ],
+        live=None if status is None else JobLive.of(status),
+    )
+
+
+def _in_use(plane: ControlPlane, job: Job) -> list[Release]:
+    if not job.promoted:  # A release promotes its version.
+        return []
+    with plane.database.read() as transaction:
+        own = releases_of(transaction, job)
+        return [each for each in own if each.state == Phase.SHADOW] + in_use_of(transaction, own)
+
+
+def _split(plane: ControlPlane, job: Job, census: Census) -> list[PartShown]:
+    if not job.trains:
+        return []
+    with plane.database.read() as transaction:
+        running = transaction.scalars(select(Job).where(Job.wanted == "running")).all()
+    return [
+        PartShown(
+            job=part.job.name,
+            vehicles=part.vehicles,
+            priority=part.job.specification.get("priority", 0),
+            yields=part.job.yields,
+            planned=planned_vehicles(part.job) or None,
+        )
+        for part in split_around(job, running, census)
+    ]
+
+
+def _quorum_warnings(job: Job, split: list[PartShown]) -> list[str]:
+    needed = job.specification.get("evaluation_nodes") or 0
+    return [
+        f"evaluation_nodes is {needed:,}, but the job's share of the fleet is {part.vehicles:,}, "
+        "so no evaluation on nodes can complete"
+        for part in split
+        if part.job == job.name and 0 < part.vehicles < needed
+    ]
+
+
+def _pending(job: Job, history: JobHistory) -> list[str]:
+    trained = history.parameters(history.newest() or -1)
+    if trained is None or json.loads(trained) == job.specification.get("parameters", {}):
+        return []
+    used = trained if json.loads(trained) else "the task's defaults"
+    return [f"the job's parameters have not taken effect yet: its newest version has {used}"]
+
+
+def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> list[str]:
+    found = [headline.warning] if headline is not None and headline.warning else []
+    rule = job.specification.get("stop_when")
+    found += reversed_rule("stop_when", rule, headline)
+    if newest is None:
+        return found
+    summary = newest.summary
+    lacks = f"version {newest.version} has no value of"
+    has = f"(it has {', '.join(summary.figures) or 'no metric'})"
+    if headline is not None and headline.name not in summary.figures:
+        found.append(f"{lacks} the headline metric {headline.name} {has}, so it cannot be the best")
+    if rule and (metric := StopRule.parse(rule).metric) not in summary.figures:
+        found.append(f"{lacks} {metric} {has}, so stop_when cannot end the job")
+    if summary.differing:
+        names = ", ".join(summary.differing)
+        found.append(f"no node has the job's frozen tensors ({names}), so a release is refused")
+    if summary.approximate:
+        found.append(
+            f"{summary.approximate} of {summary.answered} nodes have an older agent, which "
+            "evaluates its own copy of a version, so figures are approximate: update the agents"
+        )
+    return found
+
+
+def _versions_per_hour(job: Job, history: JobHistory, now: datetime) -> float | None:
+    """Count the versions of the newest hour since the job was started; if they are many, only the
+    newest of them. None: it does not run, or it is too early to say.
+    """
+    times = history.times(RATE_VERSIONS + 1)
+    if job.wanted != "running" or not times:
+        return None
+    since = max(times[0], now.timestamp() - RATE_SECONDS, job.state_at.timestamp())
+    num = len(times) - 1 if since == times[0] else sum(at > since for at in times)
+    seconds = now.timestamp() - since
+    return round(num * RATE_SECONDS / seconds, 1) if seconds >= RATE_SECONDS_MIN else None
+
+
+def job_page(plane: ControlPlane, limit: int, cursor: str | None, *, is_by_name: bool) -> JobPage:
+    """List jobs by name, or else with those first that are set to run."""
+    query, start = by_name(Job, cursor), 0
+    if not is_by_name:
+        start = position_of(cursor)
+        query = select(Job).order_by(*rules.running_first()).offset(start)
+    with plane.database.read() as transaction:
+        rows = transaction.scalars(query.limit(limit + 1)).all()
+        total = transaction.scalar(select(func.count()).select_from(Job)) or 0
+    jobs, next_cursor = page_of(rows, limit, lambda job: job.name if is_by_name else start + limit)
+    items = [job_shown(plane, job, is_listed=True) for job in jobs]
+    return JobPage(items=items, next_cursor=next_cursor, total=total)

@@ -1,0 +1,185 @@
+"""How the API shows releases, and what their vehicles have reported."""
+
+from __future__ import annotations
+
+import base64
+from datetime import UTC, datetime
+from math import isnan
+from typing import Any
+
+from sqlalchemy import select
+from sqlalchemy.orm import Session as Transaction
+from sqlalchemy.orm import load_only
+
+from hetertrain.core.frames import unpack_as
+from hetertrain.ota.field_error import Window
+from hetertrain.ota.lifecycle import OFFERED, UNDER_WAY, Phase
+from hetertrain.ota.messages import Release as SignedRelease
+from hetertrain.ota.record import Record
+from hetertrain.ota.shadow import Paired
+from hetertrain.ota.standing import Standing
+from hetertrain_cloud.control.db.database import Database, find
+from hetertrain_cloud.control.db.pages import page_of
+from hetertrain_cloud.control.db.problems import conflict
+from hetertrain_cloud.control.db.tables import FieldSample, Node, Release, ReleaseVerdict
+from hetertrain_cloud.control.ota import cautions, shadows, verdicts
+from hetertrain_cloud.control.ota import releases as rules
+from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text
+from hetertrain_cloud.control.ota.field import status_of
+from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.control.training.groups import worse_groups
+from hetertrain_cloud.schemas.field import FieldSampleShown
+from hetertrain_cloud.schemas.nodes import NodeRelease
+from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.releases import (
+    Proof,
+    RecentShown,
+    ReleaseShown,
+    ReleaseStory,
+    VehicleShown,
+)
+
+
+def page(database: Database, job: str | None, limit: int, start: int) -> Page[ReleaseShown]:
+    """List all releases or one job's, newest first, from the position ``start``."""
+    query = select(Release).order_by(Release.created_at.desc(), Release.name).offset(start)
+    if job is not None:
+        query = query.where(Release.job == job)
+    with database.read() as transaction:
+        rows = transaction.scalars(query.limit(limit + 1)).all()
+        found, next_cursor = page_of(rows, limit, lambda _row: start + limit)
+        items = [ReleaseShown.of(row, **_standing(transaction, row)) for row in found]
+    return Page(items=items, next_cursor=next_cursor)
+
+
+def story(stores: Stores, release: Release) -> ReleaseStory:
+    """Describe what a release is made of, who approved it, and how it does."""
+    frame, origin = release.frame or release.shadow_frame, release.origin
+    signed = None if frame is None else unpack_as(SignedRelease, frame)
+    current = origin.current.groups if origin.current else {}
+    worse = list(worse_groups(origin.groups, current, origin.headline))
+    with stores.database.read() as transaction:
+        is_open = release.state == Phase.ROLLING_OUT
+        step = rules.next_step(transaction, release, stores.now()) if is_open else None
+        fallback, is_bare = fallback_text(transaction, release)
+        warnings = [
+            *origin.doubts,
+            *cautions.of_groups(origin, worse),
+            *cautions.warnings(transaction, release),
+        ]
+        is_back = release.state == Phase.TAKEN_BACK and release.tally is None
+        return ReleaseStory.of(
+            release,
+            publisher=None if signed is None else signed.publisher,
+            origin=release.origin_json,
+            input=rules.input_of(release),
+            waiting_for="" if step is None or step.ends_stage else step.reason,
+            is_stalled=step is not None and step.is_stalled,
+            warnings=warnings + [fallback] * (is_bare and release.state in UNDER_WAY),
+            fallback=fallback,
+            aftermath=aftermath(transaction, release) if is_back else "",
+            shadow=shadows.status_of(transaction, release),
+            canary=shadows.canary_of(transaction, release),
+            worse_groups=[label for label, *_ in worse],
+            **_standing(transaction, release),
+        )
+
+
+def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
+    shown = verdicts.tally(transaction, release)
+    silent = release.num_vehicles - sum(shown["vehicles"].values())
+    if release.state in (Phase.SHADOW, *OFFERED) and silent > 0:
+        shown["vehicles"] = {"offered": silent} | shown["vehicles"]
+    return shown | {"field": status_of(release)}
+
+
+def vehicles(database: Database, name: str, limit: int, cursor: str | None) -> Page[VehicleShown]:
+    """List what each vehicle has reported of a release, by name.
+
+    Raises:
+        ProblemError: 404.
+    """
+    with database.read() as transaction:
+        release = find(transaction, Release, name)
+        node, table = ReleaseVerdict.node, ReleaseVerdict.__table__
+        query = select(table).where(ReleaseVerdict.release == name, node > (cursor or ""))
+        rows = transaction.execute(query.order_by(node).limit(limit + 1)).mappings().all()
+    found, next_cursor = page_of(rows, limit, lambda row: row["node"])
+    items = [_vehicle(release, *verdicts.parse(row)[1:]) for row in found]
+    return Page(items=items, next_cursor=next_cursor)
+
+
+def _vehicle(release: Release, name: str, record: Record) -> VehicleShown:
+    own, paired = shadows.of_vehicle(release, record), Paired.from_bytes(record.paired)
+    # Older commands call any change that of a shadow.
+    ratio = own.ratio if own and release.shadow_frame and not own.is_unpaired else None
+    return VehicleShown.of(
+        record,
+        name=name,
+        recent=_recent(record),
+        comparison=own,
+        change=None if ratio is None else ratio - 1,
+        reports=paired.pairs if paired and record.state == Standing.SHADOW else record.reports,
+    )
+
+
+def _recent(record: Record) -> RecentShown | None:
+    if (window := Window.from_bytes(record.recent)) is None or record.recent_at is None:
+        return None
+    value = None if isnan(window.value) else window.value
+    at = datetime.fromtimestamp(record.recent_at, UTC)
+    return RecentShown(value=value, limit=window.limit, at=at)
+
+
+def of_node(database: Database, name: str) -> list[NodeRelease]:
+    """List the releases that a node has reported and not replaced, newest first.
+
+    Raises:
+        ProblemError: 404.
+    """
+    own = ReleaseVerdict.node == name, ReleaseVerdict.state != Standing.REPLACED
+    query = select(Release, ReleaseVerdict).join(ReleaseVerdict).where(*own)
+    query = query.options(load_only(Release.job, Release.version))
+    with database.read() as transaction:
+        find(transaction, Node, name)
+        return [
+            NodeRelease.of(row, state=said.state, why=said.why)
+            for row, said in transaction.execute(query.order_by(Release.created_at.desc()))
+        ]
+
+
+def field_samples(database: Database, name: str) -> list[FieldSampleShown]:
+    """List a release's error in the field, oldest first.
+
+    Raises:
+        ProblemError: 404.
+    """
+    query = select(FieldSample).where(FieldSample.release == name).order_by(FieldSample.at)
+    with database.read() as transaction:
+        find(transaction, Release, name)
+        return [
+            FieldSampleShown(at=row.at, groups=row.groups, **row.fleet)
+            for row in transaction.scalars(query)
+        ]
+
+
+def proof(database: Database, name: str) -> Proof:
+    """Return a release's manifest, signature and sealed facts.
+
+    Raises:
+        ProblemError: 404; 409, nobody has signed it.
+    """
+    with database.read() as transaction:
+        release = find(transaction, Release, name)
+        facts = release.facts or []
+    if (frame := release.frame or release.shadow_frame) is None:
+        raise conflict("release_unsigned", f"nobody has signed {name}, so nothing is proven")
+    signed = unpack_as(SignedRelease, frame)
+    return Proof(
+        manifest=release.manifest,
+        publisher=signed.publisher,
+        publishers=base64.b64encode(signed.publishers).decode(),
+        signature=base64.b64encode(signed.signature).decode(),
+        is_shadow=release.frame is None,
+        facts=facts,
+    )

@@ -1,0 +1,85 @@
+"""Verifies a publisher's signature, with which a release begins or a shadow is promoted."""
+
+from __future__ import annotations
+
+from pydantic import Base64Bytes, Field
+
+from hetertrain.core.frames import unpack_as
+from hetertrain.errors import HetertrainError
+from hetertrain.ota.messages import Publishers
+from hetertrain.ota.messages import Release as SignedRelease
+from hetertrain.ota.packages import check_release, digest_of
+from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.db.tables import Release
+from hetertrain_cloud.control.ota import releases as rules
+from hetertrain_cloud.control.ota import shadows
+from hetertrain_cloud.schemas.fields import Body, Name
+
+
+class NewSignature(Body):
+    """A publisher's signature of a manifest."""
+
+    publisher: Name
+    publishers: Base64Bytes = Field(
+        strict=False, description="the frame of the list that names the publisher"
+    )
+    signature: Base64Bytes = Field(strict=False)
+
+
+class NewPromotion(NewSignature):
+    """A publisher's signature that lets vehicles use a shadow."""
+
+    share: float | None = Field(
+        None, gt=0, le=1, description="of the vehicles in the first stage; unset: the shadow's"
+    )
+
+
+def sign(change: Change, name: str, given: NewSignature, *, needs_approval: bool) -> Release:
+    """Give a release its signature.
+
+    Raises:
+        ProblemError: 404; 409, its state does not allow it; 422, the signature is invalid.
+    """
+    release = change.find(Release, name)
+    signed = _signed(release, given, is_shadow=release.origin.is_shadow)
+    rules.sign(change, release, signed, needs_approval=needs_approval)
+    return release
+
+
+def promote(change: Change, name: str, given: NewPromotion, *, needs_approval: bool) -> Release:
+    """Begin a shadow's rollout, and record how the shadow has compared.
+
+    Raises:
+        ProblemError: 404; 409, its state does not allow it; 422, the signature is invalid.
+    """
+    release = change.find(Release, name)
+    signed, status = _signed(release, given), shadows.status_of(change.transaction, release)
+    rules.promote(
+        change,
+        release,
+        signed,
+        status.to_store() if status else {},
+        share=given.share,
+        needs_approval=needs_approval,
+    )
+    return release
+
+
+def _signed(release: Release, given: NewSignature, *, is_shadow: bool = False) -> SignedRelease:
+    """Return the message for vehicles, unless all would refuse its signature. Which fleet key they
+    know, only they know.
+    """
+    signed = SignedRelease(
+        manifest=release.manifest.encode(),
+        publisher=given.publisher,
+        publishers=given.publishers,
+        signature=given.signature,
+        packed=tuple((file, base, way) for file, base, way in release.packed),
+    )
+    try:
+        names = unpack_as(Publishers, signed.publishers)
+        check_release(signed, digest_of(names.fleet_key), is_shadow=is_shadow)
+    except HetertrainError as error:
+        raise ProblemError(422, "signature_invalid", str(error)) from error
+    return signed
