@@ -8,12 +8,14 @@ import json
 import re
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Annotated, Literal, Self
 
 from pydantic import (
     AfterValidator,
     BaseModel,
     Field,
+    TypeAdapter,
     ValidationInfo,
     field_validator,
     model_validator,
@@ -32,10 +34,19 @@ from hetertrain_cloud.option_kinds import Applies, Section, names_of, option
 from hetertrain_cloud.privacy_options import STEPS, PrivacyOptions
 
 TASK_PATTERN = r"[A-Za-z_][\w.]{0,127}:[A-Za-z_]\w{0,63}"
+
+
+@cache
+def _task_validator() -> TypeAdapter[str]:
+    """Compile the pattern on first use. That takes 0.1 s, and most commands never need it."""
+    return TypeAdapter(Annotated[str, Field(pattern=f"^{TASK_PATTERN}$")])
+
+
 TaskReference = Annotated[
     str,
+    AfterValidator(lambda text: _task_validator().validate_python(text)),
     Field(
-        pattern=f"^{TASK_PATTERN}$",
+        json_schema_extra={"pattern": f"^{TASK_PATTERN}$"},
         description="the task to train, as module:Class",
         examples=["hetertrain_lab.driving:DrivingTask"],
     ),

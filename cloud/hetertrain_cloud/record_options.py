@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from statistics import median_low
 from typing import Any, Self
 
@@ -52,8 +52,6 @@ MEANINGS: dict[str, str] = {
     UNDISCLOSED: "not disclosed: the vehicle or the job is private",
     NOT_HEARD: "not heard since the control plane started",
 }
-NONE_READY = "no vehicle is ready to train yet"
-NONE_RECORDED = "no vehicle has recorded enough yet; those with logs train on their logs"
 
 
 class RecordOptions(BaseModel):
@@ -221,37 +219,3 @@ def season_warnings(record: RecordOptions | None, span: RecordingSpan | None) ->
         "although the job thins its trips, because their record_days is under a year. Only their "
         "owners can raise it, for example to 400"
     ]
-
-
-def span_facts(job: Mapping[str, Any]) -> dict[str, str]:
-    """Say which time a job's recordings cover and can cover, as the API describes the job."""
-    is_thinned = (job.get("record") or {}).get("thin")
-    if (span := job.get("recording_span")) is None:
-        text = "not reported; thinning keeps no trip beyond the owner's record_days, 90 by default"
-        return {"Data span": text} if is_thinned else {}
-    covered = f"{_days(span['days_median'])} in the median vehicle"
-    if span["days_min"] < span["days_max"]:
-        covered += f" ({span['days_min']:,} to {span['days_max']:,})"
-    kept = f"{_days(span['kept_days_median'])} in the median vehicle"
-    kept += ", with old trips thinned" if is_thinned else ", then the oldest trips are deleted"
-    if (num := span["vehicles_under_a_year"]) and not is_thinned:
-        kept += f"; {num:,} of {span['vehicles']:,} will forget a season"
-    return {"Data span": f"{covered}, of {span['vehicles']:,} reporting", "Kept for": kept}
-
-
-def _days(num: int) -> str:
-    return {0: "under a day", 1: "1 day"}.get(num, f"{num:,} days")
-
-
-def recording_rows(job: Mapping[str, Any]) -> list[tuple[int, str, str]]:
-    """Return count, code and meaning of a job's vehicles, as the API describes the job: those with
-    enough data first, then the most frequent reasons. Empty: the job records nothing.
-    """
-    counts = job.get("recording")
-    if counts is None:
-        return []
-    counts = counts if set(counts) == {UNDISCLOSED} else {Status.ENOUGH.value: 0} | counts
-    codes = sorted(counts, key=lambda code: (code != Status.ENOUGH, -counts[code], code))
-    none = NONE_RECORDED if job.get("input") and not job["specification"]["record"] else NONE_READY
-    meanings = MEANINGS | ({} if counts.get(Status.ENOUGH) else {Status.ENOUGH: none})
-    return [(counts[code], code, meanings.get(code, code)) for code in codes]

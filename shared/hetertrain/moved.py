@@ -119,7 +119,6 @@ _IN_CONTROL = {
     "questions.tables": "db.question_tables",
     "shared.tables": "db.shared_tables",
     "sso.settings": "sso_settings",
-    "sso.sign_in": "operations.sign_in",
     "training.divergence": "findings.divergence",
     "training.drift": "findings.drift",
     "training.outliers": "findings.outliers",

@@ -324,7 +324,7 @@ def test_a_tracker_gets_the_pooled_figure_and_not_the_nodes_mean(make, monkeypat
     run(fleet, 25, *fleet.processes)
     rows = measurements(fleet.history, fleet.history.metrics(10))
     api = Api([row.model_dump(mode="json") for row in rows])
-    follow(api, "job", TensorBoardTracker("job", AT, str(tmp_path)))
+    follow(api.client, "job", TensorBoardTracker("job", AT, str(tmp_path)))
 
     version = best(fleet.folder)
     vector = load_file(model_file(fleet.folder, version))["x"]

@@ -28,25 +28,26 @@ T = TypeVar("T")
 Parser = Callable[[Any], Any]
 _SENT = "_sent"
 ADDED: dict[str, dict[str, object]] = {
-    "ClaimShown": {"cell_hosts": None},
     "Fleet": {"left_out": {}},
     "JobPage": {"total": 0},
     "JobShown": {
         **dict.fromkeys(("best_evaluation", "newest_evaluation", "node_evaluation", "candidate")),
-        "best": None,
         "headline": None,
         "best_metrics": {},
         "warnings": [],
     },
-    "LiveState": {"reasons": [], "refused_jobs": {}},
+    "LiveState": {"refused_jobs": {}},
     "Measurement": {"nodes": None, "examples": None, "is_open": False},
-    "NodeShown": {"software": ""},
-    "QuestionPreview": {"is_swamped": False},
+    "NodeShown": {"software": None},
+    "QuestionPreview": {"is_swamped": None},
     "ReleaseStory": {"waiting_for": "", "is_stalled": False, "warnings": []},
     "UserShown": {"locked_until": None},
-    "VersionShown": {"evaluation": None, "is_best": False, "package": None, "parameters": {}},
+    "VersionShown": {"evaluation": None, "is_best": None},
 }
-"""By model, the required fields that earlier clouds lack, and what their absence means."""
+"""By model, the required fields that earlier clouds lack and commands can do without.
+
+Where any value of a field's type would read as a fact, it is None, which a table shows as "-".
+"""
 
 
 def parse(model: type[T], value: object) -> T:
@@ -58,6 +59,11 @@ def parse(model: type[T], value: object) -> T:
 def as_sent(response: BaseModel) -> dict[str, Any]:
     """Return the JSON object that a model was parsed from: with unknown keys, without defaults."""
     return cast(dict[str, Any], response.__dict__[_SENT])
+
+
+def time_as_sent(at: datetime) -> str:
+    """Write a time as the API does, such as ``2026-01-31T08:00:00Z``."""
+    return at.isoformat().replace("+00:00", "Z")
 
 
 @cache

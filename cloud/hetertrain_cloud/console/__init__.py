@@ -4,7 +4,7 @@ It is a client of the API and nothing else: each screen asks documented calls of
 the session of whoever looks at it, in process, so that rights and refusals are the API's own.
 
 - ``mount``: NiceGUI's application under the API's, and the gate before it
-- ``client``: calls of the API in somebody's name
+- ``client``: sends the typed client's requests in somebody's name
 - ``view``: what a screen is, and the frame around each
 - ``elements``, ``tables``: the parts that screens are made of; their browser side is in ``static``
 - ``screens``: one module a screen

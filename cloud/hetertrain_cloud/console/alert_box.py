@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 
 from hetertrain_cloud.console.elements import (
@@ -40,7 +41,7 @@ class Details:
     """A few words that tell it from the other problems on a page."""
     text: str
     advice: str
-    since: str | None = None
+    since: datetime | None = None
     place: tuple[str, str] | None = None
     """The address and label of the page that it is about."""
 

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.client import ProblemAnswer
+from hetertrain_cloud.console.client import ProblemAnswer, Reader
 from hetertrain_cloud.console.elements import Menu, Region, button, tag
 from hetertrain_cloud.console.list_screen import List
 from hetertrain_cloud.console.view import View
+from hetertrain_cloud.schemas.nodes import ActionResult, NodeShown
 
 PAGE = 200
 """Names asked for at once."""
@@ -45,16 +46,14 @@ ORDERS = {
 class ChosenNodes:
     """The bar: how many are chosen, a way to choose all that match, and a button for each order."""
 
-    def __init__(
-        self, view: View, read: Callable[..., Awaitable[Any]], more: Callable[[], object]
-    ) -> None:
+    def __init__(self, view: View, read: Reader[NodeShown], more: Callable[[], object]) -> None:
         """``read`` is what the list is read by; ``more`` adds buttons."""
         self._view, self._read = view, read
-        self._list: List | None = None
+        self._list: List[NodeShown] | None = None
         self._is_busy = False
         # Only the text is built again: a click while it changes must not be lost.
         with tag("div", "", "bulk") as self._bar:
-            self._text = Region(lambda text: tag("strong", text), name="span")
+            self._text = Region[str](lambda text: tag("strong", text), name="span")
             self._text.props["role"] = "status"
             with tag("div", "", "row") as self._buttons:
                 self._all = button("Select all", self._choose_all, "button-small")
@@ -67,7 +66,7 @@ class ChosenNodes:
                         button(label, lambda a=action: self._order(a), "button-small button-bad")
         self._bar.set_visibility(False)
 
-    def follow(self, nodes: List) -> None:
+    def follow(self, nodes: List[NodeShown]) -> None:
         """Be about what is chosen in this list."""
         self._list = nodes
 
@@ -116,8 +115,8 @@ class ChosenNodes:
                 page = await self._view.attempt(self._read(limit=PAGE, cursor=cursor, **filters))
                 if page is None or self._list.asked != filters:  # Other nodes match by now.
                     return
-                names += [node["name"] for node in page["items"]]
-                cursor = page["next_cursor"]
+                names += [node.name for node in page.items]
+                cursor = page.next_cursor
             self._list.table.choose(names)
 
     async def _order(self, action: str) -> None:
@@ -138,33 +137,33 @@ class ChosenNodes:
     ) -> None:
         """Do something to each of the nodes, batch by batch, and say how it went."""
         more = {} if labels is None else {"labels": labels}
-        results: list[dict[str, Any]] = []
+        results: list[ActionResult] = []
         with self._busy() as say:
             for start in range(0, len(nodes), BATCH):
                 say(f"{start:,} of {len(nodes):,} done …")
                 order = {"action": action, "nodes": list(nodes[start : start + BATCH]), **more}
                 try:
-                    answer = await self._view.api.send("POST", "/nodes/actions", order)
+                    answer = await self._view.api.send(routes.act_on_nodes(body=order))
                 except ProblemAnswer as problem:
                     self._view.refuse(problem)
                     break
-                results += answer["results"]
+                results += answer.results
         if results:
             self._tell(results)
             self.clear()
             if self._list is not None:
                 await self._list.refresh()
 
-    def _tell(self, results: Sequence[Mapping[str, Any]]) -> None:
-        refused = [result for result in results if not result["is_done"]]
+    def _tell(self, results: Sequence[ActionResult]) -> None:
+        refused = [result for result in results if not result.is_done]
         done = words.many(len(results) - len(refused), "node")
         if refused:
-            first = f"{refused[0]['node']}: {refused[0]['detail']}"
-            is_saved = any(result["code"] == "broker_unreachable" for result in refused)
+            first = f"{refused[0].node}: {refused[0].detail}"
+            is_saved = any(result.code == "broker_unreachable" for result in refused)
             outcome = "not yet in force" if is_saved else "refused"
             text = f"Done for {done}, {outcome} for {len(refused):,}. The first is {first}"
             self._view.say(words.sentence(text), is_bad=True)
-        elif warning := next((result["detail"] for result in results if result["detail"]), ""):
+        elif warning := next((result.detail for result in results if result.detail), ""):
             self._view.say(f"Done for {done}, but {warning}.", is_bad=True)
         else:
             self._view.say(f"Done for {done}.")

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import timedelta
 from itertools import chain
 from typing import Any
 
 import nicegui
 from nicegui.element import Element
 
+from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console.elements import Region, empty
+from hetertrain_cloud.schemas.fleet import SampleShown
+from hetertrain_cloud.schemas.jobs import Measurement
 from hetertrain_cloud.text import figure_text
 
 UNMEASURED = ("No measurement yet", "The first evaluated version appears here.")
@@ -20,7 +23,12 @@ COLOURS = tuple(f"var(--series-{number})" for number in range(1, 7))
 Points = Sequence[tuple[float, float]]
 TIME, VERSION, BYTES = "elapsed_seconds", "version", "uplink_bytes"
 ACROSS = {TIME: "time", VERSION: "version", BYTES: "data received"}
-"""What metrics are drawn over: the field of a measurement, and what it is called."""
+"""What metrics are drawn over: its key, and what it is called."""
+POSITION: dict[str, Callable[[Measurement], float | None]] = {
+    TIME: lambda row: row.elapsed_seconds,
+    VERSION: lambda row: row.version,
+    BYTES: lambda row: row.uplink_bytes,
+}
 UNITS = {
     TIME: (("days", 86_400.0), ("hours", 3600.0), ("minutes", 60.0), ("seconds", 1.0)),
     BYTES: (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)),
@@ -81,7 +89,7 @@ class Plot(Element):
         super().__init__("div")
         with self:
             self._chart = Chart(classes)
-            self._nothing = Region(lambda is_empty: is_empty and empty(*nothing))
+            self._nothing = Region[bool](lambda is_empty: is_empty and empty(*nothing))
         self.draw("", {})
 
     def draw(self, label: str, options: dict[str, Any]) -> None:
@@ -147,12 +155,12 @@ def ends(curves: Mapping[str, Points], visible: Sequence[float] = ()) -> dict[st
     }
 
 
-def online_over(rows: Sequence[Mapping[str, Any]], hours: float) -> dict[str, Any]:
+def online_over(rows: Sequence[SampleShown], hours: float) -> dict[str, Any]:
     """Return a chart of how many nodes were online in the last hours; empty: nothing is known."""
     if not rows:
         return {}
-    points = [[each["at"], each["online"]] for each in rows]
-    first = datetime.fromisoformat(rows[-1]["at"]) - timedelta(hours=hours)
+    points = [[time_as_sent(each.at), each.online] for each in rows]
+    first = rows[-1].at - timedelta(hours=hours)
     return _COMMON | {
         "xAxis": _AXIS | {"type": "time", "min": first.isoformat(), "splitLine": {"show": False}},
         "yAxis": _AXIS | {"type": "value", "minInterval": 1, "splitNumber": 2},
@@ -301,21 +309,21 @@ def round_up(value: float) -> float:
     return next(each * power for each in (1, 2, 5, 10) if each * power >= value)
 
 
-def by_metric(rows: Sequence[Mapping[str, Any]], across: str = VERSION) -> dict[str, Points]:
+def by_metric(rows: Sequence[Measurement], across: str = VERSION) -> dict[str, Points]:
     """Return each metric's points over one of ``ACROSS``, where measurements have it."""
-    names = dict.fromkeys(name for row in rows for name in row["metrics"])
+    names = dict.fromkeys(name for row in rows for name in row.metrics)
     return {
         name: [
-            (row[across], row["metrics"][name])
+            (x, row.metrics[name])
             for row in rows
-            if name in row["metrics"] and row.get(across) is not None
+            if name in row.metrics and (x := POSITION[across](row)) is not None
         ]
         for name in names
     }
 
 
 def metric_curve(
-    rows: Sequence[Mapping[str, Any]], metric: str, across: str, visible: Sequence[float] = ()
+    rows: Sequence[Measurement], metric: str, across: str, visible: Sequence[float] = ()
 ) -> dict[str, Any]:
     """Return the chart of one metric, with a bar for each interval and with ``visible`` in range;
     empty: it has no point.
@@ -323,9 +331,9 @@ def metric_curve(
     if not (points := by_metric(rows, across).get(metric)):
         return {}
     chart = lines({metric: points}, across, [*initial(rows, metric), *visible])
-    drawn = [row for row in rows if metric in row["metrics"] and row.get(across) is not None]
+    drawn = [row for row in rows if metric in row.metrics and POSITION[across](row) is not None]
     for row, (x, _) in zip(drawn, chart["series"][0]["data"], strict=True):
-        if ends := row.get("intervals", {}).get(metric):
+        if ends := row.intervals.get(metric):
             bar: dict[str, Any] = {"type": "line", "name": "95 % interval", "color": COLOURS[0]}
             bar |= {"symbol": "rect", "symbolSize": [12, 2], "lineStyle": {"width": 1}}
             chart["series"].append(bar | {"data": [[x, rounded(end)] for end in ends]})
@@ -333,6 +341,6 @@ def metric_curve(
     return chart
 
 
-def initial(rows: Sequence[Mapping[str, Any]], metric: str) -> list[float]:
+def initial(rows: Sequence[Measurement], metric: str) -> list[float]:
     """Return version 0's value of a metric, if it has one."""
-    return [r["metrics"][metric] for r in rows if r["version"] == 0 and metric in r["metrics"]]
+    return [r.metrics[metric] for r in rows if r.version == 0 and metric in r.metrics]

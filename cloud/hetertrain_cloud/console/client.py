@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 import httpx2
 from fastapi import FastAPI
@@ -10,10 +11,15 @@ from fastapi import FastAPI
 from hetertrain.errors import ControlError
 from hetertrain.identity.control import json_request
 from hetertrain.url_paths import check_path
+from hetertrain_cloud.client.request import Request
 from hetertrain_cloud.console import words
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
+from hetertrain_cloud.schemas.pages import Page
 
 TIMEOUT_SECONDS = 10.0
+T = TypeVar("T")
+Reader = Callable[..., Awaitable[Page[T]]]
+"""Reads one page of a list. Its keywords are the query: limit, cursor, filters and order."""
 
 
 class ProblemAnswer(Exception):  # noqa: N818  # what the API calls it
@@ -33,7 +39,7 @@ class ProblemAnswer(Exception):  # noqa: N818  # what the API calls it
 
 
 class ApiClient:
-    """Calls the API with one session. A path that contains a name comes from ``url_path``."""
+    """Sends the typed client's requests with one session."""
 
     def __init__(self, app: FastAPI, session: str, address: str) -> None:
         """``address`` is the browser's, for limits on how often it may call."""
@@ -46,37 +52,39 @@ class ApiClient:
             timeout=TIMEOUT_SECONDS,
         )
 
-    async def get(self, path: str, **query: object) -> Any:
-        """Ask for something; what is None or empty in ``query`` is left out.
+    async def send(self, request: Request[T], *, if_match: int | None = None) -> T:
+        """Send a request, and return its response. ``if_match`` is the revision that was read.
+
+        What is None or empty in its query is left out.
 
         Raises:
             ProblemAnswer: the API refused.
         """
-        given = {name: _text(value) for name, value in query.items() if value not in (None, "")}
-        return _answer(await self._http.get(_checked(path), params=given))
+        return request.parse(_answer(await self._ask(request, if_match)))
 
-    async def has(self, path: str) -> bool:
+    def reader(self, request: Request[Page[T]]) -> Reader[T]:
+        """Return a function that sends a list's request with further query parameters."""
+        return lambda **query: self.send(request.with_query(**query))
+
+    async def has(self, request: Request[None]) -> bool:
         """Tell whether there is a file, and have it made ready, without its content.
 
         Raises:
             ProblemAnswer: the API refused.
         """
-        response = await self._http.head(_checked(path))
+        response = await self._ask(request)
         if response.status_code != httpx2.codes.NOT_FOUND:
             _answer(response)
         return response.is_success
 
-    async def send(
-        self, method: str, path: str, body: object = None, *, if_match: str | int | None = None
-    ) -> Any:
-        """Change something; ``if_match`` is the revision that was read.
-
-        Raises:
-            ProblemAnswer: the API refused.
-        """
+    async def _ask(self, request: Request[object], if_match: int | None = None) -> httpx2.Response:
         headers = {} if if_match is None else {"If-Match": f'"{if_match}"'}
-        return _answer(
-            await self._http.request(method, _checked(path), **json_request(body, headers))
+        query = {key: _text(each) for key, each in request.query.items() if each not in (None, "")}
+        return await self._http.request(
+            request.route.method,
+            _checked(request.path),
+            params=query,
+            **json_request(request.body, headers),
         )
 
 
@@ -93,7 +101,7 @@ def _text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _answer(response: httpx2.Response) -> Any:
+def _answer(response: httpx2.Response) -> object:
     if response.is_success:
         return response.json() if response.content else None
     try:

@@ -10,13 +10,16 @@ import inspect
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Literal
+from datetime import datetime
+from typing import Any, Generic, Literal, TypeVar
 
 from nicegui.element import Element
 from nicegui.elements.mixins.text_element import TextElement
 
+from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console.connection import keep_listeners
 
+T = TypeVar("T")
 Tone = Literal["good", "busy", "warning", "bad", "quiet"]
 Handler = Callable[..., Any]
 Stat = tuple[str, str, str]
@@ -143,10 +146,10 @@ def pill(text: str, tone: Tone = "quiet") -> Element:
     return tag("span", text, f"pill pill-{tone}")
 
 
-def moment(at: str | None, *, ago: bool = True) -> None:
-    """Show a time (ISO 8601) in the viewer's zone: how long ago it is, or its date."""
+def moment(at: datetime | None, *, ago: bool = True) -> None:
+    """Show a time in the viewer's zone: how long ago it is, or its date."""
     if at:
-        Prose(at, ago=ago)
+        Prose(time_as_sent(at), ago=ago)
     else:
         tag("span", "never")
 
@@ -246,26 +249,29 @@ def switch(label: str, options: Sequence[str], on_choose: Callable[[str], object
     return tabs
 
 
-class Region(Element):
+class Region(Element, Generic[T]):
     """A part of a screen that is built again when what it shows has changed. The browser keeps what
     is the same in it, so that the focus stays where it is.
     """
 
-    def __init__(
-        self, build: Callable[[Any], object], classes: str = "", name: str = "div"
-    ) -> None:
+    def __init__(self, build: Callable[[T], object], classes: str = "", name: str = "div") -> None:
         """``build`` makes the content for a value."""
         super().__init__(name)
         self._build = build
-        self._shown: Any = Region
+        self._shown: object = Region
         if classes:
             self.classes(classes)
 
-    def show(self, value: Any) -> None:
-        """Show a value."""
-        if value == self._shown:
+    def show(self, value: T, *, key: object = None) -> None:
+        """Show a value, unless it equals the one that is shown.
+
+        A ``key`` is compared in place of a value that changes more often than the content does.
+        It must contain everything that the content and its buttons read of the value.
+        """
+        shown = value if key is None else key
+        if shown == self._shown:
             return
-        self._shown = value
+        self._shown = shown
         self.clear()
         with self:
             self._build(value)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.charts import UNMEASURED
 from hetertrain_cloud.console.elements import Stat, Tone, callout, with_code
+from hetertrain_cloud.schemas.evaluations import ComparedShown, EvaluationShown, HeadlineShown
+from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.text import evaluation_text, figure_text
 from hetertrain_cloud.text.comparison_text import gain_basis, gain_of, percent
-from hetertrain_cloud.text.figure_text import Evaluation, Headline
 from hetertrain_cloud.text.job_text import coverage_text
 
 Metrics = Mapping[str, float] | None
@@ -18,19 +18,21 @@ Notice = tuple[str, str, Tone]
 SOURCES = {"cloud": "on the cloud's data", "nodes": "on the nodes' own data"}
 
 
-def quality_title(evaluation: Evaluation) -> str:
+def quality_title(evaluation: EvaluationShown | None) -> str:
     """Return a heading that says whose data figures are of."""
-    return f"Quality {SOURCES[evaluation['source']]}" if evaluation else "Model quality"
+    return f"Quality {SOURCES[evaluation.source]}" if evaluation else "Model quality"
 
 
-def metric_title(name: str, headline: Headline) -> str:
+def metric_title(name: str, headline: HeadlineShown | None) -> str:
     """Name a metric; only the headline has a known direction."""
-    if headline and headline["name"] == name:
+    if headline and headline.name == name:
         return f"{name}, {figure_text.direction(headline)}"
     return name
 
 
-def metric_stats(metrics: Metrics, evaluation: Evaluation, headline: Headline) -> list[Stat]:
+def metric_stats(
+    metrics: Metrics, evaluation: EvaluationShown | None, headline: HeadlineShown | None
+) -> list[Stat]:
     """Return all of a version's figures, the headline first."""
     values = figure_text.means(metrics, evaluation)
     return [
@@ -44,7 +46,7 @@ def metric_stats(metrics: Metrics, evaluation: Evaluation, headline: Headline) -
 
 
 def headline_cell(
-    name: str, metrics: Metrics, evaluation: Evaluation, *, is_carried: bool = False
+    name: str, metrics: Metrics, evaluation: EvaluationShown | None, *, is_carried: bool = False
 ) -> dict[str, str]:
     """Return one metric's value with its basis, or the reason why it has none."""
     value = figure_text.means(metrics, evaluation).get(name)
@@ -55,7 +57,7 @@ def headline_cell(
 
 
 def metrics_cell(
-    metrics: Metrics, evaluation: Evaluation, headline: Headline
+    metrics: Metrics, evaluation: EvaluationShown | None, headline: HeadlineShown | None
 ) -> dict[str, str] | None:
     """Return a table cell with a version's first figure; None: it has none."""
     names = figure_text.ordered(figure_text.means(metrics, evaluation), headline)
@@ -66,51 +68,49 @@ def metrics_cell(
     return cell | {"text": f"{names[0]}\xa0{cell['text']}{more}"}
 
 
-def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
+def headline_stats(job: JobShown) -> list[Stat]:
     """Return the headline metric of a job's best, latest evaluated and released versions."""
-    if job["headline"] is None:
+    if job.headline is None:
         return []
-    name, newest, found = job["headline"]["name"], job["newest"] or {}, []
+    name, newest, found = job.headline.name, job.newest, []
+    latest = (newest.version, newest.metrics) if newest else (None, None)
     for label, version, metrics, evaluation in (
-        ("Best", job["best"], job["best_metrics"], job["best_evaluation"]),
-        ("Latest", newest.get("version"), newest.get("metrics"), job["newest_evaluation"]),
+        ("Best", job.best, job.best_metrics, job.best_evaluation),
+        ("Latest", *latest, job.newest_evaluation),
     ):
         if version is not None:
             is_carried = figure_text.is_carried(job, version)
             cell = headline_cell(name, metrics, evaluation, is_carried=is_carried)
-            if version < job.get("code_since", 0):
+            if version < job.code_since:
                 cell["note"] += "; measured with the earlier code"
             title = f"{label} {name}, version\xa0{version:,}"
             found.append((title, cell["text"], cell["note"]))
-    comparison = job.get("comparison") or {"models": ()}
-    for model in comparison["models"]:
-        if model["release"] and model["version"] != comparison["best"]:
-            title = f"Released {name}, version\xa0{model['version']:,}"
-            found.append(
-                (title, figure_text.number(model["value"]), f"{_rank(model)}; held-out data")
-            )
+    if (comparison := job.comparison) is None:
+        return found
+    for model in comparison.models:
+        if model.release and model.version != comparison.best:
+            title = f"Released {name}, version\xa0{model.version:,}"
+            found.append((title, figure_text.number(model.value), f"{_rank(model)}; held-out data"))
     return found
 
 
-def coverage_stat(job: Mapping[str, Any]) -> Stat:
+def coverage_stat(job: JobShown) -> Stat:
     """Return the sentence of a job's coverage, with its first words as the figure."""
-    figure, word, rest = coverage_text(job.get("coverage")).partition("eligible")
+    figure, word, rest = coverage_text(job.coverage).partition("eligible")
     return "Coverage", figure.strip(), word + rest
 
 
-def _rank(model: Mapping[str, Any]) -> str:
+def _rank(model: ComparedShown) -> str:
     """Say how a released model compares with the best version."""
-    if (gain := model["gain"]) is None:
-        return f"{model['release']}; not compared with the best yet"
+    if (gain := model.gain) is None:
+        return f"{model.release}; not compared with the best yet"
     word = "better" if gain >= 0 else "worse"
-    return (
-        f"{model['release']}; the best is {percent(abs(gain))} {word} {gain_basis(gain_of(model))}"
-    )
+    return f"{model.release}; the best is {percent(abs(gain))} {word} {gain_basis(gain_of(model))}"
 
 
-def job_notices(job: Mapping[str, Any]) -> list[Notice]:
+def job_notices(job: JobShown) -> list[Notice]:
     """Return a job's warnings, and the nodes that lack a value."""
-    found: list[Notice] = [("Warning", text, "warning") for text in job["warnings"]]
+    found: list[Notice] = [("Warning", text, "warning") for text in job.warnings]
     for versions, text in figure_text.job_problems(job).items():
         found.append((f"Missing values in {versions}", text, "warning"))
     if text := figure_text.further_outliers(job):
@@ -118,13 +118,13 @@ def job_notices(job: Mapping[str, Any]) -> list[Notice]:
     return found
 
 
-def notices(evaluation: Evaluation) -> list[Notice]:
+def notices(evaluation: EvaluationShown | None) -> list[Notice]:
     """Return what qualifies one evaluation."""
     if evaluation is None:
         return []
-    older = evaluation["approximate"]
+    older = evaluation.approximate
     copies = f"{words.many(older, 'older agent')} evaluated a local copy of the model."
-    private = filter(None, (figure.get("private") for figure in evaluation["figures"].values()))
+    private = filter(None, (figure.private for figure in evaluation.figures.values()))
     noisy = [words.sentence(text) for each in private for text in evaluation_text.warnings(each)]
     found: list[Notice] = [
         *(("Warning", text, "warning") for text in noisy),
@@ -143,34 +143,35 @@ def show_notices(found: Sequence[Notice]) -> None:
                 with_code("p", line)
 
 
-def candidate_text(job: Mapping[str, Any]) -> str:
+def candidate_text(job: JobShown) -> str:
     """Say whom a job's open candidate waits for; empty: there is none."""
-    if (candidate := job["candidate"]) is None:
+    if (candidate := job.candidate) is None:
         return ""
-    return f"Evaluation of version {candidate['version']:,}: {figure_text.waiting(candidate)}."
+    return f"Evaluation of version {candidate.version:,}: {figure_text.waiting(candidate)}."
 
 
-def unmeasured(job: Mapping[str, Any]) -> tuple[str, str]:
+def unmeasured(job: JobShown) -> tuple[str, str]:
     """Return what stands in place of a job's curve while no version has a metric."""
-    privacy = job["specification"]["privacy"]
+    privacy = job.specification.privacy
     if privacy is None:
         return UNMEASURED
-    if privacy.get("evaluation_share"):
+    if privacy.evaluation_share:
         text = "Vehicles evaluate a private job's last version, and any other on request."
         return "No measurement yet", text
     return "No measurement", "Vehicles evaluate a version of this private job only on request."
 
 
-def curve_note(rows: Sequence[Mapping[str, Any]], evaluation: Evaluation) -> str:
+def curve_note(rows: Sequence[Measurement], evaluation: EvaluationShown | None) -> str:
     """Say what the points of the headline's curve rest on."""
     if evaluation is None:
         return ""
-    if evaluation.get("question"):
+    if evaluation.question:
         return "Each point is a private evaluation, and its bar the 95 % interval."
     parts = []
-    for noun in ("example",) if evaluation["source"] == "cloud" else ("node", "example"):
-        if counts := sorted({row[f"{noun}s"] for row in rows} - {None}):
-            is_weight = noun == "example" and not evaluation["is_held_out"]
+    found = {"node": {row.nodes for row in rows}, "example": {row.examples for row in rows}}
+    for noun in ("example",) if evaluation.source == "cloud" else ("node", "example"):
+        if counts := sorted(num for num in found[noun] if num is not None):
+            is_weight = noun == "example" and not evaluation.is_held_out
             most = words.many(counts[-1], f"training {noun}" if is_weight else noun)
             parts.append(f"{counts[0]:,} to {most}" if counts[1:] else most)
     return f"Each point is based on {' and '.join(parts)}." if parts else ""

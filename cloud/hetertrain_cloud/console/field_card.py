@@ -2,59 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from hetertrain.ota.lifecycle import ENDED, Phase
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console import charts, words
 from hetertrain_cloud.console.elements import Region, card, empty, stats, switch, tag
-from hetertrain_cloud.console.list_screen import Column, Table
+from hetertrain_cloud.console.list_screen import Column, Columns, Table
 from hetertrain_cloud.console.view import View
+from hetertrain_cloud.schemas.field import FieldSampleShown, FieldStatus, GroupFigures
+from hetertrain_cloud.schemas.releases import ReleaseShown
 from hetertrain_cloud.text import field_text
 from hetertrain_cloud.text.figure_text import number
 
 ALL = "All vehicles"
 LINES_MAX = len(charts.COLOURS)
-GROUPS = (
-    Column("Label", "label"),
-    Column("Recent value", lambda each: field_text.value_text(each["value"])),
-    Column("Limit", lambda each: "" if each["limit"] is None else number(each["limit"])),
-    Column("Vehicles", "vehicles", "number"),
-    Column("Breaking the rule", "breaking", "number"),
+GROUPS: Columns[tuple[str, GroupFigures]] = (
+    Column("Label", lambda row: row[0]),
+    Column("Recent value", lambda row: field_text.value_text(row[1].value)),
+    Column("Limit", lambda row: "" if row[1].limit is None else number(row[1].limit)),
+    Column("Vehicles", lambda row: row[1].vehicles, "number"),
+    Column("Breaking the rule", lambda row: row[1].breaking, "number"),
 )
 
 
 class FieldCard:
     """Shows the fleet's error, or one line for each value of a label that the viewer chooses."""
 
-    def __init__(self, view: View, path: str) -> None:
-        """``path`` is the release's in the API."""
-        self._view, self._path = view, path
+    def __init__(self, view: View) -> None:
+        self._view = view
         self._key, self._metric = ALL, ""
-        self._samples: Sequence[Mapping[str, Any]] = ()
+        self._samples: Sequence[FieldSampleShown] = ()
         with card("Quality in the field"):
             self._figures = Region(_show_figures, "stack")
             self._keys = Region(self._show_keys, "stack")
-            self._absent = Region(lambda why: why and empty(*why), "stack")
+            self._absent = Region[tuple[str, str] | None](lambda why: why and empty(*why), "stack")
             self._plot = charts.Plot(("No history yet",))
             self._lacking = Region(_show_lacking)
-            self._ungrouped = Region(lambda text: text and tag("p", text, "note"))
+            self._ungrouped = Region[str](lambda text: text and tag("p", text, "note"))
         with card("In the field, by label", "card-flush") as self._by_label:
-            self._groups = Table("In the field, by label", GROUPS, key="label")
+            self._groups = Table("In the field, by label", GROUPS, key=lambda row: row[0])
 
-    async def refresh(self, release: Mapping[str, Any]) -> None:
+    async def refresh(self, release: ReleaseShown) -> None:
         """Show a release as the API has just given it, and read its history."""
-        field = release["field"]
-        self._samples = (await self._view.api.get(f"{self._path}/field"))["items"]
-        self._metric = field["metric"]
+        field = release.field
+        self._samples = (await self._view.api.send(routes.list_field_errors(release.name))).items
+        self._metric = field.metric
         self._absent.show(absence(release, has_history=bool(self._samples)))
         self._plot.set_visibility(bool(self._samples))
         self._figures.show(field)
-        keys = {label.partition("=")[0] for each in self._samples for label in each["groups"]}
+        keys = {label.partition("=")[0] for each in self._samples for label in each.groups}
         self._keys.show(sorted(keys))
-        self._groups.show([{"label": label, **each} for label, each in field["groups"].items()])
+        self._groups.show(list(field.groups.items()))
         self._ungrouped.show(field_text.ungrouped(field))
-        self._by_label.set_visibility(bool(field["groups"]))
+        self._by_label.set_visibility(bool(field.groups))
         self._draw()
 
     def _show_keys(self, keys: Sequence[str]) -> None:
@@ -68,18 +70,20 @@ class FieldCard:
 
     def _draw(self) -> None:
         samples = self._samples
-        curves = {self._metric or "error": [each["value"] for each in samples]}
+        curves = {self._metric or "error": [each.value for each in samples]}
         own: list[str] = []
         if self._key != ALL:
-            labels = {label for each in samples for label in each["groups"]}
+            labels = {label for each in samples for label in each.groups}
             own = sorted(label for label in labels if label.startswith(f"{self._key}="))
             curves = {
-                label: [each["groups"].get(label, {}).get("value") for each in samples]
+                label: [
+                    each.groups[label].value if label in each.groups else None for each in samples
+                ]
                 for label in own[:LINES_MAX]
             }
         self._lacking.show(len(own[LINES_MAX:]))
-        limits = [each["limit"] for each in samples]
-        chart = charts.over_time([each["at"] for each in samples], curves, limits)
+        limits = [each.limit for each in samples]
+        chart = charts.over_time([time_as_sent(each.at) for each in samples], curves, limits)
         self._plot.draw(f"{self._metric} in the field over time", chart)
 
 
@@ -88,29 +92,29 @@ def _show_lacking(num_labels: int) -> None:
         tag("p", f"The chart lacks {words.many(num_labels, 'more label')}.", "note")
 
 
-def absence(release: Mapping[str, Any], *, has_history: bool) -> tuple[str, str] | None:
+def absence(release: ReleaseShown, *, has_history: bool) -> tuple[str, str] | None:
     """Say that a release has no present field error, and why; None: it has one."""
-    field = release["field"]
-    if field["vehicles"]:
+    field = release.field
+    if field.vehicles:
         return None
     title = "No recent measurement" if has_history else "No measurement yet"
-    if release["state"] in (Phase.UNSIGNED, Phase.EXPORTING, Phase.WAITING_FOR_APPROVAL):
+    if release.state in (Phase.UNSIGNED, Phase.EXPORTING, Phase.WAITING_FOR_APPROVAL):
         return title, "No vehicle runs this release yet."
-    if release["state"] == Phase.SHADOW:
+    if release.state == Phase.SHADOW:
         return title, "Applications do not use a shadow's outputs until it is promoted."
-    if field["state"] == "ended" or release["state"] in ENDED:
+    if field.state == "ended" or release.state in ENDED:
         return title.removesuffix(" yet"), "The release is not offered to vehicles any more."
     return title, words.sentence(field_text.summary(field))
 
 
-def _show_figures(field: Mapping[str, Any]) -> None:
-    if not field["vehicles"]:
+def _show_figures(field: FieldStatus) -> None:
+    if not field.vehicles:
         return
-    median = f"median of {words.many(field['vehicles'], 'vehicle')}"
-    shown = [(f"Recent {field['metric']}", field_text.value_text(field["value"]), median)]
-    if field["limit"] is not None:
-        breaking = f"broken on {words.many(field['breaking'], 'vehicle')}"
-        shown.append(("Rule", f"{field['sign']} {number(field['limit'])}", breaking))
+    median = f"median of {words.many(field.vehicles, 'vehicle')}"
+    shown = [(f"Recent {field.metric}", field_text.value_text(field.value), median)]
+    if field.limit is not None:
+        breaking = f"broken on {words.many(field.breaking, 'vehicle')}"
+        shown.append(("Rule", f"{field.sign} {number(field.limit)}", breaking))
     stats(shown)
     if summary := field_text.summary(field):
         tag("p", words.sentence(summary), "muted")

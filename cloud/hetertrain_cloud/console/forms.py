@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from nicegui.element import Element
 from nicegui.events import GenericEventArguments
+from pydantic import BaseModel
 
+from hetertrain_cloud.client.request import Request
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 from hetertrain_cloud.console.elements import Handler, button, tag
 
+T = TypeVar("T", bound=BaseModel)
 ABOUT_OWN_PASSWORD = {"password_wrong": "own_password", "guesses_used_up": "own_password"}
 """Refusals that are about the field of the viewer's own password."""
 
@@ -179,20 +182,17 @@ def unlisted(count: int) -> list[tuple[str, str]]:
 async def send(
     view: Page,
     fields: Mapping[str, Field],
-    request: tuple[str, str],
-    body: object = None,
+    request: Request[T],
     *,
     if_match: int | None = None,
     about: Mapping[str, str] | None = None,
-) -> Any:
-    """Send a form (method and path); without ``body``, the fields as they are. None: the API
-    refused, and the form says why.
+) -> T | None:
+    """Send a form's request, and return the response. None: it was refused, and the form says why.
+
+    See ``complain`` for ``fields`` and ``about``.
     """
-    if body is None:
-        body = {name: field.value for name, field in fields.items()}
     try:
-        answer = await view.api.send(*request, body, if_match=if_match)
+        return await view.api.send(request, if_match=if_match)
     except ProblemAnswer as problem:
         complain(view, fields, problem, about)
         return None
-    return answer if answer is not None else True

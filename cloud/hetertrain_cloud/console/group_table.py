@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TypeVar
 
 from hetertrain_cloud.console.list_screen import Column, Table
+from hetertrain_cloud.schemas.evaluations import HeadlineShown
+from hetertrain_cloud.schemas.versions import Group, ResultShown
 from hetertrain_cloud.text import figure_text
 
-Group = Mapping[str, Any]
-"""The ``nodes``, ``metrics``, ``basis`` and ``problems`` of the nodes that have one label."""
-Groups = Mapping[str, Group]
+Row = TypeVar("Row", bound=Group | ResultShown)
 WORSE = {"text": "worse", "tone": "bad"}
 
 
 def show_groups(
-    groups: Groups,
-    earlier: Groups | None = None,
+    groups: Sequence[Group],
+    earlier: Sequence[Group] = (),
     worse: Collection[str] = (),
     *,
-    headline: figure_text.Headline = None,
-) -> Table:
+    headline: HeadlineShown | None = None,
+) -> Table[Group]:
     """Show a model's results with a row for each label and a column for each metric.
 
     Args:
@@ -30,33 +30,34 @@ def show_groups(
         worse: the labels whose rows are marked as worse.
         headline: the metric of the first column.
     """
-    rows = [
-        {"label": label, **group, "earlier": (earlier or {}).get(label, {}).get("metrics", {})}
-        for label, group in groups.items()
-    ]
-    columns = [Column("Label", "label")]
+    before = {group.label: group.metrics for group in earlier}
+    columns: list[Column[Group]] = [Column("Label", lambda group: group.label)]
     if worse:
-        columns.append(Column("Change", lambda r: WORSE if r["label"] in worse else None, "pill"))
-    columns += metric_columns(rows, headline)
+        columns.append(Column("Change", lambda r: WORSE if r.label in worse else None, "pill"))
+    columns += metric_columns(groups, headline, lambda group: before.get(group.label, {}))
     columns.append(Column("Based on", figure_text.group_basis))
-    if any(map(figure_text.problems, rows)):
-        columns.append(Column("Problems", figure_text.problems))
-    table = Table("By label", columns, key="label")
-    table.show(rows)
+    if any(map(figure_text.group_problems, groups)):
+        columns.append(Column("Problems", figure_text.group_problems))
+    table = Table("By label", columns, key=lambda each: each.label)
+    table.show(groups)
     return table
 
 
 def metric_columns(
-    rows: Iterable[Mapping[str, Any]], headline: figure_text.Headline = None
-) -> list[Column]:
+    rows: Iterable[Row],
+    headline: HeadlineShown | None = None,
+    earlier: Callable[[Row], Mapping[str, float]] = lambda _: {},
+) -> list[Column[Row]]:
     """Return a column for each of the rows' ``metrics``, with a row's ``earlier`` value if any."""
     names = figure_text.ordered((n for row in rows for n in figure_text.measured(row)), headline)
-    return [Column(name, partial(_cell, name), "figure") for name in names]
+    return [Column(name, partial(_cell, name, earlier), "figure") for name in names]
 
 
-def _cell(name: str, row: Mapping[str, Any]) -> dict[str, str] | None:
-    before = row.get("earlier", {}).get(name)
-    if name not in row["metrics"] and before is None:
+def _cell(
+    name: str, earlier: Callable[[Row], Mapping[str, float]], row: Row
+) -> dict[str, str] | None:
+    before = earlier(row).get(name)
+    if name not in row.metrics and before is None:
         return None
     note = "" if before is None else f"was {figure_text.number(before)}"
-    return {"text": figure_text.number(row["metrics"].get(name)), "note": note}
+    return {"text": figure_text.number(row.metrics.get(name)), "note": note}

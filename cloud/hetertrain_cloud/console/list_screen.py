@@ -6,14 +6,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from datetime import datetime
+from functools import partial
+from typing import Any, Generic, TypeVar
 from urllib.parse import urlencode
 
 from nicegui.element import Element
 from nicegui.events import GenericEventArguments
 
+from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.client import ProblemAnswer
+from hetertrain_cloud.console.client import ProblemAnswer, Reader
 from hetertrain_cloud.console.elements import (
     Handler,
     Menu,
@@ -26,26 +29,22 @@ from hetertrain_cloud.console.elements import (
 )
 from hetertrain_cloud.console.forms import Field
 from hetertrain_cloud.console.view import View
+from hetertrain_cloud.schemas.pages import CountedPage, Page
 
-Item = Mapping[str, Any]
-Of = str | Callable[[Any], Any]
-"""An item's field, or what makes a value of the item."""
+T = TypeVar("T")
+T_contra = TypeVar("T_contra", contravariant=True)
 Options = Sequence[tuple[str, str]]
 """Values, each with its text."""
 ROWS = 50
 
 
-def value(item: Item, of: Of) -> Any:
-    """Return a value of an item."""
-    return item[of] if isinstance(of, str) else of(item)
-
-
 @dataclass(frozen=True, slots=True)
-class Column:
+class Column(Generic[T_contra]):
     """A column of a table."""
 
     label: str
-    of: Of
+    of: Callable[[T_contra], object]
+    """Returns an item's value: JSON, or a time."""
     kind: str = "text"
     """How the browser writes it: text, code, number, bytes, seconds, date, ago (a time, or now),
     link (text, href, note), figure (text, note), pill (text, tone, note), labels (texts),
@@ -56,15 +55,22 @@ class Column:
     phone: bool = True
     """Whether there is room for it on a phone."""
 
+    def cell(self, item: T_contra) -> object:
+        """Return an item's value as the browser takes it."""
+        value = self.of(item)
+        return time_as_sent(value) if isinstance(value, datetime) else value
+
+
+Columns = Sequence[Column[T]]
+
 
 @dataclass(frozen=True, slots=True)
-class Action:
+class Action(Generic[T_contra]):
     """Something that can be done to the item of a row."""
 
     label: str
-    do: Handler
-    """Called with the item."""
-    fits: Callable[[Any], bool] = lambda _: True
+    do: Callable[[T_contra], object]
+    fits: Callable[[T_contra], bool] = lambda _: True
     """Whether it makes sense for an item."""
     rare: bool = False
     """Rare or dangerous: it stands in a menu."""
@@ -84,16 +90,16 @@ class Filter:
     """Writes the chosen value for people."""
 
 
-class Table(Element, component="static/table.js"):
+class Table(Element, Generic[T], component="static/table.js"):
     """A table of items, which may be sorted, chosen and acted on."""
 
     def __init__(
         self,
         caption: str,
-        columns: Sequence[Column],
-        actions: Sequence[Action] = (),
+        columns: Columns[T],
+        actions: Sequence[Action[T]] = (),
         *,
-        key: Of = "name",
+        key: Callable[[T], str | int | None],
         on_choose: Callable[[], object] | None = None,
         on_sort: Handler | None = None,
     ) -> None:
@@ -105,7 +111,7 @@ class Table(Element, component="static/table.js"):
         """The keys of the chosen items, on whichever page."""
         self._actions, self._key = actions, key
         self._on_choose = on_choose
-        self._items: dict[str, Item] = {}
+        self._items: dict[str, T] = {}
         self.set_columns(columns)
         self.props.update(
             caption=caption,
@@ -119,7 +125,7 @@ class Table(Element, component="static/table.js"):
         if on_sort is not None:
             self.on("sort", lambda event: on_sort(event.args))
 
-    def set_columns(self, columns: Sequence[Column]) -> None:
+    def set_columns(self, columns: Columns[T]) -> None:
         """Use these columns. Call ``show`` next, before anything is awaited, to fill them."""
         self._columns = columns
         names = ("label", "kind", "sort", "phone")
@@ -127,13 +133,13 @@ class Table(Element, component="static/table.js"):
         if heads != self.props.get("columns"):
             self.props.update(columns=heads, rows=[])
 
-    def show(self, items: Sequence[Item], **order: object) -> None:
+    def show(self, items: Sequence[T], **order: object) -> None:
         """Show these items; ``order`` is what they are sorted by (sort, descending)."""
-        self._items = {str(value(item, self._key)): item for item in items}
+        self._items = {str(self._key(item)): item for item in items}
         rows = [
             {
                 "key": key,
-                "cells": [value(item, column.of) for column in self._columns],
+                "cells": [column.cell(item) for column in self._columns],
                 "actions": [i for i, each in enumerate(self._actions) if each.fits(item)],
             }
             for key, item in self._items.items()
@@ -254,20 +260,21 @@ class Filters:
             icon("close")
 
 
-class List:
+class List(Generic[T]):
     """A list of the API, page by page."""
 
     def __init__(
         self,
         view: View,
         caption: str,
-        read: Callable[..., Awaitable[Any]],
-        columns: Sequence[Column],
-        actions: Sequence[Action] = (),
+        read: Reader[T],
+        columns: Columns[T],
+        actions: Sequence[Action[T]] = (),
         *,
+        key: Callable[[T], str | int | None],
         nothing: Sequence[str],
         filters: Sequence[Filter] = (),
-        on_page: Callable[[Any], Awaitable[object]] | None = None,
+        on_page: Callable[[Page[T]], Awaitable[object]] | None = None,
         is_log: bool = False,
         **table: Any,
     ) -> None:
@@ -287,10 +294,10 @@ class List:
             self.order = {"sort": by if by in sorts else sorts[0], "descending": descending}
             table["on_sort"] = self._sort
         self.filters = Filters(view, filters, self._filter)
-        self.table = Table(caption, columns, actions, **table)
+        self.table = Table(caption, columns, actions, key=key, **table)
         self._empty = Region(self._say_nothing)
         with tag("div", "", "row pager") as self._pager:
-            self._said = Region(lambda text: tag("span", text), name="span")
+            self._said = Region[str](lambda text: tag("span", text), name="span")
             self._back = button("Previous", self._turn_back, "button-small", "chevron_left")
             self._on = button("Next", self._turn_on, "button-small", "chevron_right")
 
@@ -329,9 +336,9 @@ class List:
             if problem.status != 422 or not self.asked:
                 raise
             # Nothing can have what is asked for: a name with a space, for example.
-            page, why = {"items": [], "next_cursor": None, "total": 0}, problem.detail
-        items, self._next = page["items"], page["next_cursor"] or ""
-        self.total = page.get("total")
+            page, why = CountedPage(items=[], next_cursor=None, total=0), problem.detail
+        items, self._next = page.items, page.next_cursor or ""
+        self.total = page.total if isinstance(page, CountedPage) else None
         self.table.show(items, **self.order)
         self.table.set_visibility(bool(items))
         self._empty.show((bool(items), bool(self.asked), why))
@@ -374,14 +381,14 @@ class List:
             empty(*self._nothing)
 
 
-def buttons(actions: Sequence[Action], item: Item, name: str) -> None:
+def buttons(actions: Sequence[Action[T]], item: T, name: str) -> None:
     """Show what can be done to an item on its own page, with a menu for what is rare."""
     fitting = [action for action in actions if action.fits(item)]
     for action in fitting:
         if not action.rare:
-            button(action.label, lambda do=action.do: do(item))
+            button(action.label, partial(action.do, item))
     if any(action.rare for action in fitting):
         with Menu(f"More: {name}"):
             for action in fitting:
                 if action.rare:
-                    button(action.label, lambda do=action.do: do(item), "button-bad")
+                    button(action.label, partial(action.do, item), "button-bad")

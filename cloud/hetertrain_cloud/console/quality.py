@@ -8,14 +8,14 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import charts
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.elements import Region, tag
+from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.text.figure_text import number
 
-Job = Mapping[str, Any]
-Rows = Sequence[Mapping[str, Any]]
+Rows = Sequence[Measurement]
 Legend = list[tuple[str, str]]
 """The kind and the text of each entry."""
 BASELINE_WORDS = ("baseline", "naive", "persistence", "last_value")
@@ -43,27 +43,30 @@ def without_baselines(names: Sequence[str]) -> list[str]:
     return [name for name in names if name not in drawn]
 
 
-def marked(job: Job) -> list[tuple[str, int]]:
+def marked(job: JobShown) -> list[tuple[str, int]]:
     """Return the kind and the version of each of a job's marks."""
-    best = [] if job["best"] is None else [("best", job["best"])]
-    return [*(("released", version) for version in job["released"]), *best]
+    best = [] if job.best is None else [("best", job.best)]
+    return [*(("released", version) for version in job.released), *best]
 
 
-async def read_curve(api: ApiClient, job: Job, points: int) -> Rows:
+async def read_curve(api: ApiClient, job: JobShown, points: int) -> Rows:
     """Read about this many of a job's measurements, always with those of its marked versions."""
-    path = url_path("jobs", job["name"], "metrics")
-    rows = {row["version"]: row for row in await api.get(path, points=points)}
+    thinned = routes.list_metrics(job.name, points=points)
+    rows = {row.version: row for row in await api.send(thinned)}
     for version in {version for _, version in marked(job)} - rows.keys():
-        rows |= {row["version"]: row for row in await api.get(path, after=version - 1, limit=1)}
+        one = routes.list_metrics(job.name, after=version - 1, limit=1)
+        rows |= {row.version: row for row in await api.send(one)}
     return [rows[version] for version in sorted(rows)]
 
 
-def quality_chart(rows: Rows, metric: str, across: str, job: Job) -> tuple[dict[str, Any], Legend]:
+def quality_chart(
+    rows: Rows, metric: str, across: str, job: JobShown
+) -> tuple[dict[str, Any], Legend]:
     """Return a metric's chart and its legend; both are empty if it has no point."""
     drawn = {
-        row["version"]: row["metrics"]
+        row.version: row.metrics
         for row in rows
-        if metric in row["metrics"] and row.get(across) is not None
+        if metric in row.metrics and charts.POSITION[across](row) is not None
     }
     if not drawn:
         return {}, []
@@ -109,9 +112,9 @@ def _near(axis: Mapping[str, Any], values: Sequence[float], *, is_log: bool) -> 
     return low - room, high + room
 
 
-def _is_minimised(metric: str, job: Job) -> bool:
-    headline = job.get("headline")
-    return bool(headline and (headline["name"], headline["direction"]) == (metric, "min"))
+def _is_minimised(metric: str, job: JobShown) -> bool:
+    headline = job.headline
+    return bool(headline and (headline.name, headline.direction) == (metric, "min"))
 
 
 def _log_axis(values: Sequence[float]) -> dict[str, Any]:
@@ -150,16 +153,16 @@ def _mark(kind: str, point: Sequence[float]) -> dict[str, Any]:
     }
 
 
-def verdict(job: Job) -> str:
+def verdict(job: JobShown) -> str:
     """Say whether the best version beats the task's baseline; empty: they cannot be compared."""
-    headline, values = job["headline"], job["best_metrics"]
-    if not headline or headline["name"] not in values:
+    headline, values = job.headline, job.best_metrics
+    if not headline or headline.name not in values:
         return ""
-    if (name := baseline_of(headline["name"], values)) is None:
+    if (name := baseline_of(headline.name, values)) is None:
         return ""
-    own, other = values[headline["name"]], values[name]
-    is_better = own < other if headline["direction"] == "min" else own > other
-    figures = f"{headline['name']} is {number(own)} against {number(other)}"
+    own, other = values[headline.name], values[name]
+    is_better = own < other if headline.direction == "min" else own > other
+    figures = f"{headline.name} is {number(own)} against {number(other)}"
     return f"The best version {'beats' if is_better else 'does not beat'} the baseline: {figures}."
 
 
@@ -170,10 +173,10 @@ class QualityPlot:
         self._plot = charts.Plot(nothing, classes)
         self._legend = Region(_show_legend, "row legend", "ul")
 
-    def draw(self, rows: Rows, metric: str, across: str, job: Job) -> None:
+    def draw(self, rows: Rows, metric: str, across: str, job: JobShown) -> None:
         """Draw a job's metric over one of ``charts.ACROSS``."""
         chart, legend = quality_chart(rows, metric, across, job)
-        self._plot.draw(f"{metric} of {job['name']}", chart)
+        self._plot.draw(f"{metric} of {job.name}", chart)
         self._legend.show(legend)
 
 

@@ -2,79 +2,80 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from functools import partial
-from typing import Any
+from collections.abc import Iterator
 
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import Stat, Tone, callout, card, empty, stats, tag
-from hetertrain_cloud.console.list_screen import Column, Table
+from hetertrain_cloud.console.list_screen import Column, Columns, Table
+from hetertrain_cloud.schemas.releases import ReleaseStory
+from hetertrain_cloud.schemas.shadows import DifferenceShown, ShadowStatus
 from hetertrain_cloud.text import release_text
 from hetertrain_cloud.text.figure_text import number
 
-Row = Mapping[str, Any]
 TONES: dict[str, Tone] = {"better": "good", "worse": "bad", "failing": "bad"}
 
 
-def show_comparisons(release: Row) -> None:
-    """Show those of a release's ``canary`` and ``shadow`` that exist, given ``is_promoted``."""
-    if release["canary"]:
-        _show("As a canary", release["canary"])
-    if release["shadow"]:
-        _show("As a shadow", release["shadow"], ", until its promotion" * release["is_promoted"])
+def show_comparisons(release: ReleaseStory) -> None:
+    """Show those of a release's ``canary`` and ``shadow`` that exist."""
+    if release.canary:
+        _show("As a canary", release.canary)
+    if release.shadow:
+        ending = ", until its promotion" if release.origin.promotion else ""
+        _show("As a shadow", release.shadow, ending)
 
 
-def _show(title: str, status: Row, ending: str = "") -> None:
+def _show(title: str, status: ShadowStatus, ending: str = "") -> None:
     with card(title + ending):
-        if status["verdict"] == "waiting":
+        if status.verdict == "waiting":
             empty("No comparison", words.sentence(release_text.NO_PAIRS))
             return
-        if status["change"] is not None:
+        if status.change is not None:
             stats(list(_figures(status)))
         meaning = words.sentence(release_text.meaning(status, status))
         with callout(meaning, tone=_tone(status, status)):
             for note in release_text.notes(status):
                 tag("p", f"{note[0].upper()}{note[1:]}.")
-    if groups := status["groups"]:
-        columns = (
-            Column("Label", "label"),
-            Column("Verdict", partial(_verdict_cell, status), "pill"),
-            Column("Ratio" if status["ratio"] is not None else "Change", release_text.change),
-            Column("Clear results", partial(release_text.sides, status)),
-            Column("Vehicles", "vehicles", "number"),
-            Column("Outliers", "num_outliers", "number"),
-            Column("Failing", "failing", "number"),
+    if groups := status.groups:
+        kind = "Ratio" if status.ratio is not None else "Change"
+        columns: Columns[tuple[str, DifferenceShown]] = (
+            Column("Label", lambda row: row[0]),
+            Column("Verdict", lambda row: _verdict_cell(status, row[1]), "pill"),
+            Column(kind, lambda row: release_text.change(row[1])),
+            Column("Clear results", lambda row: release_text.sides(status, row[1])),
+            Column("Vehicles", lambda row: row[1].vehicles, "number"),
+            Column("Outliers", lambda row: row[1].num_outliers, "number"),
+            Column("Failing", lambda row: row[1].failing, "number"),
         )
         with card(f"{title}, by label", "card-flush"):
-            table = Table(f"{title}, by label", columns, key="label")
-            table.show([{"label": label, **each} for label, each in groups.items()])
+            table = Table(f"{title}, by label", columns, key=lambda row: row[0])
+            table.show(list(groups.items()))
 
 
-def _figures(status: Row) -> Iterator[Stat]:
-    metric = status["metric"] or "error"
-    other = "the limit" if status["has_limit"] else "the old model"
-    if status["ratio"] is None:
+def _figures(status: ShadowStatus) -> Iterator[Stat]:
+    metric = status.metric or "error"
+    other = "the limit" if status.has_limit else "the old model"
+    if status.ratio is None:
         yield f"Change of {metric}", release_text.change(status), "95 % interval"
     else:
         yield (
             f"Ratio of {metric} to {other}",
-            f"{status['ratio']:.3f}",
+            f"{status.ratio:.3f}",
             release_text.interval(status),
         )
-    if status["is_pooled"]:
-        yield f"Pooled {metric}", number(status["value"]), f"{other}: {number(status['active'])}"
+    if status.is_pooled:
+        yield f"Pooled {metric}", number(status.value), f"{other}: {number(status.active)}"
     for word, num in release_text.side_counts(status, status).items():
         yield f"Clearly {word} on", words.many(num, "vehicle"), "on the same inputs"
-    driven = f"{release_text.duration(status['seconds'])} in all"
-    yield "Compared on", words.many(status["vehicles"], "vehicle"), driven
+    driven = f"{release_text.duration(status.seconds)} in all"
+    yield "Compared on", words.many(status.vehicles, "vehicle"), driven
 
 
-def _tone(status: Row, found: Row) -> Tone:
-    tone = TONES.get(found["verdict"], "quiet")
-    is_doubtful = release_text.harms_many(status, found) or found["num_unpaired"]
+def _tone(status: ShadowStatus, found: DifferenceShown) -> Tone:
+    tone = TONES.get(found.verdict, "quiet")
+    is_doubtful = release_text.harms_many(status, found) or found.num_unpaired
     return "warning" if is_doubtful and tone != "bad" else tone
 
 
-def _verdict_cell(status: Row, group: Row) -> dict[str, str]:
-    is_mixed = group["verdict"] == "better" and release_text.harms_many(status, group)
-    return {"text": group["verdict"] + " overall" * is_mixed, "tone": _tone(status, group)}
+def _verdict_cell(status: ShadowStatus, group: DifferenceShown) -> dict[str, str]:
+    is_mixed = group.verdict == "better" and release_text.harms_many(status, group)
+    return {"text": group.verdict + " overall" * is_mixed, "tone": _tone(status, group)}

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from hetertrain.core.pacing.period import TIMINGS
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.option_kinds import Declaration, Section, declarations
@@ -127,13 +128,13 @@ async def form_of(api: ApiClient, job: str | None = None) -> Form:
     Raises:
         ProblemAnswer: the API refused.
     """
-    found = await api.get("/job-schema", job=job)
-    options = options_of(found["specification"])
-    if found["parameters"] is not None:
+    found = await api.send(routes.show_job_schema(job=job))
+    options = options_of(found.specification)
+    if found.parameters is not None:
         del options["parameters"]
-        own = options_of(found["parameters"], is_ours=False).values()
+        own = options_of(found.parameters, is_ours=False).values()
         options |= {f"{PARAMETER}{o.name}": replace(o, name=f"{PARAMETER}{o.name}") for o in own}
-    return Form(options, found["presets"])
+    return Form(options, found.presets)
 
 
 def options_of(schema: Mapping[str, Any], *, is_ours: bool = True) -> dict[str, Option]:

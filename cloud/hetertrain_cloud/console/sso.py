@@ -14,13 +14,13 @@ from hetertrain.logging import get_logger
 from hetertrain.text import printable
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.gate import LOGIN, MOUNT, STATIC
-from hetertrain_cloud.control.api.convention import Plane, set_session_cookie
+from hetertrain_cloud.control.api.convention import Plane, party_of, set_session_cookie
 from hetertrain_cloud.control.api.limits import caller_network, limited
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.operations import sign_in
-from hetertrain_cloud.control.operations.sign_in import ATTEMPT_LIFETIME, Attempt, party_of
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.sso import sign_in
 from hetertrain_cloud.control.sso.accounts import CODE_LIFETIME
+from hetertrain_cloud.control.sso.sign_in import ATTEMPT_LIFETIME, Attempt
 
 START, CALLBACK = "/sso/login", "/sso/callback"
 COOKIE_PREFIX = "__Host-hetertrain_sso_"
@@ -79,7 +79,9 @@ def come_back(plane: Plane, request: Request) -> Response:
         _limit(request)
         attempt = _attempt_of(plane, request, cookie)
         code = _code_of(plane, request)
-        result = sign_in.finish(plane, attempt, code, names_issuer="iss" in request.query_params)
+        result = sign_in.finish(
+            plane.stores, party_of(plane), attempt, code, names_issuer="iss" in request.query_params
+        )
         if isinstance(result, Attempt):
             response = _to_provider(plane, result)
         elif attempt.challenge is not None:
@@ -99,7 +101,7 @@ def _attempt_cookies(request: Request) -> list[str]:
 
 
 def _to_provider(plane: ControlPlane, attempt: Attempt) -> Response:
-    response = RedirectResponse(sign_in.authorization_url(plane, attempt), 303)
+    response = RedirectResponse(sign_in.authorization_url(party_of(plane), attempt), 303)
     response.set_cookie(
         COOKIE_PREFIX + attempt.state,
         party_of(plane).encrypt(_PURPOSE, attempt),

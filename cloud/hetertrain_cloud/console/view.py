@@ -8,16 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TypeVar
 from urllib.parse import urlencode
 
-from fastapi import Request
+import fastapi
 from nicegui import ui
 from nicegui.element import Element
 from nicegui.elements.dark_mode import DarkMode
 from nicegui.events import GenericEventArguments
 
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.request import Request
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 from hetertrain_cloud.console.connection import KEEP_SECONDS, Connection
@@ -25,6 +27,7 @@ from hetertrain_cloud.console.elements import Region, button, empty, icon, link,
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.gate import LOGIN, MOUNT, quoted_path
 
+T = TypeVar("T")
 LIVE_SECONDS = 2.0
 COUNT_SECONDS = 15.0
 THEME_COOKIE = "hetertrain_theme"
@@ -64,7 +67,11 @@ class View:
     """One screen, as one viewer sees it."""
 
     def __init__(
-        self, screen: Screen, api: ApiClient, request: Request, screens: Sequence[Screen] = ()
+        self,
+        screen: Screen,
+        api: ApiClient,
+        request: fastapi.Request,
+        screens: Sequence[Screen] = (),
     ) -> None:
         self.screen = screen
         self.api = api
@@ -103,14 +110,14 @@ class View:
         Connection(lambda text: self.say(text, is_bad=True))
         mode = ui.dark_mode(self._is_dark)
         try:
-            me = await self.api.get("/me")
+            me = await self.api.send(routes.who_am_i())
         except ProblemAnswer as problem:
             if problem.status == 401:
                 self.go_to_login("expired")
             else:
                 self._explain("The control plane is not responding", words.sentence(problem.detail))
             return
-        self.name, self._rights = me["name"], frozenset(me["rights"])
+        self.name, self._rights = me.name, frozenset(me.rights)
         self._frame(mode)
         if not self.may(self.screen.needs):
             text = f"It needs the right {self.screen.needs}. Ask an admin for it."
@@ -177,22 +184,33 @@ class View:
 
         ui.timer(seconds, if_connected, immediate=immediate)
 
-    async def attempt(self, change: Awaitable[Any], done: str = "") -> Any:
-        """Carry something out, and say how it went; None: the API refused."""
+    async def attempt(self, change: Awaitable[T]) -> T | None:
+        """Carry something out, and return its result. None: the API refused, and the page says why.
+
+        Use ``succeeds`` for a request that has no response.
+        """
         try:
-            answer = await change
+            return await change
         except ProblemAnswer as problem:
             self.refuse(problem)
             return None
+
+    async def succeeds(self, request: Request[object], done: str = "") -> bool:
+        """Send a request, and say ``done`` or why it was refused. Tell whether it was accepted."""
+        try:
+            await self.api.send(request)
+        except ProblemAnswer as problem:
+            self.refuse(problem)
+            return False
         if done:
             self.say(done)
-        return answer if answer is not None else True
+        return True
 
     async def order(
-        self, request: tuple[str, str], done: str, changed: Callable[[], Any], body: object = None
+        self, request: Request[object], done: str, changed: Callable[[], Awaitable[object]]
     ) -> None:
-        """Send a ``(method, path)`` request; if it succeeds, say ``done`` and await ``changed``."""
-        if await self.attempt(self.api.send(*request, body), done):
+        """Send a request; if it succeeds, say ``done`` and await ``changed``."""
+        if await self.succeeds(request, done):
             await changed()
 
     def refuse(self, problem: ProblemAnswer) -> None:
@@ -265,10 +283,10 @@ class View:
         # The page is there, though what was clicked may be gone by now.
         self._client.open(address.removeprefix(MOUNT))
 
-    def download(self, path: str) -> None:
+    def download(self, request: Request[None]) -> None:
         """Let the browser load a file of the API: its session is good for that, too."""
         # An address that begins with a slash is looked for below the console.
-        self._client.download(f"/../api/v1{path}")
+        self._client.download(f"/../api/v1{request.path}")
 
     def _frame(self, mode: DarkMode) -> None:
         client = self._client
@@ -285,7 +303,7 @@ class View:
             self._top(mode)
         with client.content:
             self._address = Address()
-            self._trouble = Region(lambda text: text and tag("p", text), "trouble")
+            self._trouble = Region[str](lambda text: text and tag("p", text), "trouble")
             self._trouble.props["role"] = "status"
             # The browser gets the code of dialogs now: without a session it would not get it.
             Dialog(self, "", is_open=False)
@@ -308,7 +326,7 @@ class View:
             if screen.count is not None:
                 self._counted(screen.count, Region(_badge, "", "span"))
 
-    def _counted(self, count: Callable[[ApiClient], Awaitable[int]], badge: Region) -> None:
+    def _counted(self, count: Callable[[ApiClient], Awaitable[int]], badge: Region[int]) -> None:
         async def again() -> None:
             try:
                 badge.show(await count(self.api))
@@ -336,7 +354,7 @@ class View:
 
     async def _log_out(self) -> None:
         try:
-            await self.api.send("DELETE", "/sessions/current")
+            await self.api.send(routes.log_out())
         except ProblemAnswer as problem:
             if problem.status != 401:
                 self.refuse(problem)
@@ -417,11 +435,11 @@ def tabs(label: str, paths: dict[str, str], view: View) -> None:
 
 
 def register(
-    screen: Screen, client_of: Callable[[Request], ApiClient], screens: Sequence[Screen]
+    screen: Screen, client_of: Callable[[fastapi.Request], ApiClient], screens: Sequence[Screen]
 ) -> None:
     """Make a screen's page known to NiceGUI."""
 
-    async def page(request: Request) -> None:
+    async def page(request: fastapi.Request) -> None:
         ui.add_head_html(f'<link rel="stylesheet" href="{MOUNT}/static/console.css">')
         await View(screen, client_of(request), request, screens).open()
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 from hetertrain.errors import ControlError, HetertrainError
+
+T = TypeVar("T")
 
 
 @contextmanager
 def reading_answers() -> Iterator[None]:
-    """Wrap code that reads the API's JSON, in which any field may be missing or of another type.
+    """Wrap code that reads the API's answers, in which any field may be missing or of another type.
 
     This verifies nothing. Whatever is signed or trusted needs a check of its own.
 
@@ -27,3 +30,15 @@ def reading_answers() -> Iterator[None]:
             f"cannot read the control plane's answer ({error!r:.200}). The request may have taken "
             "effect. Check that this command is as new as the cloud; --log-level debug shows more",
         ) from error
+
+
+@reading_answers()
+def required(value: T | None) -> T:
+    """Return an optional field that the answer's state calls for, such as a shadow's comparison.
+
+    Raises:
+        ControlError: ``answer_invalid``, if it is None.
+    """
+    if value is None:
+        raise ValueError("it lacks a field that its state requires")
+    return value

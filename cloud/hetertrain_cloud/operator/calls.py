@@ -6,26 +6,34 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
 
 from hetertrain.cli import Command
 from hetertrain.cli.table import build_table, stdout_console
 from hetertrain.cli.table import print_json as print_json
 from hetertrain.errors import ControlError, SettingsError
 from hetertrain.text import first_of, printable
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client.parsing import as_sent, time_as_sent
+from hetertrain_cloud.client.request import Request, Route
 from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.login import URL_VARIABLE, connect
+from hetertrain_cloud.operator.transport import Client
+from hetertrain_cloud.schemas.pages import CountedPage, Page
 
 LIST_PAGE, LIST_DEFAULT = 200, 1000
 ENTRIES_SHOWN = 20
 """A field of a table shows this many entries of a list; ``--json`` has all."""
 PIPED_COLUMNS = 240
 """The width of tables that go to a file."""
-Row = dict[str, Any]
-Argument = tuple[tuple[str, ...], Row]
-Run = Callable[[Any, argparse.Namespace], int | None]
+M = TypeVar("M", bound=BaseModel)
+Row = Mapping[str, object]
+"""A table's cells by heading; see ``print_table``."""
+Argument = tuple[tuple[str, ...], dict[str, Any]]
+Run = Callable[[Client, argparse.Namespace], int | None]
 """Uses a client of the API; returns the exit code."""
 
 
@@ -59,82 +67,83 @@ def command(name: str, text: str, run: Run, *arguments: Argument, is_list: bool 
     return Command(name=name, help=text, run=main, add_arguments=add)
 
 
-def _filled(path: str, a: argparse.Namespace) -> str:
-    """Put the arguments into a path such as ``/jobs/{name}/start``."""
-    return url_path(*(segment.format_map(vars(a)) for segment in path.split("/")[1:]))
+def _names(route: Route[object], a: argparse.Namespace) -> list[str | int]:
+    """Return the values of the arguments that a route's path names."""
+    return [getattr(a, name) for name in route.parameters]
 
 
-def _given(arguments: Sequence[Argument], path: str, a: argparse.Namespace) -> Row:
+def _given(
+    arguments: Sequence[Argument], route: Route[object], a: argparse.Namespace
+) -> dict[str, object]:
     """Return the values of arguments that are given and that the path does not name."""
     names = (o.get("dest") or n[0].lstrip("-").replace("-", "_") for n, o in arguments)
-    values = {name: getattr(a, name) for name in names if f"{{{name}}}" not in path}
+    values = {name: getattr(a, name) for name in names if name not in route.parameters}
     return {name: value for name, value in values.items() if value is not None}
 
 
 def call(
     name: str,
     text: str,
-    call: str,
+    route: Route[M],
     *arguments: Argument,
-    shows: str = "",
-    adds: Callable[[Any, Row], Row] = lambda _client, answer: answer,
-    prints: Callable[[argparse.Namespace, Row], None] | None = None,
+    adds: Callable[[Client, M], M] = lambda _client, answer: answer,
+    prints: Callable[[argparse.Namespace, M], None] | None = None,
 ) -> Command:
-    """Return the command for a call such as ``POST /jobs/{name}/start``. Arguments that the path
-    does not name are the body. ``shows`` is the one field of the answer that people need; ``adds``
-    checks and completes the answer, given the client; ``prints`` replaces the table of all fields.
+    """Return the command that calls a route. Arguments that the path does not name are the body.
+
+    ``adds`` checks and completes the answer. Without ``--json``, ``prints`` replaces the table of
+    all fields.
     """
-    method, path = call.split()
 
     @reading_answers()
-    def run(client: Any, a: argparse.Namespace) -> None:
-        where, body = _filled(path, a), _given(arguments, path, a)
-        if method == "DELETE":
-            client.delete(where)
-            return
-        if method == "GET":
-            answer = client.get(where)
-        elif method == "POST":
-            answer = adds(client, client.post(where, body or None))
+    def run(client: Client, a: argparse.Namespace) -> None:
+        names, body = _names(route, a), _given(arguments, route, a)
+        if route.method in ("PUT", "PATCH"):
+            answer = client.change(route(*names, body=body))
         else:
-            answer = client.change(method, where, body)
-        if not shows or a.json:
-            (prints or show)(a, answer)
-            return
-        lines = answer[shows]
-        if shows == "secret":  # A token can expire sooner than was asked: with its creator's login.
-            at = (answer.get("token") or answer.get("claim") or {}).get("expires_at")
-            ends = f"; it expires on {printable(at[:10])}" if at else ""
-            sys.stderr.write(f"keep this secret: it is not shown again{ends}\n")
-        for line in [lines] if isinstance(lines, str) else lines:
-            sys.stdout.write(f"{printable(line)}\n")
+            answer = client.send(route(*names, body=body or None))
+        answer = adds(client, answer)
+        if prints is None or a.json:
+            show(a, as_sent(answer))
+        else:
+            prints(a, answer)
 
     return command(name, text, run, *arguments)
+
+
+def deletion(name: str, text: str, route: Route[None], subject: Argument) -> Command:
+    """Return the command that deletes what its one argument names, and prints nothing."""
+
+    @reading_answers()
+    def run(client: Client, a: argparse.Namespace) -> None:
+        client.send(route(*_names(route, a)))
+
+    return command(name, text, run, subject)
 
 
 def listing(
     name: str,
     text: str,
-    path: str,
-    columns: str,
+    route: Route[Page[M]],
+    row: Callable[[M], Row],
     *arguments: Argument,
-    readable: Callable[[Row], Row] = dict,
-    note: Callable[[Row], str] = lambda _row: "",
+    note: Callable[[M], str] = lambda _item: "",
 ) -> Command:
-    """Return the command that lists what is at a path; other arguments are the query.
-    ``readable`` rewrites a row for the table; ``note`` gives what to say of a row below it.
+    """Return the command that lists a route's items. Arguments outside the path are the query.
+
+    ``row`` gives an item's cells, and ``note`` what to say of the item below the table.
     """
 
     @reading_answers()
-    def run(client: Any, a: argparse.Namespace) -> None:
-        where, query = _filled(path, a), _given(arguments, path, a)
-        found, total = _read(client, where, query, a.limit + 1)
-        rows = found[: a.limit]
+    def run(client: Client, a: argparse.Namespace) -> None:
+        request = route(*_names(route, a), **_given(arguments, route, a))
+        found, total = _read(client, request, a.limit + 1)
+        items = found[: a.limit]
         if a.json:
-            print_json(rows)
-        elif rows or not found:
-            print_table([readable(row) for row in rows], columns.split())
-            for line in filter(None, map(note, rows)):
+            print_json([as_sent(item) for item in items])
+        elif items or not found:
+            print_table([row(item) for item in items])
+            for line in filter(None, map(note, items)):
                 sys.stdout.write(f"{printable(line)}\n")
         if len(found) > a.limit:
             count = f" ({total - a.limit:,} more)" if total > a.limit else ""
@@ -143,16 +152,17 @@ def listing(
     return command(name, text, run, *arguments, is_list=True)
 
 
-def _read(client: Any, path: str, query: Row, num_rows: int) -> tuple[list[Row], int]:
-    """Return a list's first rows, and its length; that is 0 if the route does not count."""
-    rows: list[Row] = []
+def _read(client: Client, request: Request[Page[M]], num_items: int) -> tuple[list[M], int]:
+    """Return a list's first items, and its length; that is 0 if the route does not count."""
+    items: list[M] = []
     cursor = None
     while True:
-        page = client.get(path, cursor=cursor, limit=min(num_rows - len(rows), LIST_PAGE), **query)
-        rows += page["items"]
-        cursor = page["next_cursor"]
-        if cursor is None or len(rows) >= num_rows:
-            return rows, page.get("total", 0)
+        limit = min(num_items - len(items), LIST_PAGE)
+        page = client.send(request.with_query(cursor=cursor, limit=limit))
+        items += page.items
+        cursor = page.next_cursor
+        if cursor is None or len(items) >= num_items:
+            return items, page.total if isinstance(page, CountedPage) else 0
 
 
 def show(a: argparse.Namespace, row: Row) -> None:
@@ -167,39 +177,33 @@ def show(a: argparse.Namespace, row: Row) -> None:
     stdout_console(PIPED_COLUMNS).print(build_table(("", ""), cells, show_header=False))
 
 
-def _lines(value: Any) -> list[str]:
+def _lines(value: object) -> list[str]:
     """Format a field. A mapping that contains mappings gets one line for each entry."""
     if isinstance(value, dict) and any(isinstance(each, dict) for each in value.values()):
         return [f"{key}: {_text(each)}" for key, each in value.items() if each not in (None, "")]
     return [_text(value)]
 
 
-def print_table(rows: list[Row], columns: Sequence[str], empty: str = "none yet") -> None:
-    """Print a list, or what an empty one means. A column is the path of a field, with dots; one
-    that ends with ``?`` is left out unless a row has a value. One that ends with ``.*`` stands for
-    a column for each key of that field, such as a metric's name.
+def print_table(rows: Sequence[Row]) -> None:
+    """Print rows that all have the same headings.
+
+    A heading that ends with ``?`` is left out unless a row has a value. One that ends with ``*``
+    has mappings as cells, and stands for a column for each of their keys, such as a metric's name.
     """
-    shown: list[tuple[str, list[str]]] = []
-    for column in columns:
-        *above, name = path = column.removesuffix("?").split(".")
-        if name == "*":
-            keys = dict.fromkeys(key for row in rows for key in _field(row, above))
-            shown += [(printable(key), [*above, key]) for key in keys]
-        elif not column.endswith("?") or any(_field(row, path) for row in rows):
-            shown.append((name.replace("_", " "), path))
-    heads = [head for head, _ in shown]
-    cells = ([printable(_text(_field(row, path))) for _, path in shown] for row in rows)
-    stdout_console(PIPED_COLUMNS).print(build_table(heads, cells) if rows else empty)
+    columns: list[tuple[str, list[object]]] = []
+    for head in rows[0] if rows else ():
+        values: list[Any] = [row[head] for row in rows]
+        if head.endswith("*"):
+            keys = dict.fromkeys(key for each in values for key in each)
+            columns += [(printable(key), [each.get(key) for each in values]) for key in keys]
+        elif not head.endswith("?") or any(values):
+            columns.append((head.removesuffix("?"), values))
+    heads = [head for head, _ in columns]
+    cells = ([printable(_text(values[n])) for _, values in columns] for n in range(len(rows)))
+    stdout_console(PIPED_COLUMNS).print(build_table(heads, cells) if rows else "none yet")
 
 
-def _field(row: Row, path: Sequence[str]) -> Any:
-    value: Any = row
-    for name in path:
-        value = None if value is None else value.get(name)
-    return value
-
-
-def _text(value: Any) -> str:
+def _text(value: object) -> str:
     match value:
         case None:
             return "-"
@@ -213,7 +217,7 @@ def _text(value: Any) -> str:
         case list():
             return first_of([_text(each) for each in value], ENTRIES_SHOWN)
         case _:
-            return str(value)
+            return time_as_sent(value) if isinstance(value, datetime) else str(value)
 
 
 def confirm_in_terminal(question: str, refusal: str) -> None:

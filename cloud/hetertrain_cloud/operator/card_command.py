@@ -5,34 +5,39 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
 
 from hetertrain.errors import CredentialError
 from hetertrain.ota.packages import digest_of
 from hetertrain.storage.files import sha256_of, write_whole
 from hetertrain.storage.outputs import replacing
 from hetertrain.text import printable
-from hetertrain.url_paths import url_path
-from hetertrain_cloud.control.db.origin import json_of, origin_of
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.control.ota import facts
 from hetertrain_cloud.operator.answers import reading_answers
-from hetertrain_cloud.operator.calls import Row, argument, command, print_json
+from hetertrain_cloud.operator.calls import print_json
 from hetertrain_cloud.operator.proofs import verify
 from hetertrain_cloud.operator.publishers import Keys
+from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.text.card_text import markdown
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.releases import Proof, ReleaseStory
 
 RECORDS = (
     *("state", "state_at", "reason", "created_by", "created_at", "approved_by", "labels"),
     *("shares", "stages", "vehicles", "good", "unchecked", "worse", "shadow"),
 )
+"""The keys that a card copies from the release as it was sent. None of them may be missing."""
 
 
-def card_of(release: Row, proof: Row, fleet_key: str = "") -> dict[str, Any]:
+def card_of(name: str, release: ReleaseStory, proof: Proof, fleet_key: str = "") -> dict[str, Any]:
     """Verify a release's proof, and return its card.
 
     Args:
+        name: the release that was asked for, whatever the cloud calls it.
         release: as ``GET /releases/NAME`` gives it.
         proof: as ``GET /releases/NAME/proof`` gives it.
         fleet_key: the fingerprint of the fleet's key. If it is empty, the card has the fingerprint
@@ -41,15 +46,15 @@ def card_of(release: Row, proof: Row, fleet_key: str = "") -> dict[str, Any]:
     Raises:
         CredentialError: the signature is wrong, or a fact is missing or not what was signed.
     """
-    name, keys = release["name"], Keys.here()
+    keys, promotion = Keys.here(), release.origin.promotion
     proven = verify(proof, name, fleet_key or None)
     manifest = proven.manifest
     is_own_fleet = bool(fleet_key) and fleet_key == keys.fleet_key
     is_revoked = is_own_fleet and keys.has_revoked(proven.publisher, proven.publishers)
-    if manifest.facts != (facts.digest_of(proof["facts"]) if proof["facts"] else ""):
+    if manifest.facts != (facts.digest_of(proof.facts) if proof.facts else ""):
         raise CredentialError(f"the facts of {name} are not those that were signed")
     try:
-        found, num_erased = facts.read(proof["facts"])
+        found, num_erased = facts.read(proof.facts)
     except ValueError as error:
         raise CredentialError(f"the facts of {name} cannot be verified: {error}") from error
     return {
@@ -69,13 +74,16 @@ def card_of(release: Row, proof: Row, fleet_key: str = "") -> dict[str, Any]:
             "contributors": found[facts.CONTRIBUTOR],
             "num_erased": num_erased,
         },
-        "records": {key: release[key] for key in RECORDS}
-        | {"canary": release.get("canary"), "promotion": json_of(origin_of(release).promotion)},
-        "proof": proof,
+        "records": {key: as_sent(release)[key] for key in RECORDS}
+        | {
+            "canary": release.canary and as_sent(release.canary),
+            "promotion": promotion and as_sent(promotion),
+        },
+        "proof": as_sent(proof),
     }
 
 
-def _gaps(card: Row) -> Iterator[str]:
+def _gaps(card: Mapping[str, Any]) -> Iterator[str]:
     """Say what a card leaves unproven."""
     signature, signed = card["signature"], card["signed"]
     if not signature["is_fleet_key_known"]:
@@ -92,21 +100,21 @@ def _gaps(card: Row) -> Iterator[str]:
 
 
 @reading_answers()
-def _write_card(client: Any, a: argparse.Namespace) -> None:
-    path = url_path("releases", a.name)
-    release = client.get(path) | {"name": a.name}
-    card = card_of(release, client.get(f"{path}/proof"), Keys.here().fleet_key)
+def write_card(client: Client, a: argparse.Namespace) -> None:
+    """Verify a release, write its card, and say what that leaves unproven."""
+    release = client.send(routes.show_release(a.name))
+    card = card_of(a.name, release, client.send(routes.show_proof(a.name)), Keys.here().fleet_key)
     code = card["signed"]["about"].get("code")
     if a.code and not code:
         raise CredentialError(
             f"the signature of {a.name} covers no code, as with an installed task or a release "
             "from before 0.6: leave out --code"
         )
-    texts = {".json": json.dumps(card, indent=1) + "\n", ".md": markdown(card)}
+    texts = {".json": json.dumps(card, indent=1) + "\n", ".md": markdown(card, release)}
     files = {end: a.directory / f"{a.name}{end}" for end in (*texts, *["-code.zip"] * a.code)}
     with replacing(a.directory, [each.name for each in files.values()], lambda _: False):
         if a.code:
-            client.download(f"{path}/code", archive := files["-code.zip"])
+            client.http.download(routes.download_code(a.name).path, archive := files["-code.zip"])
             if sha256_of(archive) != code:
                 archive.unlink()
                 raise CredentialError(f"the cloud's code of {a.name} is not what was signed")
@@ -120,13 +128,3 @@ def _write_card(client: Any, a: argparse.Namespace) -> None:
     written, signer = ", ".join(map(str, files.values())), card["signature"]["publisher"]
     verdict = "Could not verify everything" if gaps else f"Verified the signature of {signer}"
     sys.stdout.write(printable(f"{verdict}, and wrote {written}") + "\n")
-
-
-CARD_COMMAND = command(
-    "release card",
-    "verify what made a release, and write it as JSON and Markdown",
-    _write_card,
-    argument("name", help="the release's name, as driving-3"),
-    argument("--directory", type=Path, default=Path(), help="where to write the files (here)"),
-    argument("--code", action="store_true", help="also download the task's code, as a ZIP archive"),
-)

@@ -1,32 +1,36 @@
-"""The operator's commands."""
+"""The operator's commands.
+
+Every command loads this module, so keys, packages and response models are imported on use.
+"""
 
 from __future__ import annotations
 
 import argparse
 import sys
+from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from hetertrain.cli import PARAMETERS, Command, KeyValues
 from hetertrain.core.messages import Reason
 from hetertrain.storage.outputs import check_file
 from hetertrain.text import many, printable
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
+from hetertrain_cloud.operator import rows
 from hetertrain_cloud.operator.broker_definitions import BROKER_DEFINITIONS
 from hetertrain_cloud.operator.calls import (
-    Row,
     argument,
     call,
     command,
+    deletion,
     listing,
     print_json,
     print_table,
     show,
 )
-from hetertrain_cloud.operator.enrolment_token import checked_token
 from hetertrain_cloud.operator.forget_command import FORGET
 from hetertrain_cloud.operator.job_deletion import DELETE_COMMAND
-from hetertrain_cloud.operator.job_requests import change_job, create_job
 from hetertrain_cloud.operator.login import (
     add_health_arguments,
     add_login_arguments,
@@ -36,7 +40,7 @@ from hetertrain_cloud.operator.login import (
     run_login,
 )
 from hetertrain_cloud.operator.new_task import NEW
-from hetertrain_cloud.operator.publishers import (
+from hetertrain_cloud.operator.publisher_commands import (
     add_publisher,
     create_at_login,
     run_create,
@@ -47,16 +51,17 @@ from hetertrain_cloud.operator.question_commands import BOUNDS, QUESTION_COMMAND
 from hetertrain_cloud.operator.release_commands import PUBLISHER, RELEASE_COMMANDS
 from hetertrain_cloud.operator.scaling import SCALING
 from hetertrain_cloud.operator.summaries import (
-    group_row,
-    latest_figures,
     node_note,
-    node_row,
     show_job,
     show_version,
-    version_row,
 )
 from hetertrain_cloud.operator.tracking import run_track
-from hetertrain_cloud.text.job_text import coverage_text, state_word
+from hetertrain_cloud.operator.transport import Client
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.claims import ClaimMade
+    from hetertrain_cloud.schemas.nodes import LogTail
+    from hetertrain_cloud.schemas.system import AlertShown
 
 NEEDS = ()
 """An operator's machine has neither PyTorch nor the server's libraries."""
@@ -69,11 +74,15 @@ def _log_in(a: argparse.Namespace) -> int:
     return create_at_login(a) if a.as_publisher else 0
 
 
-def _create_job(client: Any, a: argparse.Namespace) -> None:
+def _create_job(client: Client, a: argparse.Namespace) -> None:
+    from hetertrain_cloud.operator.job_requests import create_job
+
     show_job(a, create_job(client, a))
 
 
-def _change_job(client: Any, a: argparse.Namespace) -> None:
+def _change_job(client: Client, a: argparse.Namespace) -> None:
+    from hetertrain_cloud.operator.job_requests import change_job
+
     show_job(a, change_job(client, a))
 
 
@@ -88,68 +97,83 @@ def _is_downloaded_model(path: Path) -> bool:
         return False
 
 
-def _download(client: Any, a: argparse.Namespace) -> None:
+def _download(client: Client, a: argparse.Namespace) -> None:
     check_file(a.to, _is_downloaded_model)
-    num_bytes = client.download(url_path("jobs", a.job, "versions", a.version, "model"), a.to)
+    num_bytes = client.http.download(routes.download_model(a.job, a.version).path, a.to)
     show(a, {"file": str(a.to), "bytes": num_bytes})
 
 
-def _list_alerts(client: Any, a: argparse.Namespace) -> None:
-    found = client.get("/alerts")
+def _list_alerts(client: Client, a: argparse.Namespace) -> None:
+    found = client.send(routes.list_alerts())
     if a.json:
-        print_json(found)
+        print_json(as_sent(found))
     else:
-        sys.stdout.write("\n".join(map(_alert_text, found["items"])) or "all is well\n")
-    if (more := sum(found.get("by_code", {}).values()) - len(found["items"])) > 0:
+        sys.stdout.write("\n".join(map(_alert_text, found.items)) or "all is well\n")
+    if (more := sum(found.by_code.values()) - len(found.items)) > 0:
         sys.stderr.write(f"not listed: {many(more, 'more alert')}; by_code in --json counts all\n")
 
 
-def _alert_text(alert: Row) -> str:
+def _alert_text(alert: AlertShown) -> str:
     """Return an alert as lines that are not wrapped, so that its commands can be copied."""
-    since = f", since {alert['since'][:16].replace('T', ' ')} UTC" if alert.get("since") else ""
-    lines = [f"{alert['severity']}: {alert['code']}{since}", alert["text"], alert.get("advice")]
+    since = f", since {alert.since:%Y-%m-%d %H:%M} UTC" if alert.since else ""
+    lines = [f"{alert.severity}: {alert.code}{since}", alert.text, alert.advice]
     return "\n  ".join(map(printable, filter(None, lines))) + "\n"
 
 
-def _count_software(client: Any, a: argparse.Namespace) -> None:
-    fleet = client.get("/fleet", **({"role": a.role} if a.role else {}))
-    counts = fleet["by_software"]
+def _count_software(client: Client, a: argparse.Namespace) -> None:
+    fleet = client.send(routes.show_fleet(role=a.role))
+    counts = fleet.by_software
     if a.json:
         print_json(counts)
     else:
-        rows = [{"software": version, "nodes": num} for version, num in counts.items()]
-        print_table(rows, ("software", "nodes"))
-    if more := fleet.get("left_out", {}).get("by_software"):
+        print_table([{"software": version, "nodes": num} for version, num in counts.items()])
+    if more := fleet.left_out.get("by_software"):
         sys.stderr.write(f"not listed: {many(more, 'more version')}\n")
 
 
-def _remove_cell(client: Any, a: argparse.Namespace) -> None:
-    client.ask("DELETE", url_path("cells", a.name), query={"force": a.force})
+def _remove_cell(client: Client, a: argparse.Namespace) -> None:
+    client.send(routes.remove_cell(a.name, force=a.force))
 
 
-def _verify(client: Any, a: argparse.Namespace) -> int:
-    found = client.get("/audit/verification")
-    show(a, found)
-    return 0 if found["broken_at"] is None else NOT_WHOLE
+def _verify(client: Client, a: argparse.Namespace) -> int:
+    found = client.send(routes.verify_entries())
+    show(a, as_sent(found))
+    return 0 if found.broken_at is None else NOT_WHOLE
 
 
-def _create_user(client: Any, a: argparse.Namespace) -> None:
+def _create_user(client: Client, a: argparse.Namespace) -> None:
     password = read_password(a.new_password_file, f"Password of {a.name}: ")
     body = {"name": a.name, "password": password, "role": a.role}
     with reauthenticated(client, a) as (admin, own_password):
-        show(a, admin.post("/users", body | {"own_password": own_password}))
+        request = routes.create_user(body=body | {"own_password": own_password})
+        show(a, as_sent(admin.send(request)))
 
 
-def _change_user(client: Any, a: argparse.Namespace) -> None:
-    body: Row = {} if a.role is None else {"role": a.role}
+def _change_user(client: Client, a: argparse.Namespace) -> None:
+    body: dict[str, object] = {} if a.role is None else {"role": a.role}
     body |= {} if a.active is None else {"is_active": a.active}
     if a.new_password_file is not None:
         body["password"] = read_password(a.new_password_file, "")
     with reauthenticated(client, a) as (admin, own_password):
-        show(
-            a,
-            admin.change("PATCH", url_path("users", a.name), body | {"own_password": own_password}),
-        )
+        request = routes.change_user(a.name, body=body | {"own_password": own_password})
+        show(a, as_sent(admin.change(request)))
+
+
+def _checked_token(client: Client, made: ClaimMade) -> ClaimMade:
+    from hetertrain_cloud.operator.enrolment_token import checked_token
+
+    return checked_token(client, made)
+
+
+def _print_log(_a: argparse.Namespace, log: LogTail) -> None:
+    sys.stdout.writelines(f"{printable(line)}\n" for line in log.lines)
+
+
+def _print_secret(secret: str, expires_at: datetime) -> None:
+    # A token can expire sooner than was asked: with its creator's login.
+    ends = f"it expires on {expires_at:%Y-%m-%d}"
+    sys.stderr.write(f"keep this secret: it is not shown again; {ends}\n")
+    sys.stdout.write(f"{printable(secret)}\n")
 
 
 NAME = argument("name", help="its name")
@@ -237,8 +261,8 @@ COMMANDS = (
     listing(
         "node list",
         "list nodes",
-        "/nodes",
-        "name role state labels software live.is_online live.doing live.version live.refused_jobs?",
+        routes.list_nodes,
+        rows.node_row,
         argument(
             "--state",
             choices=("pending", "active", "revoked", "decommissioned"),
@@ -256,33 +280,25 @@ COMMANDS = (
         argument("--descending", action="store_true", help="sort in descending order"),
     ),
     command("node software", "count active nodes by software version", _count_software, KIND),
-    call("node show", "show a node", "GET /nodes/{name}", NAME),
-    call("node log", "show the end of a node's log", "GET /nodes/{name}/log", NAME, shows="lines"),
-    call("node label", "change a node's labels", "PATCH /nodes/{name}", NAME, LABELS),
-    call("node approve", "approve a pending node", "POST /nodes/{name}/approve", NAME),
-    call("node revoke", "revoke all access of a node", "POST /nodes/{name}/revoke", NAME),
-    call("node decommission", "retire a node", "POST /nodes/{name}/decommission", NAME),
+    call("node show", "show a node", routes.show_node, NAME),
+    call("node log", "show the end of a node's log", routes.read_node_log, NAME, prints=_print_log),
+    call("node label", "change a node's labels", routes.change_node, NAME, LABELS),
+    call("node approve", "approve a pending node", routes.approve_node, NAME),
+    call("node revoke", "revoke all access of a node", routes.revoke_node, NAME),
+    call("node decommission", "retire a node", routes.decommission_node, NAME),
     FORGET,
     listing(
-        "gateway list",
-        "list gateways and their cells",
-        "/gateways",
-        "name is_online job doing members has_own_broker version local backlog_updates waiting_for",
+        "gateway list", "list gateways and their cells", routes.list_gateways, rows.gateway_row
     ),
-    listing(
-        "cell list",
-        "list a data centre's cells",
-        "/cells",
-        "name host port state is_up is_to_drain sessions backlog_updates seen_at",
-    ),
-    call("cell show", "show a cell and its gateways", "GET /cells/{name}", NAME),
+    listing("cell list", "list a data centre's cells", routes.list_cells, rows.cell_row),
+    call("cell show", "show a cell and its gateways", routes.show_cell, NAME),
     call(
         "cell drain",
         "move a cell's vehicles to other cells, and forward its backlog",
-        "POST /cells/{name}/drain",
+        routes.drain_cell,
         NAME,
     ),
-    call("cell resume", "return a drained cell to service", "POST /cells/{name}/resume", NAME),
+    call("cell resume", "return a drained cell to service", routes.resume_cell, NAME),
     command(
         "cell remove",
         "remove a drained cell, and decommission its gateways",
@@ -294,16 +310,11 @@ COMMANDS = (
             help="remove it even if it is not drained, and lose its backlog",
         ),
     ),
-    listing(
-        "claim list",
-        "list enrolment tokens",
-        "/claims",
-        "id role node labels uses uses_max expires_at revoked_at",
-    ),
+    listing("claim list", "list enrolment tokens", routes.list_claims, rows.claim_row),
     call(
         "claim create",
         "create an enrolment token (a claim)",
-        "POST /claims",
+        routes.create_claim,
         argument(
             "--role",
             choices=("vehicle", "edge"),
@@ -330,30 +341,18 @@ COMMANDS = (
             help="for a data centre's cells: an allowed host, such as {node}.cells.example.org, "
             "or a network; may be repeated",
         ),
-        shows="secret",
-        adds=checked_token,
+        adds=_checked_token,
+        prints=lambda _, made: _print_secret(made.secret, made.claim.expires_at),
     ),
-    call(
+    deletion(
         "claim revoke",
         "revoke an enrolment token",
-        "DELETE /claims/{name}",
+        routes.revoke_claim,
         argument("name", help="its id, from claim list"),
     ),
-    listing(
-        "job list",
-        "list jobs",
-        "/jobs",
-        "name state version versions_per_hour nodes_online metrics covers? waiting_for.text",
-        readable=lambda job: (
-            job
-            | {"state": state_word(job), "metrics": latest_figures(job) or None}
-            | {"covers": coverage_text(job.get("coverage")) if job["version"] else None}
-        ),
-    ),
-    call("job show", "the same as job status", "GET /jobs/{name}", NAME, prints=show_job),
-    call(
-        "job status", "show a job and what it waits for", "GET /jobs/{name}", NAME, prints=show_job
-    ),
+    listing("job list", "list jobs", routes.list_jobs, rows.job_row),
+    call("job show", "the same as job status", routes.show_job, NAME, prints=show_job),
+    call("job status", "show a job and what it waits for", routes.show_job, NAME, prints=show_job),
     command(
         "job create",
         "create a job",
@@ -389,13 +388,13 @@ COMMANDS = (
             help="continue from an untrained model; required if the tensors no longer match",
         ),
     ),
-    call("job start", "start or continue a job", "POST /jobs/{name}/start", NAME, prints=show_job),
-    call("job pause", "pause a job", "POST /jobs/{name}/pause", NAME, prints=show_job),
-    call("job stop", "stop a job", "POST /jobs/{name}/stop", NAME, prints=show_job),
+    call("job start", "start or continue a job", routes.start_job, NAME, prints=show_job),
+    call("job pause", "pause a job", routes.pause_job, NAME, prints=show_job),
+    call("job stop", "stop a job", routes.stop_job, NAME, prints=show_job),
     call(
         "job exclude",
         "exclude vehicles from a job's training and evaluation",
-        "POST /jobs/{name}/exclude",
+        routes.exclude_nodes,
         NAME,
         argument("nodes", nargs="+", metavar="NODE", help="a vehicle"),
         prints=show_job,
@@ -403,7 +402,7 @@ COMMANDS = (
     call(
         "job include",
         "readmit excluded or suspended vehicles to a job, even if they are outliers",
-        "POST /jobs/{name}/include",
+        routes.include_nodes,
         NAME,
         argument("nodes", nargs="+", metavar="NODE", help="a vehicle"),
         prints=show_job,
@@ -411,7 +410,7 @@ COMMANDS = (
     call(
         "job move",
         "move a job to another supervisor",
-        "POST /jobs/{name}/move",
+        routes.move_job,
         NAME,
         argument(
             "--to",
@@ -429,16 +428,15 @@ COMMANDS = (
     listing(
         "supervisor list",
         "list supervisors and their jobs",
-        "/supervisors",
-        "name is_live seen_at jobs",
+        routes.list_supervisors,
+        rows.supervisor_row,
     ),
     DELETE_COMMAND,
     listing(
         "version list",
         "list a job's versions",
-        "/jobs/{job}/versions",
-        "version at seconds num_updates num_nodes sync epsilon? key_holder? metrics evaluation "
-        "is_kept is_promoted is_best",
+        routes.list_versions,
+        rows.version_row,
         JOB,
         argument(
             "--best",
@@ -447,32 +445,29 @@ COMMANDS = (
             const="true",
             help="only the one with the best headline metric",
         ),
-        readable=version_row,
     ),
     listing(
         "version groups",
         "show a version's metrics, grouped by each node label that has at most 50 values",
-        "/jobs/{job}/versions/{version}/groups",
-        "label nodes metrics.* basis problems",
+        routes.list_groups,
+        rows.group_row,
         JOB,
         VERSION,
         argument("--by", metavar="LABEL", help="group by this label only, such as region"),
-        readable=group_row,
     ),
     listing(
         "version results",
         "list each node's evaluation of a version",
-        "/jobs/{job}/versions/{version}/results",
-        "node metrics.* basis? examples agreement? differs? problem question?",
+        routes.list_results,
+        rows.result_row,
         JOB,
         VERSION,
-        readable=node_row,
         note=node_note,
     ),
     call(
         "version show",
         "show a version",
-        "GET /jobs/{job}/versions/{version}",
+        routes.show_version,
         JOB,
         VERSION,
         prints=show_version,
@@ -480,7 +475,7 @@ COMMANDS = (
     call(
         "version promote",
         "keep a version permanently; this releases nothing",
-        "POST /jobs/{job}/versions/{version}/promote",
+        routes.promote_version,
         JOB,
         VERSION,
         prints=show_job,
@@ -488,7 +483,7 @@ COMMANDS = (
     call(
         "version rollback",
         "roll a job back to a version",
-        "POST /jobs/{job}/versions/{version}/rollback",
+        routes.roll_back,
         JOB,
         VERSION,
         prints=show_job,
@@ -516,8 +511,8 @@ COMMANDS = (
     listing(
         "refusal list",
         "list the updates and messages that a job refused, newest first",
-        "/jobs/{job}/refusals",
-        "at count node seq base_version reason detail",
+        routes.list_refusals,
+        rows.refusal_row,
         JOB,
         argument("--node", help="filter by node"),
         argument("--reason", help=f"filter by reason: {', '.join(Reason)}"),
@@ -525,8 +520,8 @@ COMMANDS = (
     listing(
         "audit list",
         "list audit entries, newest first",
-        "/audit",
-        "number at actor action kind object",
+        routes.list_entries,
+        rows.audit_row,
         argument("--kind", help="filter by object kind"),
         argument("--object", help="filter by object name"),
         argument("--actor", help="filter by user"),
@@ -538,12 +533,7 @@ COMMANDS = (
         argument("--until", metavar="TIME", help="only entries before this time"),
     ),
     command("audit verify", "check that no entry was altered", _verify),
-    listing(
-        "user list",
-        "list users",
-        "/users",
-        "name role is_active locked_until created_at subject?",
-    ),
+    listing("user list", "list users", routes.list_users, rows.user_row),
     command(
         "user create",
         "add a user",
@@ -566,13 +556,11 @@ COMMANDS = (
         ),
         *PASSWORDS,
     ),
-    listing(
-        "token list", "list API tokens", "/tokens", "id user label scopes expires_at revoked_at"
-    ),
+    listing("token list", "list API tokens", routes.list_tokens, rows.token_row),
     call(
         "token create",
         "create an API token",
-        "POST /tokens",
+        routes.create_token,
         argument("label", metavar="name", help="a label for the token's purpose"),
         argument(
             "--scope",
@@ -583,12 +571,12 @@ COMMANDS = (
             help=f"a scope; may be repeated: {', '.join(RIGHTS)}",
         ),
         argument("--days", type=int, default=90, help="its validity, at most your login's (90)"),
-        shows="secret",
+        prints=lambda _, made: _print_secret(made.secret, made.token.expires_at),
     ),
-    call(
+    deletion(
         "token revoke",
         "revoke an API token",
-        "DELETE /tokens/{name}",
+        routes.revoke_token,
         argument("name", metavar="id", help="the token's id, as token list shows it"),
     ),
 )

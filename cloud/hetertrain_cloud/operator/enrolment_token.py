@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -11,18 +11,24 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from hetertrain.errors import CredentialError
 from hetertrain.identity.issued import AUTHORITY_NAME, holder_names
 from hetertrain.identity.security import is_issued_by
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent, parse
 from hetertrain_cloud.operator.login import trusted_authority
 from hetertrain_cloud.operator.publishers import add_fleet_key
+from hetertrain_cloud.operator.transport import Client
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.claims import ClaimMade
 
 
-def checked_token(client: Any, made: dict[str, Any]) -> dict[str, Any]:
+def checked_token(client: Client, made: ClaimMade) -> ClaimMade:
     """Return an answer to ``POST /claims``, with this machine's fleet key in its token.
 
     Raises:
         CredentialError: the token is malformed, or names another fleet CA than this machine has.
     """
-    made = add_fleet_key(made)
-    named = made["secret"].split(".")[3]
+    made = parse(type(made), as_sent(made) | {"secret": add_fleet_key(made.secret)})
+    named = made.secret.split(".")[3]
     pem = trusted_authority()
     trusted = x509.load_pem_x509_certificates(pem.encode()) if pem else []
     if trusted and _is_trusted(client, named, trusted):
@@ -39,11 +45,11 @@ def checked_token(client: Any, made: dict[str, Any]) -> dict[str, Any]:
     return made
 
 
-def _is_trusted(client: Any, named: str, trusted: list[x509.Certificate]) -> bool:
+def _is_trusted(client: Client, named: str, trusted: list[x509.Certificate]) -> bool:
     if any(each.fingerprint(SHA256()).hex() == named for each in trusted):
         return True
     # ``authority extend`` gives the same key a new certificate.
-    pem = client.get("/authority")["certificate"]
+    pem = client.send(routes.show_authority()).certificate
     offered = x509.load_pem_x509_certificate(pem.encode())
     return offered.fingerprint(SHA256()).hex() == named and any(
         offered.public_key() == each.public_key() and is_issued_by(offered, each)

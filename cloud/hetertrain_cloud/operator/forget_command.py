@@ -5,29 +5,30 @@ from __future__ import annotations
 import argparse
 import sys
 from time import monotonic, sleep
-from typing import Any
 
 from hetertrain.errors import ControlError
 from hetertrain.text import printable
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator.calls import argument, command, show
+from hetertrain_cloud.operator.transport import Client
 
 WAIT_SECONDS, POLL_SECONDS = 60.0, 2.0
 
 
-def _forget(client: Any, a: argparse.Namespace) -> None:
+def _forget(client: Client, a: argparse.Namespace) -> None:
     if not a.yes:
         sys.stderr.write(f"Erasing {a.name} cannot be undone. Type its name to confirm: ")
         sys.stderr.flush()
         if not sys.stdin.isatty() or sys.stdin.readline().strip() != a.name:
             raise ControlError("not_confirmed", "nothing was erased: type the name, or give --yes")
-    path, deadline, said = url_path("nodes", a.name, "forget"), monotonic() + WAIT_SECONDS, ""
-    while (erasure := client.post(path))["pending"] and monotonic() < deadline:
-        if (parts := ", ".join(erasure["pending"])) != said:
+    request, deadline, said = routes.forget_node(a.name), monotonic() + WAIT_SECONDS, ""
+    while (erasure := client.send(request)).pending and monotonic() < deadline:
+        if (parts := ", ".join(erasure.pending)) != said:
             sys.stderr.write(f"waiting for: {printable(said := parts)}\n")
         sleep(POLL_SECONDS)
-    show(a, erasure)
-    if erasure["pending"]:
+    show(a, as_sent(erasure))
+    if erasure.pending:
         text = "the cloud continues the erasure: repeat this command to see whether it has finished"
         raise ControlError("erasure_pending", text)
 

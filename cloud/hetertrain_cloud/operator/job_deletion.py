@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import argparse
 import sys
-from typing import Any
 
 from hetertrain.errors import ControlError
 from hetertrain.text import printable
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.operator.calls import argument, command, confirm_in_terminal
+from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.text.release_text import deletion_warning
 
 
-def _delete_job(client: Any, a: argparse.Namespace) -> None:
-    path, warning = url_path("jobs", a.name), ""
+def _delete_job(client: Client, a: argparse.Namespace) -> None:
+    warning = ""
     try:
-        warning = deletion_warning(client.get(path))
+        warning = deletion_warning(client.send(routes.show_job(a.name)))
     except ControlError as error:
         if error.problem != "right_missing":  # A token may have the right to delete, and no other.
             raise
@@ -24,7 +24,7 @@ def _delete_job(client: Any, a: argparse.Namespace) -> None:
         sys.stderr.write(f"warning: {printable(warning)}\n")
     if warning and not getattr(a, "yes", False):
         confirm_in_terminal("Delete the job?", "nothing was deleted")
-    client.delete(path)
+    client.send(routes.delete_job(a.name))
 
 
 DELETE_COMMAND = command(

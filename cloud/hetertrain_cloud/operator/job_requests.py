@@ -9,7 +9,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli.progress import working
 from hetertrain.config import read_text, read_toml
@@ -17,11 +17,18 @@ from hetertrain.core.rules.eligibility import RULES_MAX
 from hetertrain.errors import SettingsError, TaskError
 from hetertrain.ota.package_outline import BUNDLE_NEED, FORMAT_NEED
 from hetertrain.text import printable, size, suggestion
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator.scaling import scaling_parameters
 from hetertrain_cloud.operator.task_package import Prepared, prepare
 from hetertrain_cloud.operator.traffic import count_values, traffic_lines
+from hetertrain_cloud.operator.transport import Client
+from hetertrain_cloud.option_kinds import Applies, names_of
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.schemas.json_values import TOO_DEEP, first_unfit
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.jobs import JobShown
 
 POLL_SECONDS = 1.0
 CODE_SECONDS = 120.0
@@ -33,9 +40,6 @@ CHANGE_DEFAULTS = dict.fromkeys(("task", "sample", "publisher", "initial_model")
 
 
 def _read_options(file: Path) -> Any:
-    # Too slow to import for --help.
-    from hetertrain_cloud.schemas.job_specification import JobSpecification
-
     try:
         is_json = file.suffix.lower() == ".json"
         options = json.loads(read_text(file, "the job")) if is_json else read_toml(file, "the job")
@@ -77,7 +81,7 @@ def _plain(text: str) -> bool | int | float | str:
     return text
 
 
-def create_job(client: Any, a: argparse.Namespace) -> Any:
+def create_job(client: Client, a: argparse.Namespace) -> JobShown:
     """Create a job from a file of options and the command line, with the code of its task."""
     specification = _specification(a)
     starts_privately = a.start and specification.get("privacy") is not None
@@ -88,21 +92,24 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
             f"hetertrain job start {a.name}"
         )
     num_values, made = _add_code(client, a, specification)
-    job = client.post("/jobs", {"name": a.name, "specification": specification})
-    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
+    job = client.send(routes.create_job(body={"name": a.name, "specification": specification}))
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
     traffic = traffic_lines(job, num_values, made.download_bytes if made else 0)
     sys.stderr.writelines(f"{line}\n" for line in traffic)
-    if starts_privately and job.get("record") and job["wanted"] != "running":
+    if starts_privately and job.record and job.wanted != "running":
         raise SettingsError(
             f"{a.name} was created but not started: a private job would spend its budget on "
             "vehicles that have recorded nothing yet. If they have logs, or when they have driven "
             f"enough, run hetertrain job start {a.name}"
         )
-    return client.post(url_path("jobs", a.name, "start")) if a.start else job
+    return client.send(routes.start_job(a.name)) if a.start else job
 
 
 def _add_code(
-    client: Any, a: argparse.Namespace, specification: Any, from_cloud: Collection[str] = ()
+    client: Client,
+    a: argparse.Namespace,
+    specification: dict[str, Any],
+    from_cloud: Collection[str] = (),
 ) -> tuple[int | None, Prepared | None]:
     """Check and upload the task and the initial model of the command line, and name them in a
     specification. Return the number of the model's values and the task, each None if not given.
@@ -149,12 +156,12 @@ def _add_code(
     return num_values, made
 
 
-def _upload(client: Any, file: Path, what: str) -> Any:
+def _upload(client: Client, file: Path, what: str) -> str:
     with working(f"uploads the {what} ({size(file.stat().st_size)})"):
-        return client.upload(file)
+        return client.http.upload(file)
 
 
-def _set_format_need(specification: Any, need: str) -> None:
+def _set_format_need(specification: dict[str, Any], need: str) -> None:
     """Have older agents decline a package that they could not use, before they download it."""
     needs = specification.get("needs", [])
     if isinstance(needs, list) and need not in needs:
@@ -184,7 +191,7 @@ def _check_initial_model(file: Path, *, has_task: bool) -> None:
         load_initial(file)
 
 
-def _check_private_metric(specification: Any, metrics: tuple[str, ...] | None) -> None:
+def _check_private_metric(specification: dict[str, Any], metrics: tuple[str, ...] | None) -> None:
     """Refuse a metric that the sample lacks: vehicles would report that only after training."""
     name, privacy = specification.get("headline_metric"), specification["privacy"]
     if not isinstance(privacy, dict) or privacy.get("evaluation_share") == 0:
@@ -197,7 +204,7 @@ def _check_private_metric(specification: Any, metrics: tuple[str, ...] | None) -
 
 
 def _check_release_metrics(
-    specification: Any, metrics: tuple[str, ...] | None, *, is_private: bool
+    specification: dict[str, Any], metrics: tuple[str, ...] | None, *, is_private: bool
 ) -> None:
     """Say before training that no version could be released."""
     wanted = specification.get("release_metrics")
@@ -214,57 +221,54 @@ def _check_release_metrics(
         )
 
 
-def change_job(client: Any, a: argparse.Namespace) -> Any:
+def change_job(client: Client, a: argparse.Namespace) -> JobShown:
     """Change the options and the code that are given, and say when each takes effect; all others
     stay. With other code, wait until the job's model has it.
     """
     a = argparse.Namespace(**CHANGE_DEFAULTS | vars(a))
-    given, known = _specification(a), client.get(url_path("jobs", a.name))
-    before = known["specification"]
+    given, known = _specification(a), client.send(routes.show_job(a.name))
+    present, before = known.specification, as_sent(known.specification)
     wanted = before | given | {"parameters": before["parameters"] | given["parameters"]}
     for name in a.unset:
         if wanted["parameters"].pop(name, None) is None:
             raise SettingsError(f"{a.name} sets no parameter {printable(name)}")
-    if a.task is None and (a.sample or a.publisher or (a.initial_model and before.get("package"))):
+    if a.task is None and (a.sample or a.publisher or (a.initial_model and present.package)):
         raise SettingsError("give --task too: the job's code is packed and checked with the others")
     if a.new_model or a.initial_model is not None:
-        if before.get("privacy") is None:
-            wanted["generation"] = before.get("generation", 0) + 1
-        elif known["version"] is not None:
+        if present.privacy is None:
+            wanted["generation"] = present.generation + 1
+        elif known.version is not None:
             raise SettingsError("a private job's plan is bound to its model: create another job")
-    if a.task is not None and not before.get("package") and "evaluate_on_nodes" not in given:
+    if a.task is not None and not present.package and "evaluate_on_nodes" not in given:
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
-    for need in sorted({FORMAT_NEED, BUNDLE_NEED}.intersection(before.get("needs", ()))):
+    for need in sorted({FORMAT_NEED, BUNDLE_NEED}.intersection(present.needs)):
         _set_format_need(wanted, need)  # A file's rules replace only the user's own.
-    _add_code(client, a, wanted, sorted(before["parameters"].keys() - given["parameters"].keys()))
+    _add_code(client, a, wanted, sorted(present.parameters.keys() - given["parameters"].keys()))
     # Checking code takes a while, in which others may have changed other options.
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}
-    before = client.get(url_path("jobs", a.name))["specification"]
-    job = client.change("PUT", url_path("jobs", a.name), before | changed)
-    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
+    before = as_sent(client.send(routes.show_job(a.name)).specification)
+    job = client.change(routes.change_job(a.name, body=before | changed))
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
     sys.stderr.writelines(f"{line}\n" for line in _effects(before, job))
     return _wait_for_code(client, job)
 
 
-def _wait_for_code(client: Any, job: Any) -> Any:
+def _wait_for_code(client: Client, job: JobShown) -> JobShown:
     """Return a job once its model has its present code, or as it is after ``CODE_SECONDS``."""
     give_up_at = time.monotonic() + CODE_SECONDS
-    if job["waiting_for"]["code"] == "code_changing":
+    if job.waiting_for.code == "code_changing":
         with working("waits for the job to take the new code"):
-            while job["waiting_for"]["code"] == "code_changing" and time.monotonic() < give_up_at:
+            while job.waiting_for.code == "code_changing" and time.monotonic() < give_up_at:
                 time.sleep(POLL_SECONDS)
-                job = client.get(url_path("jobs", job["name"]))
-    if job["waiting_for"]["code"] == "code_failed":
-        raise TaskError(printable(job["waiting_for"]["text"]))
+                job = client.send(routes.show_job(job.name))
+    if job.waiting_for.code == "code_failed":
+        raise TaskError(printable(job.waiting_for.text))
     return job
 
 
-def _effects(before: Mapping[str, Any], job: Mapping[str, Any]) -> Iterator[str]:
+def _effects(before: Mapping[str, Any], job: JobShown) -> Iterator[str]:
     """Say when the options take effect in which a job differs from the specification before."""
-    from hetertrain_cloud.option_kinds import Applies, names_of
-    from hetertrain_cloud.schemas.job_specification import JobSpecification
-
-    after, runs = job["specification"], job["wanted"] == "running" and job["state"] != "completed"
+    after, runs = as_sent(job.specification), job.wanted == "running" and job.state != "completed"
     for applies in Applies:
         names = [n for n in names_of(JobSpecification, applies) if before.get(n) != after.get(n)]
         waits = applies == Applies.RESTART and not runs

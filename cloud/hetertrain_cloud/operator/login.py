@@ -14,14 +14,17 @@ import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 from hetertrain.cli.table import print_json
 from hetertrain.config import read_text
 from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain.text import printable
+from hetertrain_cloud import schemas
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent, parse
 from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.sso_login import sign_in
+from hetertrain_cloud.operator.transport import Client
 
 URL_VARIABLE, TOKEN_VARIABLE = "HETERTRAIN_CONTROL_URL", "HETERTRAIN_TOKEN"  # names
 AUTHORITY_VARIABLE = "HETERTRAIN_AUTHORITY_FILE"
@@ -37,7 +40,7 @@ def login_file() -> Path:
     return Path(base) / "hetertrain" / "login.toml"
 
 
-def connect(arguments: argparse.Namespace, *, sends_token: bool = True) -> Any:
+def connect(arguments: argparse.Namespace, *, sends_token: bool = True) -> Client:
     """Return a client of the control plane that is logged in at, or named by the environment.
 
     Without ``sends_token`` the client is anonymous, so that it can begin a session.
@@ -56,16 +59,17 @@ def connect(arguments: argparse.Namespace, *, sends_token: bool = True) -> Any:
             "log in first: hetertrain login --url https://HOST:8443 --name NAME (or --sso); or set "
             f"{URL_VARIABLE} and {TOKEN_VARIABLE}"
         )
-    return ControlClient(
+    http = ControlClient(
         url,
         authority_pem=trusted_authority(),
         token=token if sends_token else None,
         timeout_seconds=PATIENCE_SECONDS,
     )
+    return Client(http)
 
 
 @contextmanager
-def reauthenticated(client: Any, arguments: argparse.Namespace) -> Iterator[tuple[Any, str]]:
+def reauthenticated(client: Client, arguments: argparse.Namespace) -> Iterator[tuple[Client, str]]:
     """Yield the client and the ``own_password`` with which the caller may change users.
 
     A local user gives their password. A single sign-on user logs in at the provider again.
@@ -74,8 +78,8 @@ def reauthenticated(client: Any, arguments: argparse.Namespace) -> Iterator[tupl
         CredentialError: another user logged in at the provider.
         SettingsError: a single sign-on user gave a password file.
     """
-    me = client.get("/me")
-    if me.get("issuer") is None:
+    me = client.send(routes.who_am_i())
+    if me.issuer is None:
         yield client, read_password(arguments.password_file, "Your own password: ")
         return
     if arguments.password_file is not None:
@@ -83,12 +87,12 @@ def reauthenticated(client: Any, arguments: argparse.Namespace) -> Iterator[tupl
     with connect(arguments, sends_token=False) as session:
         sign_in(session, again=True)
         try:
-            if (name := session.get("/me")["name"]) != me["name"]:
-                raise CredentialError(f"the browser signed in as {name}, but you are {me['name']}")
+            if (name := session.send(routes.who_am_i()).name) != me.name:
+                raise CredentialError(f"the browser signed in as {name}, but you are {me.name}")
             yield session, ""
         finally:
             with suppress(ControlError):  # The change may have ended this session already.
-                session.delete("/sessions/current")
+                session.send(routes.log_out())
 
 
 def _kept() -> dict[str, str]:
@@ -121,16 +125,18 @@ def run_login(arguments: argparse.Namespace) -> int:
         pem = fetch_authority(arguments.url, arguments.authority_fingerprint)
     elif authority_file is not None:
         pem = read_text(authority_file, "the authority's certificate")
-    with ControlClient(arguments.url, authority_pem=pem) as client, reading_answers():
+    with Client(ControlClient(arguments.url, authority_pem=pem)) as client, reading_answers():
         if uses_sso:
             sign_in(client)
-            arguments.name = printable(client.get("/me")["name"])  # For --as-publisher too.
+            arguments.name = printable(
+                client.send(routes.who_am_i()).name
+            )  # For --as-publisher too.
         else:
             _log_in_with_password(client, arguments, bootstrap_file)
-        rights = client.get("/me")["rights"]
+        rights = client.send(routes.who_am_i()).rights
         body = {"label": f"login of {arguments.name}", "scopes": rights, "days": arguments.days}
-        token = client.post("/tokens", body)["secret"]
-        client.delete("/sessions/current")
+        token = client.send(routes.create_token(body=body)).secret
+        client.send(routes.log_out())
         if not re.fullmatch(r"[!-~]+", token):
             raise ControlError("answer_invalid", "the control plane's API token is malformed")
     kept = {"url": arguments.url, "token": token} | ({} if pem is None else {"authority": pem})
@@ -141,7 +147,7 @@ def run_login(arguments: argparse.Namespace) -> int:
 
 
 def _log_in_with_password(
-    client: Any, arguments: argparse.Namespace, bootstrap_file: Path | None
+    client: Client, arguments: argparse.Namespace, bootstrap_file: Path | None
 ) -> None:
     first = None
     if bootstrap_file is not None:
@@ -153,8 +159,8 @@ def _log_in_with_password(
         raise CredentialError("the two passwords differ")
     credentials = {"name": arguments.name, "password": password}
     if first is not None:
-        client.post("/bootstrap", credentials | {"token": first})
-    client.post("/sessions", credentials)
+        client.send(routes.create_first_admin(body=credentials | {"token": first}))
+    client.send(routes.log_in(body=credentials))
 
 
 def _files(arguments: argparse.Namespace) -> tuple[Path | None, Path | None]:
@@ -180,9 +186,9 @@ def run_health(arguments: argparse.Namespace) -> int:
     if arguments.authority_file is not None:
         pem = read_text(arguments.authority_file, "the authority's certificate")
     with ControlClient(arguments.url, authority_pem=pem) as client:
-        ready = client.ready()
-    print_json(ready)
-    return 0 if ready["is_ready"] and not (ready["broker"] or ready["access"]) else NOT_READY
+        ready = parse(schemas.system.Readiness, client.ready())
+    print_json(as_sent(ready))
+    return 0 if ready.is_ready and not (ready.broker or ready.access) else NOT_READY
 
 
 def add_health_arguments(parser: argparse.ArgumentParser) -> None:

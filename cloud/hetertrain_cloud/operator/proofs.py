@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from hetertrain.core.frames import unpack_as
 from hetertrain.errors import ControlError, CredentialError
 from hetertrain.ota.messages import Publishers, Release
 from hetertrain.ota.packages import check_release, digest_of
 from hetertrain.ota.release import Manifest
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.operator.transport import Client
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.releases import Proof
 
 EARLIER_MAX = 200
 """A search for an earlier release asks for this many proofs at most."""
@@ -34,7 +38,7 @@ def name_of(manifest: Manifest) -> str:
     return f"{manifest.job}-{manifest.number}"
 
 
-def verify(proof: Mapping[str, Any], name: str, fleet_key: str | None) -> Proven:
+def verify(proof: Proof, name: str, fleet_key: str | None) -> Proven:
     """Verify an answer to ``GET /releases/NAME/proof``.
 
     Args:
@@ -47,14 +51,14 @@ def verify(proof: Mapping[str, Any], name: str, fleet_key: str | None) -> Proven
         CredentialError: the signature is wrong, or is that of another release.
     """
     signed = Release(
-        manifest=proof["manifest"].encode(),
-        publisher=proof["publisher"],
-        publishers=base64.b64decode(proof["publishers"]),
-        signature=base64.b64decode(proof["signature"]),
+        manifest=proof.manifest.encode(),
+        publisher=proof.publisher,
+        publishers=base64.b64decode(proof.publishers),
+        signature=base64.b64decode(proof.signature),
     )
     if fleet_key is None:
         fleet_key = digest_of(unpack_as(Publishers, signed.publishers).fleet_key)
-    is_shadow = bool(proof["is_shadow"])
+    is_shadow = bool(proof.is_shadow)
     publishers = check_release(signed, fleet_key, is_shadow=is_shadow)
     manifest = Manifest.model_validate_json(signed.manifest)
     if name_of(manifest) != name:
@@ -62,12 +66,12 @@ def verify(proof: Mapping[str, Any], name: str, fleet_key: str | None) -> Proven
     return Proven(signed.manifest, manifest, is_shadow, signed.publisher, publishers)
 
 
-def fetch(client: Any, name: str, fleet_key: str) -> Proven:
+def fetch(client: Client, name: str, fleet_key: str) -> Proven:
     """Download and ``verify`` the proof of a release."""
-    return verify(client.get(url_path("releases", name, "proof")), name, fleet_key)
+    return verify(client.send(routes.show_proof(name)), name, fleet_key)
 
 
-def earlier(client: Any, model: str, number: int, fleet_key: str) -> Iterator[Proven]:
+def earlier(client: Client, model: str, number: int, fleet_key: str) -> Iterator[Proven]:
     """Yield a model's releases before ``number`` that this fleet has signed, the newest first."""
     for each in range(number - 1, 0, -1)[:EARLIER_MAX]:
         try:

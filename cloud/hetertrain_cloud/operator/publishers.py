@@ -1,4 +1,4 @@
-"""Publishers: their keys on an operator's machine, and the commands that manage them.
+"""Publishers: their keys on an operator's machine.
 
 The fleet key and publishers' keys are in ``publishers`` beside what ``login`` keeps. None of them
 is ever sent anywhere.
@@ -6,18 +6,16 @@ is ever sent anywhere.
 
 from __future__ import annotations
 
-import argparse
 import re
-import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.errors import CredentialError, SettingsError
 from hetertrain.identity.enrolment import CLAIM_PREFIX
 from hetertrain.identity.security import load_or_make_key, read_key
+from hetertrain.moved import forward_names
 from hetertrain.ota.messages import Publishers
 from hetertrain.ota.packages import check_publishers, digest_of, name_publishers, public_bytes
 from hetertrain.storage.files import write_whole
@@ -121,63 +119,22 @@ class Keys:
         return chosen, read_key(self.folder / f"{chosen}.key"), publishers
 
 
-def add_fleet_key(made: dict[str, Any]) -> dict[str, Any]:
+def add_fleet_key(token: str) -> str:
     """Let a claim say whose publishers its nodes may trust, if there is a fleet key here.
 
     Raises:
         CredentialError: the cloud's token does not have exactly four parts. A node would take a
             fifth for the fleet key.
     """
-    if not re.fullmatch(
-        rf"{CLAIM_PREFIX}(\.[\w-]+){{2}}\.[0-9a-f]{{64}}", made["secret"], re.ASCII
-    ):
+    if not re.fullmatch(rf"{CLAIM_PREFIX}(\.[\w-]+){{2}}\.[0-9a-f]{{64}}", token, re.ASCII):
         raise CredentialError(
             "the cloud's enrolment token is malformed, or names a fleet key, which only your "
             "machine may add. The cloud may be compromised"
         )
     fleet_key = Keys.here().fleet_key
-    return made | ({"secret": f"{made['secret']}.{fleet_key}"} if fleet_key else {})
+    return f"{token}.{fleet_key}" if fleet_key else token
 
 
-def add_publisher(parser: argparse.ArgumentParser) -> None:
-    """Add the argument that names a publisher."""
-    parser.add_argument("name", help="the publisher's name")
-
-
-def run_create(arguments: argparse.Namespace) -> int:
-    """Make a publisher."""
-    keys = Keys.here()
-    keys.add(arguments.name)
-    sys.stderr.write(
-        f"{arguments.name} may publish; keep {keys.folder} safe, and a copy of it elsewhere\n"
-        "vehicles that enrol from now on, with claims that are created here, know the fleet key\n"
-        "the fleet key's fingerprint, which is no secret:\n"
-    )
-    sys.stdout.write(f"{keys.fleet_key}\n")
-    return 0
-
-
-def create_at_login(arguments: argparse.Namespace) -> int:
-    """Make the user a publisher, unless they are one. A login never undoes a revocation."""
-    keys, name = Keys.here(), check_name("publisher", arguments.name)
-    if name in keys.names:
-        return 0
-    if name != "fleet" and (keys.folder / f"{name}.key").exists():
-        raise CredentialError(
-            f"you are logged in, but the publisher {name} was revoked. To give it a new key, run "
-            f"hetertrain publisher create {name}"
-        )
-    return run_create(arguments)
-
-
-def run_revoke(arguments: argparse.Namespace) -> int:
-    """Take the right to publish from somebody."""
-    Keys.here().remove(arguments.name)
-    sys.stderr.write("vehicles learn of this with the next package that somebody else publishes\n")
-    return 0
-
-
-def run_list(_arguments: argparse.Namespace) -> int:
-    """List the publishers."""
-    sys.stdout.write("".join(f"{name}\n" for name in Keys.here().names))
-    return 0
+__getattr__ = forward_names(
+    __name__, publisher_commands="add_publisher create_at_login run_create run_list run_revoke"
+)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext
 from dataclasses import asdict, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli.progress import working
 from hetertrain.core.messages import NAME_PATTERN
@@ -21,15 +21,21 @@ from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.packages import sign_release as signed_release
 from hetertrain.ota.release import Manifest, portable_watch
 from hetertrain.text import printable
-from hetertrain.url_paths import url_path
-from hetertrain_cloud.control.db.origin import origin_of
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator import proofs
+from hetertrain_cloud.operator.answers import required
 from hetertrain_cloud.operator.calls import confirm_in_terminal
 from hetertrain_cloud.operator.publishers import Keys as Keys
 from hetertrain_cloud.operator.publishers import Signer
 from hetertrain_cloud.operator.release_terms import Terms, read_manifest
 from hetertrain_cloud.operator.summaries import latest_figures
+from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.text.release_text import comparison, is_convincing
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.releases import ReleaseStory
+    from hetertrain_cloud.schemas.shadows import ShadowStatus
 
 POLL_SECONDS = 1.0
 EXPORT_SECONDS_MAX = 1800.0
@@ -38,7 +44,7 @@ SERIAL_LEAD_MAX = 86_400_000
 """A serial is a time in milliseconds, by a clock that may be a day ahead of this machine's."""
 
 
-def create_release(client: Any, a: argparse.Namespace) -> Any:
+def create_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     """Create a release, wait until it is exported, and sign it."""
     try:
         version = None if a.version == "best" else int(a.version)
@@ -65,9 +71,9 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
             _wait_for_end(client, a.job, a.wait_seconds)
         release = _create_when_evaluated(client, body, give_up_at)
     terms = Terms(
-        name=_checked_name(client, release["name"], a.job, body.get("model")),
+        name=_checked_name(client, release.name, a.job, body.get("model")),
         job=a.job,
-        version=int(release["version"]) if version is None else version,
+        version=int(release.version) if version is None else version,
         watch=portable_watch(a.watch or ""),  # As the cloud writes it for vehicles.
         reports=a.reports,
         shadow="shadow" in body,
@@ -75,13 +81,13 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
     sys.stderr.write(f"{terms.name}: version {terms.version} is being exported …\n")
     said = _warn_of(release)
     release = _wait_for_export(client, release, terms)
-    if release["state"] == Phase.FAILED:
-        raise TaskError(f"{terms.name} cannot be exported: {release['reason']}")
+    if release.state == Phase.FAILED:
+        raise TaskError(f"{terms.name} cannot be exported: {release.reason}")
     _warn_of(release, said)  # Only the export shows the task's input.
     return _sign(client, release, signer, terms)
 
 
-def _checked_name(client: Any, name: str, job: str, wanted: str | None) -> str:
+def _checked_name(client: Client, name: str, job: str, wanted: str | None) -> str:
     """Return the name that the cloud gave a new release, if a publisher chose its model's name.
 
     That is the ``wanted`` one. Without it, it is the job's own name, or one under which a release
@@ -107,24 +113,26 @@ def _checked_name(client: Any, name: str, job: str, wanted: str | None) -> str:
 
 
 @working("waits for the export")
-def _wait_for_export(client: Any, release: Any, terms: Terms) -> Any:
+def _wait_for_export(client: Client, release: ReleaseStory, terms: Terms) -> ReleaseStory:
     give_up_at = time.monotonic() + EXPORT_SECONDS_MAX
-    while release["state"] == Phase.EXPORTING:
+    while release.state == Phase.EXPORTING:
         if time.monotonic() > give_up_at:
             raise TaskError(
                 f"{terms.name} is still being exported. Sign it later: hetertrain {terms.command}"
             )
         time.sleep(POLL_SECONDS)
-        release = client.get(url_path("releases", terms.name))
+        release = client.send(routes.show_release(terms.name))
     return release
 
 
-def _create_when_evaluated(client: Any, body: Mapping[str, Any], give_up_at: float) -> Any:
+def _create_when_evaluated(
+    client: Client, body: Mapping[str, Any], give_up_at: float
+) -> ReleaseStory:
     """Create a release, once the private evaluation that picks its version has ended."""
     said = ""
     while True:
         try:
-            return client.post("/releases", body)
+            return client.send(routes.create_release(body=body))
         except ControlError as error:
             if error.problem != "evaluation_open" or time.monotonic() >= give_up_at:
                 raise
@@ -133,7 +141,7 @@ def _create_when_evaluated(client: Any, body: Mapping[str, Any], give_up_at: flo
         time.sleep(POLL_SECONDS)
 
 
-def _wait_for_end(client: Any, name: str, seconds: float) -> None:
+def _wait_for_end(client: Client, name: str, seconds: float) -> None:
     """Return when a job has completed or was stopped; meanwhile say how it is getting on."""
     from hetertrain_cloud.option_kinds import Section, declarations
     from hetertrain_cloud.options import JobOptions
@@ -144,19 +152,20 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
     ends = [n for n, each in declared if each.section == Section.END and each.jobs != "private"]
     give_up_at, said = time.monotonic() + seconds, ""
     while True:
-        job = client.get(url_path("jobs", name))
-        if job["state"] == "completed" or job["state"] == job["wanted"] == "stopped":
+        job = client.send(routes.show_job(name))
+        if job.state == "completed" or job.state == job.wanted == "stopped":
             return
-        if not any(map(job["specification"].get, (*ends, "privacy"))):  # A private job always ends.
+        is_private = job.specification.privacy is not None  # A private job always ends.
+        if not is_private and not any(map(as_sent(job.specification).get, ends)):
             raise SettingsError(
                 f"{name} has neither {' nor '.join(ends)}, so it does not end: leave out "
                 "--wait-seconds to release its best version so far"
             )
         figures = latest_figures(job) or "not evaluated yet"
-        status = f"{name} is {job['state']}, {job['nodes_online']} online: {figures}"
-        if job.get("waiting_for", {}).get("code") == "coverage":
-            status += f"; {job['waiting_for']['text']}"
-        news = printable("; warning: ".join((status, *job.get("warnings", ()))))
+        status = f"{name} is {job.state}, {job.nodes_online} online: {figures}"
+        if job.waiting_for.code == "coverage":
+            status += f"; {job.waiting_for.text}"
+        news = printable("; warning: ".join((status, *job.warnings)))
         if time.monotonic() >= give_up_at:
             text = f"after {seconds:g} s, {news}; nothing was released. See hetertrain job status"
             raise ControlError("job_not_ended", f"{text} {name}")
@@ -166,11 +175,11 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def sign_release(client: Any, a: argparse.Namespace) -> Any:
+def sign_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     """Sign a release that somebody else has created. A person confirms terms without a flag."""
-    release = client.get(url_path("releases", a.name))
-    if release["state"] != Phase.UNSIGNED:
-        raise ControlError("release_not_unsigned", f"{a.name} is {release['state']}")
+    release = client.send(routes.show_release(a.name))
+    if release.state != Phase.UNSIGNED:
+        raise ControlError("release_not_unsigned", f"{a.name} is {release.state}")
     _warn_of(release)
     shown = Terms.shown(release)
     typed = {n: value for n in asdict(shown) if (value := getattr(a, n, None)) is not None}
@@ -184,17 +193,17 @@ def sign_release(client: Any, a: argparse.Namespace) -> Any:
     return _sign(client, release, Keys.here().signer(a.publisher), terms)
 
 
-def promote_release(client: Any, a: argparse.Namespace) -> Any:
+def promote_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     """Sign for use the very manifest that was signed as a shadow, which begins its rollout."""
-    release = client.get(url_path("releases", a.name))
-    if release["state"] != Phase.SHADOW:
-        state = release["state"].replace("_", " ")
+    release = client.send(routes.show_release(a.name))
+    if release.state != Phase.SHADOW:
+        state = release.state.replace("_", " ")
         raise ControlError("release_not_shadow", f"{a.name} is {state}, and no shadow")
     _warn_of(release)
-    _warn_of_comparison(release["shadow"])
+    _warn_of_comparison(required(release.shadow))
     keys = Keys.here()
     signer, proven = keys.signer(a.publisher), proofs.fetch(client, a.name, keys.fleet_key)
-    if not proven.is_shadow or proven.text != release["manifest"].encode():
+    if not proven.is_shadow or proven.text != release.manifest.encode():
         raise CredentialError(
             f"not signed: the cloud's manifest of {a.name} is not the one that was signed as a "
             "shadow. The cloud may be compromised"
@@ -205,38 +214,38 @@ def promote_release(client: Any, a: argparse.Namespace) -> Any:
             "the shadow back, and create the release again"
         )
     body = _signature(proven.text, signer, Terms.of(proven.manifest, shadow=False))
-    return client.post(url_path("releases", a.name, "promote"), body | {"share": a.share})
+    return client.send(routes.promote_release(a.name, body=body | {"share": a.share}))
 
 
-def _warn_of_comparison(shadow: Any) -> None:
+def _warn_of_comparison(shadow: ShadowStatus) -> None:
     """Print a shadow's comparison unless it is convincing, and the groups in which it is worse."""
     warnings = [] if is_convincing(shadow) else ["; ".join(comparison(shadow))]
-    for label, group in shadow["groups"].items():
-        if group["verdict"] in ("worse", "failing"):
+    for label, group in shadow.groups.items():
+        if group.verdict in ("worse", "failing"):
             warnings.append(f"where {label}, {'; '.join(comparison(shadow, group))}")
     sys.stderr.writelines(f"warning: {printable(each)}\n" for each in warnings)
 
 
-def _warn_of(release: Any, said: Collection[str] = ()) -> list[str]:
+def _warn_of(release: ReleaseStory, said: Collection[str] = ()) -> list[str]:
     """Print and return what a publisher should know before signing, unless it was ``said``."""
-    warnings = (origin_of(release).caveat, *release.get("warnings", ()))
+    warnings = (release.origin.caveat, *release.warnings)
     new = [each for each in warnings if each and each not in said]
     sys.stderr.writelines(f"warning: {printable(each)}\n" for each in new)
     return new
 
 
-def _sign(client: Any, release: Any, signer: Signer, terms: Terms) -> Any:
+def _sign(client: Client, release: ReleaseStory, signer: Signer, terms: Terms) -> ReleaseStory:
     """Sign the manifest that the cloud has made, if it states exactly these terms."""
-    if not (text := release["manifest"].encode()):
-        raise ControlError("release_not_unsigned", f"{terms.name} is {release['state']}")
+    if not (text := release.manifest.encode()):
+        raise ControlError("release_not_unsigned", f"{terms.name} is {release.state}")
     manifest = read_manifest(text)
     terms.require(stated := Terms.of(manifest, shadow=terms.shadow))
     _check_serial(client, manifest)
     body = _signature(text, signer, stated)
-    return client.ask("PUT", url_path("releases", terms.name, "signature"), body=body).json()
+    return client.send(routes.sign_release(terms.name, body=body))
 
 
-def _check_serial(client: Any, manifest: Manifest) -> None:
+def _check_serial(client: Client, manifest: Manifest) -> None:
     """Refuse a serial from the future, unless it must follow one that is signed already.
 
     Vehicles would prefer such a release to all later ones, even after the cloud is restored.

@@ -4,28 +4,36 @@ from __future__ import annotations
 
 import argparse
 import sys
+from dataclasses import replace
 from pathlib import Path
 from time import monotonic, sleep
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from hetertrain.cli import KeyValues
 from hetertrain.errors import ControlError, SettingsError, StoreError
 from hetertrain.storage.outputs import check_file
 from hetertrain.text import printable
-from hetertrain.url_paths import url_path
-from hetertrain_cloud.operator import question_plot
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
+from hetertrain_cloud.client.request import Request
+from hetertrain_cloud.operator import question_plot, rows
+from hetertrain_cloud.operator.answers import required
 from hetertrain_cloud.operator.calls import (
-    Row,
     argument,
-    call,
     command,
+    deletion,
     listing,
     print_json,
     print_table,
 )
+from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.text import evaluation_text
 from hetertrain_cloud.text import question_text as words
 from hetertrain_cloud.text.question_text import UNFINISHED
+
+if TYPE_CHECKING:
+    from hetertrain.privacy.estimates import Bin
+    from hetertrain_cloud.schemas.questions import EvaluationAsked, QuestionPreview, QuestionShown
 
 POLL_SECONDS = 1.0
 OUTAGE_SECONDS = 120.0
@@ -35,38 +43,42 @@ _OPTIONS = "name bins rows_cap epsilon delta key_holder labels sample enough veh
 _EVALUATION_OPTIONS = "name metric bounds epsilon seconds labels sample enough hours"
 
 
-def _ask(client: Any, a: argparse.Namespace) -> None:
+def _ask(client: Client, a: argparse.Namespace) -> None:
     if a.plot is not None and (a.dry_run or a.no_wait):
         raise SettingsError("--plot needs the result: leave out --dry-run and --no-wait")
     _check_plot(a.plot)
     body = {name: getattr(a, name) for name in _OPTIONS.split() if getattr(a, name) is not None}
     body |= {"file": a.file, "columns": a.columns}
-    _preview_and_ask(client, a, body, "/question-previews", "/questions")
+    preview = client.send(routes.preview_question(body=body))
+    _preview_and_ask(client, a, preview, routes.create_question(), body)
 
 
-def _evaluate(client: Any, a: argparse.Namespace) -> None:
-    version = client.get(url_path("jobs", a.job))["version"] if a.version is None else a.version
+def _evaluate(client: Client, a: argparse.Namespace) -> None:
+    version = client.send(routes.show_job(a.job)).version if a.version is None else a.version
     if version is None:
         raise ControlError("version_unknown", f"{a.job} has no version yet")
     body = {n: getattr(a, n) for n in _EVALUATION_OPTIONS.split() if getattr(a, n) is not None}
-    path, a.plot = url_path("jobs", a.job, "versions", version), None
-    _preview_and_ask(client, a, body, f"{path}/evaluation-previews", f"{path}/evaluations")
+    a.plot, preview = None, client.send(routes.preview_evaluation(a.job, version, body=body))
+    _preview_and_ask(client, a, preview, routes.create_evaluation(a.job, version), body)
 
 
 def _preview_and_ask(
-    client: Any, a: argparse.Namespace, body: Row, preview_path: str, path: str
+    client: Client,
+    a: argparse.Namespace,
+    preview: QuestionPreview,
+    request: Request[QuestionShown],
+    body: dict[str, Any],
 ) -> None:
-    preview = client.post(preview_path, body)
     if a.dry_run and a.json:
-        print_json(preview)
+        print_json(as_sent(preview))
         return
     _show_preview(preview, sys.stdout if a.dry_run else sys.stderr)
     if a.dry_run:
         return
-    asked = preview.get("evaluation")
+    asked = preview.evaluation
     if asked and a.allow_swamped:
         body["allow_swamped"] = True
-    elif asked and preview["is_swamped"] and not asked["is_reserved"]:
+    elif asked and preview.is_swamped is not False and not asked.is_reserved:
         text = "noise would swamp the whole result, so nothing was asked"
         raise ControlError("result_swamped", f"{text}: to ask anyway, add --allow-swamped")
     if sys.stdin.isatty() and not a.yes:
@@ -74,25 +86,25 @@ def _preview_and_ask(
         sys.stderr.flush()
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise ControlError("not_confirmed", "nothing was asked")
-    question = client.post(path, body)
+    question = client.send(replace(request, body=body))
     _report(a, question if a.no_wait else _wait(client, question))
 
 
-def _show(client: Any, a: argparse.Namespace) -> None:
+def _show(client: Client, a: argparse.Namespace) -> None:
     _check_plot(a.plot)
-    question = client.get(url_path("questions", a.name))
+    question = client.send(routes.show_question(a.name))
     _report(a, _wait(client, question) if a.wait else question)
 
 
-def _close(client: Any, a: argparse.Namespace) -> None:
+def _close(client: Client, a: argparse.Namespace) -> None:
     _check_plot(a.plot)
-    _report(a, _wait(client, client.post(url_path("questions", a.name, "close"))))
+    _report(a, _wait(client, client.send(routes.close_question(a.name))))
 
 
-def _cancel(client: Any, a: argparse.Namespace) -> None:
-    question = client.post(url_path("questions", a.name, "cancel"))
+def _cancel(client: Client, a: argparse.Namespace) -> None:
+    question = client.send(routes.cancel_question(a.name))
     if a.json:
-        print_json(question)
+        print_json(as_sent(question))
     else:
         _say(sys.stdout, _status(question))
 
@@ -105,19 +117,19 @@ def _check_plot(path: Path | None) -> None:
     check_file(path, question_plot.is_plot)
 
 
-def _wait(client: Any, question: Row) -> Row:
+def _wait(client: Client, question: QuestionShown) -> QuestionShown:
     """Show progress until a question has ended, which it does by its ``closes_at``."""
-    name, said, heard_at = question["name"], "", monotonic()
-    if question["state"] in UNFINISHED:
+    name, said, heard_at = question.name, "", monotonic()
+    if question.state in UNFINISHED:
         _say(
             sys.stderr, f"You may leave with Ctrl-C. Resume: hetertrain question show {name} --wait"
         )
-    while question["state"] in UNFINISHED:
+    while question.state in UNFINISHED:
         if (status := _status(question)) != said:
             _say(sys.stderr, said := status)
         sleep(POLL_SECONDS)
         try:
-            question, heard_at = client.get(url_path("questions", name)), monotonic()
+            question, heard_at = client.send(routes.show_question(name)), monotonic()
         except ControlError as error:
             is_outage = error.problem in ("control_unreachable", "store_unavailable")
             if not is_outage or monotonic() > heard_at + OUTAGE_SECONDS:
@@ -125,35 +137,35 @@ def _wait(client: Any, question: Row) -> Row:
     return question
 
 
-def _status(question: Row) -> str:
-    state = question["state"]
+def _status(question: QuestionShown, *, with_problem: bool = True) -> str:
+    state: str = question.state
     if state == "open":
-        state += f" until {question['closes_at'][:16].replace('T', ' ')} UTC"
-    text = f"{question['name']} is {state}: {words.progress(question)}"
-    return f"{text}; {question['problem']}" if question["problem"] else text
+        state += f" until {question.closes_at:%Y-%m-%d %H:%M} UTC"
+    text = f"{question.name} is {state}: {words.progress(question)}"
+    return f"{text}; {question.problem}" if question.problem and with_problem else text
 
 
-def _report(a: argparse.Namespace, question: Row) -> None:
+def _report(a: argparse.Namespace, question: QuestionShown) -> None:
     """Print how a question stands, and write its plot.
 
     Raises:
         ControlError: it has ended without a result, or the plot lacks one.
     """
-    name, state = question["name"], question["state"]
+    name, state = question.name, question.state
     has_failed = state in ("failed", "cancelled")
     if a.json:
-        print_json(question)
+        print_json(as_sent(question))
     else:
-        _say(sys.stdout, _status(question | {"problem": ""} if has_failed else question))
+        _say(sys.stdout, _status(question, with_problem=not has_failed))
         _say(sys.stdout, _topic(question), words.cost(question))
-        _say(sys.stdout, *(f"{n:,} refused: {why}" for why, n in question["refusals"].items()))
+        _say(sys.stdout, *(f"{n:,} refused: {why}" for why, n in question.refusals.items()))
         if state == "done":
-            (_show_metric if question.get("evaluation") else _show_result)(question)
+            _show_result(question)
     if has_failed:
-        why = question["problem"] or "it was cancelled"
+        why = question.problem or "it was cancelled"
         raise ControlError(f"question_{state}", f"{name} has no result: {printable(why)}")
     if a.plot is not None:
-        if question.get("evaluation"):
+        if question.evaluation:
             raise SettingsError(f"--plot draws histograms, and {name} is an evaluation")
         if state != "done":
             raise ControlError("question_open", f"{name} has no result to plot yet: add --wait")
@@ -163,72 +175,69 @@ def _report(a: argparse.Namespace, question: Row) -> None:
             raise StoreError(f"cannot write {a.plot}: {error}") from error
 
 
-def _topic(question: Row) -> str:
-    what = evaluation_text.subject(question) if question.get("evaluation") else question["file"]
+def _topic(question: QuestionPreview) -> str:
+    what = evaluation_text.subject(question.evaluation) if question.evaluation else question.file
     return f"{what} in {words.audience(question)}"
 
 
-def _listed(question: Row) -> Row:
-    asked = question.get("evaluation")
-    file = f"version {asked['version']} of {asked['job']}" if asked else question["file"]
-    epsilon = float(f"{question['epsilon']:.4g}") or "no noise"
-    names = [column["name"] for column in question["columns"]]
-    return question | {"file": file, "columns": names} | ({"epsilon": epsilon} if asked else {})
-
-
-def _show_metric(question: Row) -> None:
-    figures = question["evaluation"]["result"]
-    mean = f"{figures['name']} {evaluation_text.value(figures)}"
+def _show_metric(asked: EvaluationAsked) -> None:
+    figures = required(asked.result)
+    mean = f"{figures.name} {evaluation_text.value(figures)}"
     _say(sys.stdout, "", f"{mean} ({evaluation_text.basis(figures)})")
     _say(sys.stdout, *(f"warning: {text}" for text in evaluation_text.warnings(figures)))
-    _say(sys.stdout, "", evaluation_text.terms(question), evaluation_text.CAVEATS)
+    _say(sys.stdout, "", evaluation_text.terms(asked), evaluation_text.CAVEATS)
 
 
-def _show_preview(preview: Row, stream: TextIO) -> None:
+def _show_preview(preview: QuestionPreview, stream: TextIO) -> None:
     _say(stream, _topic(preview), words.cost(preview))
-    if asked := preview.get("evaluation"):
-        error = evaluation_text.expected(asked["expected"])
-        _say(stream, evaluation_text.terms(preview))
-        _say(stream, f"Expected error with {preview['enough']:,} answers: {error}")
+    if asked := preview.evaluation:
+        error = evaluation_text.expected(asked.expected)
+        _say(stream, evaluation_text.terms(asked))
+        _say(stream, f"Expected error with {preview.enough:,} answers: {error}")
         _say(stream, evaluation_text.ASSUMPTION)
         return
-    _say(stream, f"Expected errors with {preview['enough']:,} answers:")
-    for column in preview["expected"]:
+    _say(stream, f"Expected errors with {preview.enough:,} answers:")
+    for column in preview.expected:
         errors = ", ".join(f"{name} {text}" for name, text in words.expected(column).items())
-        _say(stream, f"  {column['name']}: {errors}")
+        _say(stream, f"  {column.name}: {errors}")
     _say(stream, words.ASSUMPTION)
-    if any(column["swamped"] for column in preview["expected"]):
+    if any(column.swamped for column in preview.expected):
         advice = "raise --epsilon, or ask more vehicles about fewer columns"
-        what = "all but the counts" if preview.get("is_swamped") else "some figures"
+        what = "all but the counts" if preview.is_swamped else "some figures"
         _say(stream, f"warning: noise will swamp {what}: {advice}")
     if caveat := words.few_vehicles(preview):
         _say(stream, caveat)
 
 
-def _show_result(question: Row) -> None:
-    for column in question["result"]:
-        bounds = words.span(column["low"], column["high"])
-        _say(sys.stdout, "", f"{column['name']}, clamped to {bounds}")
-        rows = []
+def _show_result(question: QuestionShown) -> None:
+    if question.evaluation:
+        _show_metric(question.evaluation)
+        return
+    for column in required(question.result):
+        bounds = words.span(column.low, column.high)
+        _say(sys.stdout, "", f"{column.name}, clamped to {bounds}")
+        table = []
         for name, title in words.FIGURES.items():
             value, interval = words.figure(column, name)
-            note = words.SWAMPED if column[name]["is_swamped"] else ""
-            rows.append({"figure": title, "value": value, "95 % interval": interval, "note": note})
-        print_table(rows, [key for key in rows[0] if any(row[key] for row in rows)])
-        if column["mean"]["value"] is not None:
-            _say(sys.stdout, *_histogram(column["histogram"]))
+            note = words.SWAMPED if words.figures(column)[name].is_swamped else ""
+            table.append(
+                {"figure": title, "value": value, "95 % interval": interval, "note?": note}
+            )
+        print_table(table)
+        if column.mean.value is not None:
+            _say(sys.stdout, *_histogram(column.histogram))
         _say(sys.stdout, *words.warnings(question, column))
     _say(sys.stdout, "", words.caveats(question))
 
 
-def _histogram(bins: list[Row]) -> list[str]:
+def _histogram(bins: tuple[Bin, ...]) -> list[str]:
     """Return a line for each bin: solid to the start of its interval, and shaded to the end."""
-    scale = BAR_CHARACTERS / max(each["share"]["high"] for each in bins)
-    spans = [words.span(each["start"], each["end"]) for each in bins]
+    scale = BAR_CHARACTERS / max(each.share.high for each in bins)
+    spans = [words.span(each.start, each.end) for each in bins]
     lines = []
     for span, each in zip(spans, bins, strict=True):
-        low, high = (round(scale * each["share"][key]) for key in ("low", "high"))
-        bar, (value, interval) = "█" * low + "░" * (high - low), words.share(each["share"])
+        low, high = round(scale * each.share.low), round(scale * each.share.high)
+        bar, (value, interval) = "█" * low + "░" * (high - low), words.share(each.share)
         label = span.rjust(max(map(len, spans)))
         lines.append(f"{label} {bar:<{BAR_CHARACTERS}} {value:>7} ({interval})")
     return lines
@@ -238,7 +247,7 @@ def _say(stream: TextIO, *lines: str) -> None:
     stream.writelines(f"{printable(line)}\n" for line in lines)
 
 
-def _column(text: str) -> Row:
+def _column(text: str) -> dict[str, Any]:
     try:
         return words.read_column(text)
     except ValueError as error:
@@ -347,9 +356,8 @@ QUESTION_COMMANDS = (
     listing(
         "question list",
         "list the questions of stats and version evaluate, newest first",
-        "/questions",
-        "name state file columns epsilon key_holder answered refused sampled closes_at",
-        readable=_listed,
+        routes.list_questions,
+        rows.question_row,
     ),
     command(
         "question show",
@@ -367,5 +375,5 @@ QUESTION_COMMANDS = (
         PLOT,
     ),
     command("question cancel", "cancel a question without a result", _cancel, NAME),
-    call("question delete", "delete a question that has ended", "DELETE /questions/{name}", NAME),
+    deletion("question delete", "delete a question that has ended", routes.delete_question, NAME),
 )

@@ -1,29 +1,29 @@
-"""The commands that send models to work in vehicles."""
+"""The commands that send models to work in vehicles.
+
+Signing and verifying are imported on use, because every command loads this module.
+"""
 
 from __future__ import annotations
 
 import argparse
 import sys
 from contextlib import suppress
-from typing import Any
+from pathlib import Path
 
 from hetertrain.cli import KeyValues
 from hetertrain.errors import ControlError
-from hetertrain.ota.release import portable_watch
 from hetertrain.text import printable
-from hetertrain.url_paths import url_path
-from hetertrain_cloud.control.db.origin import origin_of
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
+from hetertrain_cloud.operator import rows
 from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.calls import argument, call, command, listing, print_json
-from hetertrain_cloud.operator.card_command import CARD_COMMAND
 from hetertrain_cloud.operator.field_command import (
     FIELD_COMMAND,
     decay_note,
-    release_row,
-    vehicle_row,
 )
-from hetertrain_cloud.operator.publishing import create_release, promote_release, sign_release
 from hetertrain_cloud.operator.summaries import show_release
+from hetertrain_cloud.operator.transport import Client
 
 NAME = argument("name", help="the release's name, as driving-3")
 PUBLISHER = argument(
@@ -47,15 +47,19 @@ NOTHING_TO_RELEASE = frozenset(
 
 
 @reading_answers()
-def _create_release(client: Any, a: argparse.Namespace) -> int:
+def _create_release(client: Client, a: argparse.Namespace) -> int:
+    from hetertrain_cloud.operator.publishing import create_release
+
     if getattr(a, "if_better", None) is not None:
         return _release_if_better(client, a)
     show_release(a, create_release(client, a))
     return 0
 
 
-def _release_if_better(client: Any, a: argparse.Namespace) -> int:
+def _release_if_better(client: Client, a: argparse.Namespace) -> int:
     """Release the best version if it is better, say what came of it, and return the exit code."""
+    from hetertrain_cloud.operator.publishing import create_release
+
     try:
         release = create_release(client, a)
     except ControlError as error:
@@ -67,29 +71,39 @@ def _release_if_better(client: Any, a: argparse.Namespace) -> int:
         if not a.json:
             sys.stdout.write(f"Nothing was released: {printable(detail)}.\n")
         return NOTHING_TO_RELEASE_EXIT_CODE
-    detail = origin_of(release).improvement
+    detail = release.origin.improvement
     if a.json:
-        print_json({"outcome": "released", "detail": detail, "release": release})
+        print_json({"outcome": "released", "detail": detail, "release": as_sent(release)})
     else:
-        how = " as a shadow" * origin_of(release).is_shadow
+        how = " as a shadow" * release.origin.is_shadow
         sys.stdout.write(f"Released{how}, because {printable(detail)}.\n")
         show_release(a, release)
     return 0
 
 
 @reading_answers()
-def _sign_release(client: Any, a: argparse.Namespace) -> None:
+def _sign_release(client: Client, a: argparse.Namespace) -> None:
+    from hetertrain_cloud.operator.publishing import sign_release
+
     show_release(a, sign_release(client, a))
 
 
 @reading_answers()
-def _promote_release(client: Any, a: argparse.Namespace) -> None:
+def _promote_release(client: Client, a: argparse.Namespace) -> None:
+    from hetertrain_cloud.operator.publishing import promote_release
+
     show_release(a, promote_release(client, a))
 
 
 @reading_answers()
-def _release(client: Any, a: argparse.Namespace) -> None:
-    show_release(a, client.get(url_path("releases", a.name)))
+def _release(client: Client, a: argparse.Namespace) -> None:
+    show_release(a, client.send(routes.show_release(a.name)))
+
+
+def _write_card(client: Client, a: argparse.Namespace) -> None:
+    from hetertrain_cloud.operator.card_command import write_card
+
+    write_card(client, a)
 
 
 def _share(text: str) -> float:
@@ -107,6 +121,8 @@ def _margin(text: str) -> float:
 
 def _rule(text: str) -> str:
     """Read a rule into the form that a manifest has."""
+    from hetertrain.ota.release import portable_watch
+
     try:
         return portable_watch(text)
     except ValueError as error:
@@ -204,20 +220,18 @@ RELEASE_COMMANDS = (
     listing(
         "release list",
         "list releases, newest first",
-        "/releases",
-        "name version state stage vehicles passed unchecked? failed in_field? reason",
+        routes.list_releases,
+        rows.release_row,
         argument("--job", help="filter by job"),
-        readable=release_row,
         note=decay_note,
     ),
     command("release show", "show a release and its history", _release, NAME),
     listing(
         "release vehicles",
         "show a release's state on each vehicle",
-        "/releases/{name}/vehicles",
-        "name state verdict ratio? recent? reports metrics.* why",
+        routes.list_vehicles,
+        rows.vehicle_row,
         NAME,
-        readable=vehicle_row,
     ),
     FIELD_COMMAND,
     command(
@@ -232,7 +246,16 @@ RELEASE_COMMANDS = (
         ),
         PUBLISHER,
     ),
-    CARD_COMMAND,
+    command(
+        "release card",
+        "verify what made a release, and write it as JSON and Markdown",
+        _write_card,
+        NAME,
+        argument("--directory", type=Path, default=Path(), help="where to write the files (here)"),
+        argument(
+            "--code", action="store_true", help="also download the task's code, as a ZIP archive"
+        ),
+    ),
     command(
         "release sign",
         "sign an unsigned release",
@@ -252,14 +275,14 @@ RELEASE_COMMANDS = (
     call(
         "release approve",
         "approve a release",
-        "POST /releases/{name}/approve",
+        routes.approve_release,
         NAME,
         prints=show_release,
     ),
     call(
         "release take-back",
         "roll vehicles back to the previous release, or to no model if there is none",
-        "POST /releases/{name}/take-back",
+        routes.take_back_release,
         NAME,
         argument("reason", help="the reason, for the audit trail"),
         prints=show_release,

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hetertrain.errors import CredentialError
 from hetertrain.ota.release import Manifest
-from hetertrain_cloud.control.db.origin import origin_of
 from hetertrain_cloud.operator.proofs import name_of
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.releases import ReleaseStory
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,15 +38,22 @@ class Terms:
         )
 
     @classmethod
-    def shown(cls, release: Mapping[str, Any]) -> Terms:
-        """Return the terms in the cloud's description of a release, which nothing proves."""
+    def shown(cls, release: ReleaseStory) -> Terms:
+        """Return the terms in the cloud's description of a release, which nothing proves.
+
+        Raises:
+            TypeError: it does not say clearly whether the release is a shadow.
+        """
+        # The other terms are compared with the manifest, which does not state this one.
+        if not isinstance(release.origin.is_shadow, bool):
+            raise TypeError("is_shadow is neither true nor false")
         return cls(
-            name=release["name"],
-            job=release["job"],
-            version=release["version"],
-            watch=release["watch"],
-            reports=release["reports_min"],
-            shadow=origin_of(release).is_shadow,
+            name=release.name,
+            job=release.job,
+            version=release.version,
+            watch=release.watch,
+            reports=release.reports_min,
+            shadow=release.origin.is_shadow,
         )
 
     def __str__(self) -> str:

@@ -6,14 +6,19 @@ import argparse
 import json
 from collections.abc import Container
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hetertrain.config import read_text
 from hetertrain.errors import SettingsError
 from hetertrain.text import printable
-from hetertrain.url_paths import url_path
 from hetertrain.wire import topics
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent, parse
 from hetertrain_cloud.operator.login import connect
+from hetertrain_cloud.operator.transport import Client
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.questions import QuestionShown
 
 SCALING: dict[str, Any] = {
     "metavar": "QUESTION",
@@ -24,7 +29,7 @@ SCALING: dict[str, Any] = {
 
 
 def scaling_parameters(
-    source: str | None, given: Container[str], client: Any = None
+    source: str | None, given: Container[str], client: Client | None = None
 ) -> dict[str, float]:
     """Return the parameters that follow from a result, except the ``given`` ones.
 
@@ -42,12 +47,10 @@ def scaling_parameters(
 
     try:
         question = _read(source, client)
-        if question["result"] is None:
-            raise SettingsError(
-                f"{source} has no result: it is {printable(str(question['state']))}"
-            )
-        columns = [ColumnFigures.model_validate(each) for each in question["result"]]
-    except (ValueError, KeyError, TypeError) as error:
+        if question.result is None:
+            raise SettingsError(f"{source} has no result: it is {printable(str(question.state))}")
+        columns = [ColumnFigures.model_validate(as_sent(each)) for each in question.result]
+    except (ValueError, AttributeError, TypeError) as error:
         text = f"{source} is not what hetertrain question show --json prints: {explain(error)}"
         raise SettingsError(text) from error
     found: dict[str, float] = {}
@@ -67,10 +70,11 @@ def scaling_parameters(
     return found
 
 
-def _read(source: str, client: Any) -> Any:
+def _read(source: str, client: Client | None) -> QuestionShown:
     if source.lower().endswith(".json") or not topics.is_name(source):
-        return json.loads(read_text(Path(source), "the result of a question"))
+        text = read_text(Path(source), "the result of a question")
+        return parse(routes.show_question.model(), json.loads(text))
     if client is not None:
-        return client.get(url_path("questions", source))
+        return client.send(routes.show_question(source))
     with connect(argparse.Namespace(url=None)) as own:
-        return own.get(url_path("questions", source))
+        return own.send(routes.show_question(source))

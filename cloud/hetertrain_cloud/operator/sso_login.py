@@ -12,16 +12,14 @@ import os
 import secrets
 import sys
 import threading
-from typing import TYPE_CHECKING
 
 from hetertrain.errors import ControlError, CredentialError
 from hetertrain.text import printable
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.operator.transport import Client
 
-if TYPE_CHECKING:
-    from hetertrain.identity.control import ControlClient
 
-
-def sign_in(client: ControlClient, *, again: bool = False) -> None:
+def sign_in(client: Client, *, again: bool = False) -> None:
     """Give a client a session by single sign-on.
 
     Args:
@@ -33,15 +31,15 @@ def sign_in(client: ControlClient, *, again: bool = False) -> None:
         CredentialError: no code was entered.
     """
     try:
-        issuer = client.get("/sso")["issuer"]
+        issuer = client.send(routes.show_provider()).issuer
     except ControlError as error:
         if error.problem != "path_unknown":
             raise
-        text = f"{client.url} is too old for single sign-on: log in with --name"
+        text = f"{client.http.url} is too old for single sign-on: log in with --name"
         raise ControlError("sso_not_configured", text) from error
     verifier = secrets.token_urlsafe(32)
     challenge = hashlib.sha256(verifier.encode()).hexdigest()
-    link = f"{client.url}/sso/login?{'again=1&' if again else ''}challenge={challenge}"
+    link = f"{client.http.url}/sso/login?{'again=1&' if again else ''}challenge={challenge}"
     sys.stderr.write(
         f"To sign in at {printable(issuer)}, open this link in a browser on any machine:\n\n"
         f"  {link}\n\nPaste the code that the browser shows: "
@@ -50,7 +48,7 @@ def sign_in(client: ControlClient, *, again: bool = False) -> None:
     _open_browser(link)
     if not (code := sys.stdin.readline().strip()):
         raise CredentialError("no code was entered; a program without a user needs an API token")
-    client.post("/sso/sessions", {"code": code, "verifier": verifier})
+    client.send(routes.log_in_with_code(body={"code": code, "verifier": verifier}))
 
 
 def _open_browser(link: str) -> None:

@@ -5,34 +5,46 @@ from __future__ import annotations
 import argparse
 import shlex
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING
 
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.text import many, printable
-from hetertrain_cloud.control.db.origin import json_of, origin_of
-from hetertrain_cloud.operator.calls import Row, print_json, show
-from hetertrain_cloud.operator.release_terms import Terms
-from hetertrain_cloud.record_options import recording_rows, span_facts
+from hetertrain_cloud.client.parsing import as_sent, time_as_sent
+from hetertrain_cloud.operator.answers import required
+from hetertrain_cloud.operator.calls import print_json, show
 from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.comparison_text import released_models
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import coverage_text, has_poor_coverage, state_word
+from hetertrain_cloud.text.recording_text import recording_rows, span_facts
 from hetertrain_cloud.text.split_text import split_lines
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.evaluations import OutlierShown
+    from hetertrain_cloud.schemas.jobs import JobShown
+    from hetertrain_cloud.schemas.releases import ReleaseStory
+    from hetertrain_cloud.schemas.shadows import ShadowStatus
+    from hetertrain_cloud.schemas.versions import (
+        ResultShown,
+        VersionShown,
+        VersionWithContributions,
+    )
 
 Line = tuple[str, str]
 """A label and its text; an empty text is not printed."""
 
 
-def show_job(a: argparse.Namespace, job: Row) -> None:
+def show_job(a: argparse.Namespace, job: JobShown) -> None:
     """Print a job's state, its figures and the next step."""
     if a.json:
-        print_json(job)
+        print_json(as_sent(job))
     else:
-        _print(a, f"Job {job['name']}: {_state(job)}", _job_lines(job), _job_step(job))
+        _print(a, f"Job {job.name}: {_state(job)}", _job_lines(job), _job_step(job))
 
 
-def _state(job: Row) -> str:
-    state, wanted = str(job["state"]), job["wanted"]
+def _state(job: JobShown) -> str:
+    state, wanted = job.state, job.wanted
     if wanted == "running":
         return "starting" if state in ("stopped", "paused") else state
     if state in ("running", "starting", "silent", "paused") and state != wanted:
@@ -40,116 +52,116 @@ def _state(job: Row) -> str:
     return state_word(job)
 
 
-def _job_lines(job: Row) -> Iterator[Line]:
-    state, waits = _state(job), job["waiting_for"]
-    if state != "starting" or waits["code"] not in ("aggregator_starting", f"job_{job['state']}"):
-        yield "Waiting for" if waits["code"] in ("updates", "flush") else "Status", waits["text"]
-    yield "Nodes", f"{job['nodes_online']:,} online, {job['nodes_eligible']:,} eligible"
+def _job_lines(job: JobShown) -> Iterator[Line]:
+    state, waits = _state(job), job.waiting_for
+    if state != "starting" or waits.code not in ("aggregator_starting", f"job_{job.state}"):
+        yield "Waiting for" if waits.code in ("updates", "flush") else "Status", waits.text
+    yield "Nodes", f"{job.nodes_online:,} online, {job.nodes_eligible:,} eligible"
     yield from (("" if place else "Split", text) for place, text in enumerate(split_lines(job)))
-    yield "Activity", _counts(job["nodes_by_doing"])
+    yield "Activity", _counts(job.nodes_by_doing)
     yield from _libraries(job)
-    yield from input_facts(job.get("input")).items()
+    yield from input_facts(job.input).items()
     for place, (num, code, meaning) in enumerate(recording_rows(job)):
         yield "" if place else "Recording", f"{num:,} {code}: {meaning}"
     yield from span_facts(job).items()
-    if job.get("recording") and job["specification"].get("privacy") and not job["version"]:
+    if job.recording and job.specification.privacy and not job.version:
         yield "Warning", "a vehicle without recordings pays for its reports: let them drive first"
-    yield "Version", "none yet" if job["version"] is None else str(job["version"])
-    yield "ε spent", figure_text.epsilon(job.get("privacy"))
-    yield "Key holder", figure_text.key_holder(job.get("privacy"))
-    if job["rollback_to"] is not None:
-        yield "Rollback", f"to version {job['rollback_to']}, pending"
-    yield "Kept", ", ".join(f"version {each}" for each in job["promoted"])
-    yield "Replaced by", job.get("replaced_by") or ""
+    yield "Version", "none yet" if job.version is None else str(job.version)
+    yield "ε spent", figure_text.epsilon(job.privacy)
+    yield "Key holder", figure_text.key_holder(job.privacy)
+    if job.rollback_to is not None:
+        yield "Rollback", f"to version {job.rollback_to}, pending"
+    yield "Kept", ", ".join(f"version {each}" for each in job.promoted)
+    yield "Replaced by", job.replaced_by or ""
     yield from _exclusions(job)
-    yield "Parameters", _pairs(job["specification"]["parameters"])
+    yield "Parameters", _pairs(job.specification.parameters)
     yield from _job_figures(job)
-    if job["version"] or job.get("dropouts"):
-        yield "Coverage", coverage_text(job.get("coverage"))
-    for cause in job.get("dropouts", ()):
-        yield cause["kind"].capitalize(), cause["text"]
+    if job.version or job.dropouts:
+        yield "Coverage", coverage_text(job.coverage)
+    for cause in job.dropouts:
+        yield cause.kind.capitalize(), cause.text
     yield from _worsening(job, state)
-    for outlier in job.get("outliers", ()):
+    for outlier in job.outliers:
         yield "Differs", _outlier_text(outlier)
     yield "Differs", figure_text.further_outliers(job)
-    yield "Refused", _pairs((job["live"] or {}).get("refused", {}))
-    yield "Supervisor", job.get("supervisor") or ""
-    yield "Restarts", str(job["restarts"] or "")
+    yield "Refused", _pairs(job.live.refused) if job.live else ""
+    yield "Supervisor", job.supervisor or ""
+    yield "Restarts", str(job.restarts or "")
     for versions, text in figure_text.job_problems(job).items():
         yield "Problems", f"{versions}: {text}"
-    for text in job.get("warnings", ()):
+    for text in job.warnings:
         yield "Warning", text
 
 
-def _libraries(job: Row) -> Iterator[Line]:
-    if found := job.get("libraries"):
-        text = f"met on {many(found['met'], 'vehicle')}, not met on {found['unmet']:,}"
-        yield "Libraries", f"requirements {text}, unknown on {found['unknown']:,}"
-        for reason, num in found["reasons"].items():
+def _libraries(job: JobShown) -> Iterator[Line]:
+    if found := job.libraries:
+        text = f"met on {many(found.met, 'vehicle')}, not met on {found.unmet:,}"
+        yield "Libraries", f"requirements {text}, unknown on {found.unknown:,}"
+        for reason, num in found.reasons.items():
             yield "", f"{many(num, 'vehicle')}: {reason}"
-        if found["more_reasons"]:
-            yield "", f"and {many(found['more_reasons'], 'more reason')}"
+        if found.more_reasons:
+            yield "", f"and {many(found.more_reasons, 'more reason')}"
 
 
-def _worsening(job: Row, state: str) -> Iterator[Line]:
-    if divergence := job.get("divergence"):
-        yield "Diverging" if state in ("running", "starting") else "Diverged", divergence["text"]
-        for cause in divergence["causes"]:
-            yield "Likely cause", cause["text"]
-        yield "Recovery", divergence["recovery"]
-    if drift := job.get("drift"):
-        yield "Drift", drift["text"]
-        yield "Remedy", drift["advice"]
+def _worsening(job: JobShown, state: str) -> Iterator[Line]:
+    if divergence := job.divergence:
+        yield "Diverging" if state in ("running", "starting") else "Diverged", divergence.text
+        for cause in divergence.causes:
+            yield "Likely cause", cause.text
+        yield "Recovery", divergence.recovery
+    if drift := job.drift:
+        yield "Drift", drift.text
+        yield "Remedy", drift.advice
 
 
-def _exclusions(job: Row) -> Iterator[Line]:
-    excluded = job.get("excluded", ())
-    yield "Excluded", ", ".join(each["node"] for each in excluded)
-    sound = [each["sound_version"] for each in excluded if each["sound_version"] is not None]
-    if sound and job["rollback_to"] is None:
+def _exclusions(job: JobShown) -> Iterator[Line]:
+    excluded = job.excluded
+    yield "Excluded", ", ".join(each.node for each in excluded)
+    sound = [each.sound_version for each in excluded if each.sound_version is not None]
+    if sound and job.rollback_to is None:
         version = min(sound)
         what = f"version {version}" + " (untrained)" * (not version)
-        command = f"hetertrain version rollback {job['name']} {version}"
+        command = f"hetertrain version rollback {job.name} {version}"
         yield "Undo", f"{what} predates their updates. If training has suffered: {command}"
-    yield "Included", ", ".join(job.get("included", ()))
-    if why := job.get("yields"):
+    yield "Included", ", ".join(job.included)
+    if why := job.yields:
         yield "Yields", f"it is {why}, so other jobs get its vehicles first"
 
 
-def _job_figures(job: Row) -> Iterator[Line]:
-    headline, newest, on_nodes = job.get("headline"), job["newest"], job.get("node_evaluation")
+def _job_figures(job: JobShown) -> Iterator[Line]:
+    headline, newest, on_nodes = job.headline, job.newest, job.node_evaluation
     if headline:
-        yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
-    if job["best"] is not None:
-        text = figure_text.figures(job.get("best_metrics"), job.get("best_evaluation"), headline)
+        yield "Headline", f"{headline.name}, {figure_text.direction(headline)}"
+    if job.best is not None:
+        text = figure_text.figures(job.best_metrics, job.best_evaluation, headline)
         text = text or figure_text.why_best_has_no_value(job)
-        yield "Best", f"version {job['best']}" + (f": {text}" if text else "")
+        yield "Best", f"version {job.best}" + (f": {text}" if text else "")
     if newest:
-        yield "Latest", f"version {newest['version']}: {latest_figures(job) or 'no metrics'}"
+        yield "Latest", f"version {newest.version}: {latest_figures(job) or 'no metrics'}"
     for place, text in enumerate(released_models(job)):
         yield "" if place else "Released", text
-    if on_nodes and on_nodes != job.get("newest_evaluation"):
+    if on_nodes and on_nodes != job.newest_evaluation:
         text = figure_text.figures(None, on_nodes, headline) or "no metrics"
-        yield "On nodes", f"version {on_nodes['version']}: {text}"
-    if candidate := job.get("candidate"):
-        label = "Evaluating" if candidate.get("question") else "Candidate"
-        yield label, f"version {candidate['version']}: {figure_text.waiting(candidate)}"
+        yield "On nodes", f"version {on_nodes.version}: {text}"
+    if candidate := job.candidate:
+        label = "Evaluating" if candidate.question else "Candidate"
+        yield label, f"version {candidate.version}: {figure_text.waiting(candidate)}"
 
 
-def _job_step(job: Row) -> str:
-    name, code, state = job["name"], job["waiting_for"]["code"], _state(job)
+def _job_step(job: JobShown) -> str:
+    name, code, state = job.name, job.waiting_for.code, _state(job)
     if state in ("failed", "silent") or code == "broker_unreachable":
         return "alerts"
-    if job["wanted"] != "paused" and state != "starting" and (step := _model_step(job)):
+    if job.wanted != "paused" and state != "starting" and (step := _model_step(job)):
         return step
-    if question := (job.get("candidate") or {}).get("question"):
+    if job.candidate and (question := job.candidate.question):
         return f"question show {question} --wait"
-    if job["wanted"] != "running" and job.get("can_continue", True):
+    if job.wanted != "running" and job.can_continue:
         return f"job start {name}"
-    if state == "completed" or job["wanted"] != "running":
+    if state == "completed" or job.wanted != "running":
         return f"version list {name}"
-    if not job["nodes_eligible"]:
-        labels = job["specification"]["eligible_labels"].items()
+    if not job.nodes_eligible:
+        labels = job.specification.eligible_labels.items()
         return shlex.join(["claim", "create", *(f"--label={k}={v}" for k, v in labels)])
     is_idle = code in (
         "nodes_held",
@@ -158,130 +170,110 @@ def _job_step(job: Row) -> str:
         "nodes_decline",
         "reports_overdue",
     )
-    return (
-        "node list" if is_idle or "train_failed" in job["nodes_by_doing"] else f"job status {name}"
-    )
+    return "node list" if is_idle or "train_failed" in job.nodes_by_doing else f"job status {name}"
 
 
-def _model_step(job: Row) -> str:
+def _model_step(job: JobShown) -> str:
     """Return the step that follows from the job's model; empty: it has none to speak of."""
-    name = job["name"]
-    if job.get("replaced_by"):
-        return f"release show {job['replaced_by']}"
-    if has_poor_coverage(job) and job["dropouts"]:
-        return f"node show {job['dropouts'][0]['nodes'][0]}"
-    if not job["best"]:  # Version 0 is the initial model, so there is nothing to release.
+    name = job.name
+    if job.replaced_by:
+        return f"release show {job.replaced_by}"
+    if has_poor_coverage(job) and job.dropouts:
+        return f"node show {job.dropouts[0].nodes[0]}"
+    if not job.best:  # Version 0 is the initial model, so there is nothing to release.
         return ""
-    if job["best"] in job["promoted"]:  # It may be released already.
+    if job.best in job.promoted:  # It may be released already.
         return f"release list --job {name}"
     if has_poor_coverage(job):
         return "node list"
-    successor = (job.get("comparison") or {}).get("successor_command")
-    return str(successor or f"release create {name}").removeprefix("hetertrain ")
+    successor = job.comparison.successor_command if job.comparison else None
+    return (successor or f"release create {name}").removeprefix("hetertrain ")
 
 
-def latest_figures(job: Row) -> str:
+def latest_figures(job: JobShown) -> str:
     """Write the metrics of a job's latest evaluated version."""
-    metrics = (job["newest"] or {}).get("metrics")
-    return figure_text.figures(metrics, job.get("newest_evaluation"), job.get("headline"))
+    metrics = job.newest.metrics if job.newest else None
+    return figure_text.figures(metrics, job.newest_evaluation, job.headline)
 
 
-def version_row(version: Row) -> Row:
-    """Replace a version's metrics, evaluation and privacy with text."""
-    evaluation, privacy = version.get("evaluation"), version.get("privacy")
-    version = {key: value for key, value in version.items() if key != "privacy"}
-    if privacy is not None:
-        version["epsilon"] = figure_text.epsilon(privacy)
-        version["key_holder"] = figure_text.key_holder(privacy)
-    if "coverage" in version:
-        version["coverage"] = coverage_text(version["coverage"])
-    notes = (figure_text.waiting(evaluation), figure_text.problems(evaluation))
-    return version | {
-        "metrics": figure_text.figures(version["metrics"], evaluation) or None,
-        "evaluation": "; ".join(filter(None, notes)) or (evaluation and "complete"),
-    }
+def evaluation_state(version: VersionShown) -> str | None:
+    """Say what a version's evaluation still lacks; None: it has no evaluation."""
+    if version.evaluation is None:
+        return None
+    notes = (figure_text.waiting(version.evaluation), figure_text.problems(version.evaluation))
+    return "; ".join(filter(None, notes)) or "complete"
 
 
-def show_version(a: argparse.Namespace, version: Row) -> None:
-    """Print one version."""
-    show(a, version if a.json else version_row(version))
+def show_version(a: argparse.Namespace, version: VersionWithContributions) -> None:
+    """Print all fields of a version, with its privacy, coverage and figures as text."""
+    fields = {key: value for key, value in as_sent(version).items() if key != "privacy"}
+    if version.privacy is not None:
+        fields["epsilon"] = figure_text.epsilon(version.privacy)
+        fields["key_holder"] = figure_text.key_holder(version.privacy)
+    if "coverage" in fields:
+        fields["coverage"] = coverage_text(version.coverage)
+    metrics = figure_text.figures(version.metrics, version.evaluation) or None
+    show(a, fields | {"metrics": metrics, "evaluation": evaluation_state(version)})
 
 
-def group_row(group: Row) -> Row:
-    """Replace a group's metrics, basis and problems with text."""
-    return group | {
-        "metrics": _metric_texts(group),
-        "basis": figure_text.group_basis(group),
-        "problems": figure_text.problems(group) or None,
-    }
-
-
-def node_row(node: Row) -> Row:
-    """Replace one node's metrics with text, and say whether it differs."""
-    differs = "yes" if node.get("outlier") else None
-    return node | {"metrics": _metric_texts(node), "differs": differs}
-
-
-def _metric_texts(row: Row) -> dict[str, str]:
-    return {name: figure_text.number(value) for name, value in figure_text.measured(row).items()}
-
-
-def node_note(node: Row) -> str:
+def node_note(node: ResultShown) -> str:
     """Say how a node differs from the fleet; empty: it does not."""
-    return _outlier_text(node["outlier"]) if node.get("outlier") else ""
+    return _outlier_text(node.outlier) if node.outlier else ""
 
 
-def _outlier_text(outlier: Row) -> str:
-    return f"{outlier['text']}. {outlier['advice']}"
+def _outlier_text(outlier: OutlierShown) -> str:
+    return f"{outlier.text}. {outlier.advice}"
 
 
-def show_release(a: argparse.Namespace, release: Row) -> None:
+def show_release(a: argparse.Namespace, release: ReleaseStory) -> None:
     """Print a release, its figures and the next step."""
     if a.json:
-        print_json(release)
+        print_json(as_sent(release))
         return
-    name, state = release["name"], release["state"]
-    steps = {
+    name, state = release.name, release.state
+    steps: dict[str, str] = {
         Phase.EXPORTING: f"release show {name}",
         Phase.WAITING_FOR_APPROVAL: f"release approve {name}",
-        Phase.FAILED: f"job status {release['job']}",
+        Phase.FAILED: f"job status {release.job}",
     }
     if state == Phase.UNSIGNED:
+        from hetertrain_cloud.operator.release_terms import Terms  # Too slow for other commands.
+
         steps[state] = Terms.shown(release).command
-    if state == Phase.SHADOW and release_text.is_convincing(release["shadow"]):
+    if state == Phase.SHADOW and release_text.is_convincing(required(release.shadow)):
         steps[state] = f"release promote {name}"
     title = f"Release {name}: {state.replace('_', ' ')}"
-    if release.get("unchecked") and not release_text.num_passed(release):
+    if release.unchecked and not release_text.num_passed(release):
         title += ", unchecked" * (state in OFFERED)
-    if release.get("field", {}).get("state") == "decayed":
+    if release.field.state == "decayed":
         title, steps[state] = f"{title}, decayed", f"release field {name}"
     _print(a, title, _release_lines(release), steps.get(state, f"release vehicles {name}"))
 
 
-def _release_lines(release: Row) -> Iterator[Line]:
-    origin = origin_of(release)
-    evaluation, headline = json_of(origin.evaluation), json_of(origin.headline)
-    yield "Reason", release["reason"]
-    yield "Now", release.get("aftermath", "")
-    if (field := release.get("field")) and release["state"] in OFFERED:
-        if field["vehicles"] or field["state"] == "decayed" or release["state"] == Phase.COMPLETE:
+def _release_lines(release: ReleaseStory) -> Iterator[Line]:
+    origin, field = release.origin, release.field
+    evaluation, headline = origin.evaluation, origin.headline
+    yield "Reason", release.reason
+    yield "Now", release.aftermath
+    if field.model_fields_set and release.state in OFFERED:  # An older cloud sends no field status.
+        if field.vehicles or field.state == "decayed" or release.state == Phase.COMPLETE:
             yield "In the field", field_text.summary(field)
         yield "Warning", field_text.shortfall(field)
         yield "Outliers", field_text.outliers(field)
-        yield "Kept", field["kept"]
-    yield from _comparison_lines(release, "shadow")
+        yield "Kept", field.kept
+    yield from _comparison_lines(release.shadow, "shadow")
     if promotion := origin.promotion:
         yield "Promoted", f"{promotion.at} by {promotion.by}"
-    yield from _comparison_lines(release, "canary")
-    yield "Stalled" if release.get("is_stalled") else "Waiting", release.get("waiting_for", "")
-    for warning in release.get("warnings", ()):
+    yield from _comparison_lines(release.canary, "canary")
+    yield "Stalled" if release.is_stalled else "Waiting", release.waiting_for
+    for warning in release.warnings:
         yield "Warning", warning
-    yield "Model", f"{release['job']}, version {release['version']}"
-    yield "Named", (model := release.get("model", "")) * (model != release["job"])
+    yield "Model", f"{release.job}, version {release.version}"
+    yield "Named", release.model * (release.model != release.job)
     yield "Began from", origin.parent or ""
-    yield from input_facts(release.get("input")).items()
+    yield from input_facts(release.input).items()
     if headline:
-        yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
+        yield "Headline", f"{headline.name}, {figure_text.direction(headline)}"
     yield "Metrics", figure_text.figures(origin.metrics, evaluation, headline) or "none"
     yield "Coverage", coverage_text(origin.coverage)
     yield "ε spent", figure_text.epsilon(origin.privacy)
@@ -292,35 +284,35 @@ def _release_lines(release: Row) -> Iterator[Line]:
     yield "Package", origin.package or ""
     for download in origin.downloads:
         yield "Download", figure_text.download(download)
-    yield "For", _pairs(release["labels"]) or "all vehicles"
+    yield "For", _pairs(release.labels) or "all vehicles"
     yield "Rule", release_text.rule(release)
-    if (fallback := release.get("fallback", "")) not in release.get("warnings", ()):
-        yield "Fallback", fallback
+    if release.fallback not in release.warnings:
+        yield "Fallback", release.fallback
     yield "Stage", release_text.stage(release)
-    for stage in release["stages"]:
-        ended = f"{100 * stage['share']:g}% at {stage['ended_at']}"
+    for stage in release.stages:
+        ended = f"{100 * stage.share:g}% at {stage.ended_at}"
         yield "Stage ended", f"{ended}: {release_text.verdicts(stage)}"
-    states = _counts(release["vehicles"]) or "none yet"
+    states = _counts(release.vehicles) or "none yet"
     yield "Vehicles", f"{states}; {release_text.verdicts(release)}"
-    yield "Created", f"{release['created_at']} by {release['created_by']}"
-    yield "Signed by", release["publisher"] or ""
-    yield "Approved by", release["approved_by"] or ""
+    yield "Created", f"{time_as_sent(release.created_at)} by {release.created_by}"
+    yield "Signed by", release.publisher or ""
+    yield "Approved by", release.approved_by or ""
 
 
-def _comparison_lines(release: Row, period: str) -> Iterator[Line]:
-    if status := release.get(period):
+def _comparison_lines(status: ShadowStatus | None, period: str) -> Iterator[Line]:
+    if status:
         first, *rest = release_text.comparison(status)
         yield release_text.PERIODS[period], first
         yield from (("", line) for line in rest)
-        for label, group in status["groups"].items():
+        for label, group in status.groups.items():
             yield "", f"{label}: {'; '.join(release_text.comparison(status, group))}"
 
 
-def _counts(by_state: Row) -> str:
+def _counts(by_state: Mapping[str, int]) -> str:
     return ", ".join(f"{num:,} {state.replace('_', ' ')}" for state, num in by_state.items())
 
 
-def _pairs(values: Row) -> str:
+def _pairs(values: Mapping[str, object]) -> str:
     return ", ".join(f"{name}={value}" for name, value in values.items())
 
 

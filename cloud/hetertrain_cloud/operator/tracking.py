@@ -16,17 +16,24 @@ import re
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from hetertrain.errors import ControlError, SettingsError, TransportError, install_advice
 from hetertrain.text import printable
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent, time_as_sent
+from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.text.job_text import coverage_text
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.evaluations import HeadlineShown
+    from hetertrain_cloud.schemas.jobs import Measurement
+    from hetertrain_cloud.schemas.versions import VersionWithContributions
 
 LOOK_SECONDS = 5.0
 METRICS_MAX = 5000
@@ -36,7 +43,6 @@ KEY_CHARACTERS_MAX = 200
 _NAME_TAG = "hetertrain.metric."
 _TEMPORARY = ("control_unreachable", "store_unavailable", "too_often", "http_429", "http_5")
 """Prefixes of the control plane's problems that are worth a retry."""
-Row = Mapping[str, Any]
 
 
 class Tracker(Protocol):
@@ -45,16 +51,16 @@ class Tracker(Protocol):
     version: int
     """All rows up to this version are final and logged; -1: none."""
 
-    def log(self, rows: Sequence[Row]) -> int:
+    def log(self, rows: Sequence[Measurement]) -> int:
         """Take all rows above ``version``, oldest first; return how many were new or changed."""
 
-    def describe(self, headline: Row) -> None:
+    def describe(self, headline: HeadlineShown) -> None:
         """Record the name and direction of the job's headline metric."""
 
     def has(self, version: int) -> bool:
         """Tell whether a version is registered."""
 
-    def register(self, version: Row, model: Path) -> None:
+    def register(self, version: VersionWithContributions, model: Path) -> None:
         """Take a version that is kept for good, with what it is made of."""
 
 
@@ -116,7 +122,7 @@ class MlflowTracker:
             self._client.create_registered_model(job)
 
     @_mlflow_errors()
-    def log(self, rows: Sequence[Row]) -> int:
+    def log(self, rows: Sequence[Measurement]) -> int:
         """See ``Tracker``."""
         count = 0
         for start in range(0, len(rows), BATCH):
@@ -130,17 +136,17 @@ class MlflowTracker:
         self._points = {key: p for key, p in self._points.items() if p.step > self.version}
         return count
 
-    def _changes(self, row: Row) -> Iterator[Any]:
+    def _changes(self, row: Measurement) -> Iterator[Any]:
         from mlflow.entities import Metric
 
         for name, value in _figures(row).items():
-            key, at = self._key(name), _milliseconds(row["at"])
-            before = self._points.get((key, row["version"]))
+            key, at = self._key(name), _milliseconds(row.at)
+            before = self._points.get((key, row.version))
             if before is None:
-                yield Metric(key, value, at, row["version"])
+                yield Metric(key, value, at, row.version)
             elif before.value != value:
                 # Of two values with one step and timestamp, MLflow would show the larger.
-                yield Metric(key, value, max(at, before.timestamp + 1), row["version"])
+                yield Metric(key, value, max(at, before.timestamp + 1), row.version)
 
     def _key(self, name: str) -> str:
         """Return a metric's own valid key; a tag keeps its name, and reserves the key for it."""
@@ -159,10 +165,10 @@ class MlflowTracker:
             self._tags[key] = value
 
     @_mlflow_errors()
-    def describe(self, headline: Row) -> None:
+    def describe(self, headline: HeadlineShown) -> None:
         """See ``Tracker``."""
-        for field in ("name", "direction"):
-            self._tag(f"hetertrain.headline.{field}", headline[field])
+        self._tag("hetertrain.headline.name", headline.name)
+        self._tag("hetertrain.headline.direction", headline.direction)
 
     @_mlflow_errors()
     def has(self, version: int) -> bool:
@@ -172,9 +178,9 @@ class MlflowTracker:
         return any(each.tags.get("hetertrain.version") == str(version) for each in known)
 
     @_mlflow_errors()
-    def register(self, version: Row, model: Path) -> None:
+    def register(self, version: VersionWithContributions, model: Path) -> None:
         """See ``Tracker``."""
-        folder = f"version-{int(version['version'])}"
+        folder = f"version-{int(version.version)}"
         self._client.log_artifact(self._run, str(model), folder)
         root = self._client.get_run(self._run).info.artifact_uri
         tags = {f"hetertrain.{name}": text for name, text in lineage(version).items()}
@@ -197,18 +203,18 @@ class TensorBoardTracker:
         """What was written for the rows of the last poll, by version."""
         self.version = -1
 
-    def log(self, rows: Sequence[Row]) -> int:
+    def log(self, rows: Sequence[Measurement]) -> int:
         """See ``Tracker``; TensorBoard replaces a step only together with all later ones."""
-        figures = {row["version"]: _figures(row) for row in rows}
+        figures = {row.version: _figures(row) for row in rows}
         changed = [step for step in figures if figures[step] != self._figures.get(step, {})]
         if changed:
             if any(known and step >= changed[0] for step, known in self._figures.items()):
                 self._purge(changed[0])
-            for row in (row for row in rows if row["version"] >= changed[0]):
-                seconds = _milliseconds(row["at"]) / 1000
-                for name, value in figures[row["version"]].items():
+            for row in (row for row in rows if row.version >= changed[0]):
+                seconds = _milliseconds(row.at) / 1000
+                for name, value in figures[row.version].items():
                     scalar = {"tag": name, "simple_value": value}
-                    self._write(row["version"], seconds, summary={"value": [scalar]})
+                    self._write(row.version, seconds, summary={"value": [scalar]})
             self._writer.flush()
         self._figures, self.version = figures, _last_final(rows, self.version)
         return len(changed)
@@ -240,19 +246,19 @@ class TensorBoardTracker:
             self._write_text(step, tag, text)
             self._writer.flush()
 
-    def describe(self, headline: Row) -> None:
+    def describe(self, headline: HeadlineShown) -> None:
         """See ``Tracker``."""
-        self._text(0, "headline", f"{headline['name']} ({headline['direction']})")
+        self._text(0, "headline", f"{headline.name} ({headline.direction})")
 
     def has(self, version: int) -> bool:
         """See ``Tracker``."""
         return (version, "kept for good") in self._texts
 
-    def register(self, version: Row, model: Path) -> None:
+    def register(self, version: VersionWithContributions, model: Path) -> None:
         """See ``Tracker``; there is no place for the model itself."""
         del model
         text = "\n".join(f"- {name}: {value}" for name, value in lineage(version).items())
-        self._text(version["version"], "kept for good", text)
+        self._text(version.version, "kept for good", text)
 
 
 TRACKERS: dict[str, Callable[[str, str, str], Tracker]] = {
@@ -263,51 +269,51 @@ PLACES = {"mlflow": "sqlite:///mlflow.db", "tensorboard": "runs/tensorboard"}
 """Where each tracks to, if nothing else is said."""
 
 
-def lineage(version: Row) -> dict[str, str]:
+def lineage(version: VersionWithContributions) -> dict[str, str]:
     """Return what a version was made of, in short texts."""
     return {
-        "version": str(version["version"]),
-        "digest": version["digest"],
-        "run_id": version["run_id"],
-        "code": version["package"] or "installed",
-        "parameters": json.dumps(version["parameters"]),
-        "nodes": str(version["num_nodes"]),
-        "coverage": coverage_text(version.get("coverage")),
-        "made_at": str(version["at"]),
+        "version": str(version.version),
+        "digest": version.digest,
+        "run_id": version.run_id,
+        "code": version.package or "installed",
+        "parameters": json.dumps(version.parameters),
+        "nodes": str(version.num_nodes),
+        "coverage": coverage_text(version.coverage),
+        "made_at": time_as_sent(version.at),
     }
 
 
-def follow(client: Any, job: str, tracker: Tracker) -> int:
+def follow(client: Client, job: str, tracker: Tracker) -> int:
     """Bring a tracker up to date; return how many measurements were new or changed."""
     from hetertrain_cloud.store.checkpoints import metadata_of  # Too slow to import for --help.
 
-    shown = client.get(url_path("jobs", job))
-    if shown.get("headline"):
-        tracker.describe(shown["headline"])
+    shown = client.send(routes.show_job(job))
+    if shown.headline:
+        tracker.describe(shown.headline)
     count = tracker.log(list(_rows_after(client, job, tracker.version)))
-    for version in shown["promoted"]:
+    for version in shown.promoted:
         if not tracker.has(version):
-            path = url_path("jobs", job, "versions", version)
             with tempfile.TemporaryDirectory(prefix="hetertrain-track-") as folder:
                 model = Path(folder) / "model.safetensors"
-                client.download(f"{path}/model", model)
+                client.http.download(routes.download_model(job, version).path, model)
+                kept = client.send(routes.show_version(job, version))
                 # The best version is kept as a mean, which has a digest of its own.
-                digest = metadata_of(model)["digest"]
-                tracker.register(client.get(path) | {"digest": digest}, model)
+                kept.digest = metadata_of(model)["digest"]
+                tracker.register(kept, model)
     return count
 
 
-def _rows_after(client: Any, job: str, after: int) -> Iterator[Row]:
+def _rows_after(client: Client, job: str, after: int) -> Iterator[Measurement]:
     while True:
-        page = client.get(url_path("jobs", job, "metrics"), after=after, limit=METRICS_MAX)
-        rows = [row for row in page if row["version"] > after]  # An older cloud ignores `after`.
+        page = client.send(routes.list_metrics(job, after=after, limit=METRICS_MAX))
+        rows = [row for row in page if row.version > after]  # An older cloud ignores `after`.
         yield from rows
         if len(rows) < METRICS_MAX:
             return
-        after = rows[-1]["version"]
+        after = rows[-1].version
 
 
-def run_track(client: Any, a: argparse.Namespace) -> None:
+def run_track(client: Client, a: argparse.Namespace) -> None:
     """Follow a job until interrupted, retrying during outages; or once, without retries.
 
     Raises:
@@ -320,9 +326,9 @@ def run_track(client: Any, a: argparse.Namespace) -> None:
     with suppress(KeyboardInterrupt):
         while True:
             try:
-                job = client.get(url_path("jobs", a.job))
-                if tracker is None or job["created_at"] != created_at:
-                    tracker, created_at = _open_tracker(a, job["created_at"]), job["created_at"]
+                found_at = time_as_sent(client.send(routes.show_job(a.job)).created_at)
+                if tracker is None or found_at != created_at:
+                    tracker, created_at = _open_tracker(a, found_at), found_at
                 follow(client, a.job, tracker)
                 reported = ""
             except (ControlError, TransportError) as error:
@@ -349,21 +355,24 @@ def _open_tracker(a: argparse.Namespace, created_at: str) -> Tracker:
         raise SettingsError(f"cannot write for {a.to}: {error}; check --at") from error
 
 
-def _figures(row: Row) -> dict[str, float]:
+def _figures(row: Measurement) -> dict[str, float]:
     """Return what to log of a row: nothing until enough nodes have answered."""
-    if not row.get("is_complete", True):
+    if not as_sent(row).get("is_complete", True):
         return {}
-    counts = {f"hetertrain/{name}": row.get(name) for name in ("nodes", "examples")}
-    for name, ends in row.get("intervals", {}).items():
+    counts: dict[str, float | None] = {
+        "hetertrain/nodes": row.nodes,
+        "hetertrain/examples": row.examples,
+    }
+    for name, ends in row.intervals.items():
         counts |= {f"{name}/low": ends[0], f"{name}/high": ends[1]}
-    return {name: value for name, value in (row["metrics"] | counts).items() if value is not None}
+    return {name: value for name, value in (row.metrics | counts).items() if value is not None}
 
 
-def _last_final(rows: Sequence[Row], default: int) -> int:
+def _last_final(rows: Sequence[Measurement], default: int) -> int:
     """Return the last version before the first open row."""
-    final = takewhile(lambda row: not row.get("is_open"), rows)
-    return max((int(row["version"]) for row in final), default=default)
+    final = takewhile(lambda row: not row.is_open, rows)
+    return max((int(row.version) for row in final), default=default)
 
 
-def _milliseconds(at: str) -> int:
-    return int(datetime.fromisoformat(at).timestamp() * 1000)
+def _milliseconds(at: datetime) -> int:
+    return int(at.timestamp() * 1000)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from hetertrain.errors import SettingsError
 from hetertrain.text import size as size_text
+from hetertrain_cloud.client.parsing import as_sent
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.jobs import JobShown
 
 
 def count_values(initial_model: Path) -> int:
@@ -20,7 +23,7 @@ def count_values(initial_model: Path) -> int:
         return sum(prod(opened.get_slice(name).get_shape()) for name in names)
 
 
-def traffic_lines(job: Mapping[str, Any], size: int | None, package_bytes: int = 0) -> list[str]:
+def traffic_lines(job: JobShown, size: int | None, package_bytes: int = 0) -> list[str]:
     """Say what a new job's traffic will be, or why that is not known.
 
     Args:
@@ -35,16 +38,16 @@ def traffic_lines(job: Mapping[str, Any], size: int | None, package_bytes: int =
     from hetertrain_cloud.forecast.costs import estimate
     from hetertrain_cloud.options import JobOptions
 
-    specification, vehicles = job.get("specification", {}), job.get("nodes_eligible")
-    vehicles = job.get("vehicles_eligible", vehicles)  # An older cloud counts gateways too.
-    if specification.get("privacy") is not None:
+    # An older cloud has only the count that includes gateways.
+    vehicles = job.vehicles_eligible if "vehicles_eligible" in as_sent(job) else job.nodes_eligible
+    if job.specification.privacy is not None:
         return ["traffic: not estimated for a private job"]
     if size is None:
         return ["traffic: not estimated without --task or --initial-model"]
     if not vehicles:
         return ["traffic: not estimated until vehicles are enrolled; hetertrain try forecasts it"]
     try:
-        options = JobOptions.model_validate(specification)
+        options = JobOptions.model_validate(as_sent(job.specification))
     except ValidationError:  # The job exists, so its cloud is newer than this command.
         return ["traffic: not estimated for options that this version does not know"]
     try:

@@ -13,8 +13,9 @@ from hetertrain.privacy.statistics import BOUND_MAX, Bound
 from hetertrain_cloud.option_kinds import Applies, Section, option
 from hetertrain_cloud.options import TASK_PATTERN, JobOptions, TaskReference
 from hetertrain_cloud.record_options import RecordOptions
-from hetertrain_cloud.schemas.fields import like
+from hetertrain_cloud.schemas.fields import WORDS, like
 
+WORDS[f"^{TASK_PATTERN}$"] = "module:Class, such as fleet.task:Traffic"
 Rules = Annotated[
     tuple[Annotated[str, Field(max_length=RULE_CHARACTERS_MAX)], ...],
     Field(max_length=RULES_MAX, strict=False),
@@ -41,10 +42,7 @@ class JobSpecification(JobOptions):
 
     model_config = ConfigDict(extra="forbid", strict=True)
 
-    task: (
-        Annotated[TaskReference, like(TASK_PATTERN, "module:Class, such as fleet.task:Traffic")]
-        | None
-    ) = option(
+    task: TaskReference | None = option(
         None,
         Section.TASK,
         Applies.CODE,

@@ -21,7 +21,7 @@ from hetertrain_cloud.schemas.evaluations import (
 )
 from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.schemas.job_specification import JobSpecification
-from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.pages import CountedPage, Page
 
 REASONS_MAX = 8
 
@@ -177,6 +177,16 @@ class PartShown(Body):
         description="vehicles that its privacy plan needs, which it gets before equal jobs; null: "
         "it is not private"
     )
+
+
+class LibraryCounts(Body):
+    """A job's eligible vehicles, by whether their last inventories meet its requirements."""
+
+    met: int
+    unmet: int
+    unknown: int
+    reasons: dict[str, int] = Field(description=f"vehicles by the {REASONS_MAX} commonest reasons")
+    more_reasons: int = Field(description="how many reasons are left out")
 
 
 class JobShown(Body):
@@ -337,7 +347,7 @@ class ReasonShown(Body):
     advice: str
 
 
-class JobPage(Page[JobShown]):
+class JobPage(CountedPage[JobShown]):
     """Some of the jobs; ask for the rest with ``cursor``."""
 
     total: int = Field(description="how many jobs there are")
@@ -350,13 +360,3 @@ class RefusalPage(Page[RefusalShown]):
         description="of all that is kept and matches, the most frequent first"
     )
     since: datetime | None = Field(description="the oldest that is kept; null: there is none")
-
-
-class LibraryCounts(Body):
-    """A job's eligible vehicles, by whether their last inventories meet its requirements."""
-
-    met: int
-    unmet: int
-    unknown: int
-    reasons: dict[str, int] = Field(description=f"vehicles by the {REASONS_MAX} commonest reasons")
-    more_reasons: int = Field(description="how many reasons are left out")

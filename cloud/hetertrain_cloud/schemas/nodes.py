@@ -10,7 +10,7 @@ from pydantic import Field
 from hetertrain.identity.security import KeyStore
 from hetertrain.wire.inventory import Machine
 from hetertrain_cloud.schemas.fields import Body, EnrolmentState, Role
-from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.pages import CountedPage
 
 CheckState = Literal["ok", "failing", "waiting", "unknown"]
 VERSIONS_MAX = 100
@@ -112,7 +112,7 @@ class NodeShown(Body):
     )
 
 
-class NodePage(Page[NodeShown]):
+class NodePage(CountedPage[NodeShown]):
     """Some of the nodes that match; ask for the rest with ``cursor``."""
 
     total: int = Field(description="how many match")

@@ -14,3 +14,9 @@ class Page(BaseModel, Generic[T]):
 
     items: list[T]
     next_cursor: str | None = Field(description="null: this is the last page")
+
+
+class CountedPage(Page[T], Generic[T]):
+    """A page of a list whose length is known."""
+
+    total: int

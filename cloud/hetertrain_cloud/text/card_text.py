@@ -5,12 +5,20 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from hetertrain.signals.declaration import SignalInput
 from hetertrain.text import many, printable, size
+from hetertrain_cloud.client.parsing import parse
+from hetertrain_cloud.schemas.coverage import Coverage
+from hetertrain_cloud.schemas.jobs import PrivacyShown
 from hetertrain_cloud.text import figure_text, release_text
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import coverage_text
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.releases import ReleaseStory
+    from hetertrain_cloud.schemas.shadows import ShadowStatus
 
 Row = Mapping[str, Any]
 _MARKUP = re.compile(r"[\\`*\[\]<>|&~$@]|(?<![^\W_])_|_(?![^\W_])|:(?=//)|(?<=www)\.")
@@ -22,13 +30,13 @@ SIGNED = (
 UNSIGNED = "These events came after the signature, or can change. They are the cloud's records."
 
 
-def markdown(card: Row) -> str:
-    """Return the page for a card, as ``operator.card_command.card_of`` makes it."""
-    return "\n\n".join(filter(None, _blocks(card))) + "\n"
+def markdown(card: Row, release: ReleaseStory) -> str:
+    """Return the page for a card, as ``operator.card_command.card_of`` makes it of a release."""
+    return "\n\n".join(filter(None, _blocks(card, release))) + "\n"
 
 
-def _blocks(card: Row) -> Iterator[str]:
-    signed, records = card["signed"], card["records"]
+def _blocks(card: Row, release: ReleaseStory) -> Iterator[str]:
+    signed = card["signed"]
     manifest, number = signed["manifest"], figure_text.number
     yield f"# Release {_plain(card['release'])}"
     yield "## Signed facts"
@@ -54,7 +62,7 @@ def _blocks(card: Row) -> Iterator[str]:
         yield _table(("Node", "Share of the work"), shares)
     yield "## Approvals and rollout"
     yield UNSIGNED
-    yield _table(("Event", "Record"), (each for each in _records(records) if each[1]))
+    yield _table(("Event", "Record"), (each for each in _records(release) if each[1]))
 
 
 def _about(card: Row) -> Iterator[tuple[str, object]]:
@@ -66,17 +74,17 @@ def _about(card: Row) -> Iterator[tuple[str, object]]:
         f"job {manifest['trained_by'] or manifest['job']}, version {manifest['version']}",
     )
     yield "Began from", about.get("parent") or "no known release" * bool(about)
-    yield "Coverage", coverage_text(about.get("coverage"))
+    yield "Coverage", coverage_text(parse(Coverage, about.get("coverage") or None))
     yield "Task", about.get("task")
     yield "Source archive (SHA-256)", about.get("code")
     yield "Parameters", _pairs(about.get("parameters") or manifest["parameters"])
-    yield from input_facts(manifest["input"]).items()
+    yield from input_facts(parse(SignalInput, manifest["input"])).items()
     if data:
         days = f"{data['days_min']} to {data['days_max']} days (median {data['days_median']})"
         yield "Data", f"the recordings of {many(data['vehicles'], 'vehicle')} spanned {days}"
     else:
         yield "Data", "its span is not known"
-    yield "ε spent", figure_text.epsilon(about.get("privacy"))
+    yield "ε spent", figure_text.epsilon(parse(PrivacyShown, about.get("privacy")))
     yield "Rule", manifest["watch"] or "none"
     yield "Verified with", manifest["runtime"]
     yield "Evaluated model's digest", about.get("digest")
@@ -108,33 +116,34 @@ def _counted(signed: Row) -> str:
     return text
 
 
-def _records(records: Row) -> Iterator[tuple[str, object]]:
-    yield "Created", f"{_time(records['created_at'])} by {records['created_by']}"
-    yield "For", _pairs(records["labels"]) or "all vehicles"
-    promotion = records["promotion"] or {}
-    yield "Shadow approved by", promotion.get("shadow_approved_by")
-    yield from _comparison(records, "shadow")
-    yield "Promoted", promotion and f"{_time(promotion['at'])} by {promotion['by']}"
-    yield "Approved by", records["approved_by"] or "no second user"
-    yield from _comparison(records, "canary")
-    for stage in records["stages"]:
-        ended = f"{_time(stage['ended_at'])}: {release_text.verdicts(stage)}"
-        yield f"Stage of {100 * stage['share']:g}% ended", ended
-    state = f"{records['state'].replace('_', ' ')} since {_time(records['state_at'])}"
-    yield "State", ": ".join(filter(None, (state, records["reason"])))
-    yield "Verdicts", release_text.verdicts(records)
+def _records(release: ReleaseStory) -> Iterator[tuple[str, object]]:
+    yield "Created", f"{_time(release.created_at)} by {release.created_by}"
+    yield "For", _pairs(release.labels) or "all vehicles"
+    promotion = release.origin.promotion
+    yield "Shadow approved by", promotion and promotion.shadow_approved_by
+    yield from _comparison(release.shadow, "shadow")
+    yield "Promoted", promotion and f"{_time(promotion.at)} by {promotion.by}"
+    yield "Approved by", release.approved_by or "no second user"
+    yield from _comparison(release.canary, "canary")
+    for stage in release.stages:
+        ended = f"{_time(stage.ended_at)}: {release_text.verdicts(stage)}"
+        yield f"Stage of {100 * stage.share:g}% ended", ended
+    state = f"{release.state.replace('_', ' ')} since {_time(release.state_at)}"
+    yield "State", ": ".join(filter(None, (state, release.reason)))
+    yield "Verdicts", release_text.verdicts(release)
 
 
-def _comparison(records: Row, period: str) -> Iterator[tuple[str, str]]:
-    if status := records.get(period):
+def _comparison(status: ShadowStatus | None, period: str) -> Iterator[tuple[str, str]]:
+    if status:
         title = release_text.PERIODS[period]
         yield title, "; ".join(release_text.comparison(status))
-        for label, group in status["groups"].items():
+        for label, group in status.groups.items():
             yield f"{title}, where {label}", "; ".join(release_text.comparison(status, group))
 
 
-def _time(text: str) -> str:
-    return f"{datetime.fromisoformat(text).astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+def _time(at: datetime | str) -> str:
+    at = datetime.fromisoformat(at) if isinstance(at, str) else at
+    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def _pairs(values: Row) -> str:

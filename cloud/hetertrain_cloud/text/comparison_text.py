@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from hetertrain.core.results.comparison import Gain
 from hetertrain.text import many
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.evaluations import ComparedShown
+    from hetertrain_cloud.schemas.jobs import JobShown
 
 
 def percent(share: float) -> str:
@@ -37,25 +41,27 @@ def gain_basis(gain: Gain) -> str:
     return "on the less favourable of the 2 nodes that evaluated both"
 
 
-def gain_of(model: Mapping[str, Any]) -> Gain:
-    """Return the best version's gain over a compared model that has one, as the API shows it."""
-    return Gain(model["gain"], model["nodes"], model.get("is_of_one_node", False))
+def gain_of(model: ComparedShown) -> Gain:
+    """Return the best version's gain over a compared model that has one."""
+    assert model.gain is not None, "the caller has checked it"
+    return Gain(model.gain, model.nodes, model.is_of_one_node)
 
 
-def released_models(job: Mapping[str, Any]) -> Iterator[str]:
-    """Say how each released model compares with the best version of a job, as the API shows it."""
-    comparison = job.get("comparison") or {"models": ()}
-    for model in comparison["models"]:
-        if model["release"] is None:
+def released_models(job: JobShown) -> Iterator[str]:
+    """Say how each released model compares with the best version of a job."""
+    if not (comparison := job.comparison):
+        return
+    for model in comparison.models:
+        if model.release is None:
             continue
-        text = f"{model['release']}, version {model['version']}"
-        if model["version"] == comparison["best"]:
+        text = f"{model.release}, version {model.version}"
+        if model.version == comparison.best:
             yield f"{text}, which is the best"
-        elif model["gain"] is None:
+        elif model.gain is None:
             yield f"{text}; too few nodes have compared it with the best"
         else:
-            beats = verdict_text(comparison["metric"], gain_of(model), "this release")
-            text += f"; version {comparison['best']} {beats}"
-            if model["gain"] < 0 and model["nodes"] > 1:
+            beats = verdict_text(comparison.metric, gain_of(model), "this release")
+            text += f"; version {comparison.best} {beats}"
+            if model.gain < 0 and model.nodes > 1:
                 text += " (the best version need not win on every node)"
             yield text

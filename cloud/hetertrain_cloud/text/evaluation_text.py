@@ -1,12 +1,16 @@
-"""A private evaluation in words. ``figures`` is a ``MetricFigures`` as JSON, and ``question`` the
-API's question with an ``evaluation``.
-"""
+"""A private evaluation in words."""
 
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
-from hetertrain_cloud.text.question_text import SWAMPED, Json, rounded
+from hetertrain_cloud.text.question_text import SWAMPED, rounded
+
+if TYPE_CHECKING:
+    from hetertrain.privacy.estimates import MetricFigures
+    from hetertrain_cloud.schemas.questions import EvaluationAsked
+
 
 CAVEATS = (
     "It is the mean over vehicles, which weigh equally, of each one's clamped value. The 95 % "
@@ -34,72 +38,72 @@ def read_bounds(text: str) -> list[float]:
     return [low, high]
 
 
-def subject(question: Json) -> str:
+def subject(asked: EvaluationAsked) -> str:
     """Say what is evaluated."""
-    asked = question["evaluation"]
-    return f"{asked['metric']['name']} of {asked['job']}, version {asked['version']:,}"
+    return f"{asked.metric.name} of {asked.job}, version {asked.version:,}"
 
 
-def terms(question: Json) -> str:
+def terms(asked: EvaluationAsked) -> str:
     """Say how a vehicle answers, and who pays."""
-    asked, metric = question["evaluation"], question["evaluation"]["metric"]
-    text = f"Values are clamped to {metric['low']:g} to {metric['high']:g}."
-    text += f" Each answer takes {asked['seconds']:g} s."
-    if not asked["has_noise"]:
+    metric = asked.metric
+    text = f"Values are clamped to {metric.low:g} to {metric.high:g}."
+    text += f" Each answer takes {asked.seconds:g} s."
+    if not asked.has_noise:
         return text
-    source = "is the job's reserve" if asked["is_reserved"] else "adds to the job's"
+    source = "is the job's reserve" if asked.is_reserved else "adds to the job's"
     return f"{text} Its ε {source}."
 
 
-def value(figures: Json) -> str:
+def value(figures: MetricFigures) -> str:
     """Write the mean with the digits that its interval allows."""
-    mean = figures["mean"]
-    return "unknown" if mean["value"] is None else _number(figures, mean["value"])
+    mean = figures.mean
+    return "unknown" if mean.value is None else _number(figures, mean.value)
 
 
-def interval(figures: Json) -> str:
+def interval(figures: MetricFigures) -> str:
     """Write the 95 % interval of the mean."""
-    return " to ".join(_number(figures, figures["mean"][end]) for end in ("low", "high"))
+    return " to ".join(_number(figures, end) for end in (figures.mean.low, figures.mean.high))
 
 
-def _number(figures: Json, number: float) -> str:
-    error = (figures["mean"]["high"] - figures["mean"]["low"]) / 2
-    return rounded(number, max(error, (figures["high"] - figures["low"]) / 1000))
+def _number(figures: MetricFigures, number: float) -> str:
+    error = (figures.mean.high - figures.mean.low) / 2
+    return rounded(number, max(error, (figures.high - figures.low) / 1000))
 
 
-def vehicles(figures: Json) -> str:
+def vehicles(figures: MetricFigures) -> str:
     """Say how many of the vehicles that answered had a result."""
-    low, high = (round(figures["vehicles"][end]) for end in ("low", "high"))
+    low, high = round(figures.vehicles.low), round(figures.vehicles.high)
     count = f"{low:,}" if low == high else f"{low:,} to {high:,}"
-    return f"{count} of {figures['answers']:,} vehicles"
+    return f"{count} of {figures.answers:,} vehicles"
 
 
-def basis(figures: Json) -> str:
+def basis(figures: MetricFigures) -> str:
     """Say how exact a mean is, as "95 %: 0.91 to 0.95; mean over 98 to 100 of 100 vehicles"."""
-    swamped = f", {SWAMPED}" if figures["mean"]["is_swamped"] else ""
+    swamped = f", {SWAMPED}" if figures.mean.is_swamped else ""
     return f"95 %: {interval(figures)}{swamped}; mean over {vehicles(figures)}"
 
 
-def expected(figures: Json) -> str:
+def expected(figures: MetricFigures) -> str:
     """Write the error to expect."""
-    error = (figures["mean"]["high"] - figures["mean"]["low"]) / 2
-    return SWAMPED if figures["mean"]["is_swamped"] else f"± {_number(figures, error)}"
+    error = (figures.mean.high - figures.mean.low) / 2
+    return SWAMPED if figures.mean.is_swamped else f"± {_number(figures, error)}"
 
 
-def warnings(figures: Json) -> list[str]:
+def warnings(figures: MetricFigures) -> list[str]:
     """Say what the reader of a result must not overlook."""
-    name, mean, found = figures["name"], figures["mean"], []
-    if figures["vehicles"]["high"] < MOST_SHARE * figures["answers"] or mean["value"] is None:
+    name, mean, found = figures.name, figures.mean, []
+    if figures.vehicles.high < MOST_SHARE * figures.answers or mean.value is None:
         found.append(
             f"only {vehicles(figures)} had a value of {name}. The others lack held-out data, "
             "needed more than the evaluation's seconds, or their evaluate failed or has no such "
             "metric"
         )
-    if mean["value"] is None:
+    if mean.value is None:
         return found
-    if mean["is_swamped"]:
+    if mean.is_swamped:
         return [*found, f"noise swamps {name}, so do not rely on its value"]
-    slack = (figures["high"] - figures["low"]) * 1e-9
-    ends = [figures[end] for end in ("low", "high") if abs(mean[end] - figures[end]) <= slack]
+    slack = (figures.high - figures.low) * 1e-9
+    pairs = (figures.low, mean.low), (figures.high, mean.high)
+    ends = [bound for bound, end in pairs if abs(end - bound) <= slack]
     beyond = "to which values are clamped: its true mean may lie beyond"
     return [*found, *(f"{name} is at its bound {end:g}, {beyond}" for end in ends)]

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from hetertrain.text import first_of, many
 from hetertrain_cloud.text.figure_text import number
 
-Field = Mapping[str, Any]
-"""A release's ``field``, or one of its groups, as the API gives it."""
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.field import FieldStatus
+
+
 NO_WINDOWS = (
     "no vehicle has sent a recent measurement: each begins after it has passed the release, if it "
     "shares its verdicts and has an agent of 0.5.0 or later"
@@ -33,60 +35,64 @@ def value_text(value: float | None) -> str:
     return "not finite" if value is None else number(value)
 
 
-def brief(field: Field) -> str:
+def brief(field: FieldStatus) -> str:
     """Write the fleet's recent value for a table's cell; empty if there is none."""
-    return f"{field['metric']} {value_text(field['value'])}".strip() if field["vehicles"] else ""
+    return f"{field.metric} {value_text(field.value)}".strip() if field.vehicles else ""
 
 
-def figure(field: Field) -> str:
+def figure(field: FieldStatus) -> str:
     """Say what the fleet's recent error is, and what the rule allows."""
-    num = field["vehicles"]
+    num = field.vehicles
     where = "on 1 vehicle" if num == 1 else f"on the median of {num:,} vehicles"
-    text = f"{field['metric'] or 'the error'} is {value_text(field['value'])} {where}"
-    if field["limit"] is None:
+    text = f"{field.metric or 'the error'} is {value_text(field.value)} {where}"
+    if field.limit is None:
         return text
-    return f"{text}, and the rule asks for {field['sign']} {number(field['limit'])}"
+    return f"{text}, and the rule asks for {field.sign} {number(field.limit)}"
 
 
-def summary(field: Field) -> str:
+def summary(field: FieldStatus) -> str:
     """Describe a release's state in the field in one sentence; empty if the release has ended."""
-    if field["state"] == "ended":
+    if field.state == "ended":
         return ""
-    if not field["vehicles"]:
-        is_decayed = field["state"] == "decayed"
+    if not field.vehicles:
+        is_decayed = field.state == "decayed"
         return "it had decayed when vehicles last reported" if is_decayed else NO_WINDOWS
-    silent = f" ({field['silent']:,} more report nothing recent)" if field["silent"] else ""
-    meaning = _MEANINGS[field["state"]]
-    if field["state"] == "unwatched" and field.get("shortfall"):
+    silent = f" ({field.silent:,} more report nothing recent)" if field.silent else ""
+    meaning = _MEANINGS[field.state]
+    if field.state == "unwatched" and field.shortfall:
         meaning = "some vehicles do far worse than the evaluation promised"
-    if field["state"] == "holds" and field["breaking"]:  # The median may be just beyond the limit.
-        meaning += f" on {field['vehicles'] - field['breaking']:,} of them"
+    if field.state == "holds" and field.breaking:  # The median may be just beyond the limit.
+        meaning += f" on {field.vehicles - field.breaking:,} of them"
     return f"{figure(field)}: {meaning}{silent}"
 
 
-def outliers(field: Field, num_named: int = 3) -> str:
+def outliers(field: FieldStatus, num_named: int = 3) -> str:
     """Name the first outliers with their values; empty if there are none."""
-    named = list(field["outliers"].items())[:num_named]
+    return _first(field.outliers, field.num_outliers, num_named)
+
+
+def _first(values: Mapping[str, float | None], total: int, num_named: int = 3) -> str:
+    named = list(values.items())[:num_named]
     text = ", ".join(f"{node} ({value_text(value)})" for node, value in named)
-    more = field["num_outliers"] - len(named)
+    more = total - len(named)
     return f"{text} and {more:,} more" if named and more > 0 else text
 
 
-def shortfall(field: Field) -> str:
+def shortfall(field: FieldStatus) -> str:
     """Say where a release is far worse than on its held-out data; empty if it is not."""
-    if not (found := field.get("shortfall")):
+    if not (found := field.shortfall):
         return ""
     how = "not finite"
-    if found["held_out"] is not None:
-        how = f"far worse than the held-out {number(found['held_out'])}"
-    where = f"{found['vehicles']:,} of {many(found['reporting'], 'reporting vehicle')}"
-    named = outliers({"outliers": found["worst"], "num_outliers": found["vehicles"]})
-    return f"{found['metric'] or 'the error'} is {how} on {where}" + f": {named}" * bool(named)
+    if found.held_out is not None:
+        how = f"far worse than the held-out {number(found.held_out)}"
+    where = f"{found.vehicles:,} of {many(found.reporting, 'reporting vehicle')}"
+    named = _first(found.worst, found.vehicles)
+    return f"{found.metric or 'the error'} is {how} on {where}" + f": {named}" * bool(named)
 
 
-def ungrouped(field: Mapping[str, Any]) -> str:
+def ungrouped(field: FieldStatus) -> str:
     """Name the labels that have no groups; empty: there are none, or the cloud is older."""
-    names = first_of(field.get("ungrouped", ()), 10)
+    names = first_of(field.ungrouped, 10)
     return names and f"These labels have too many values to be listed: {names}."
 
 

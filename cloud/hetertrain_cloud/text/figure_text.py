@@ -1,17 +1,24 @@
-"""The API's evaluations as text, the same in the console and on the command line."""
+"""The API's evaluations as text, the same in the console and on the command line.
+
+An evaluation is None for metrics that an earlier release stored or serves.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from hetertrain.core.results.metrics import EXAMPLES
 from hetertrain.text import delta_text, epsilon_text, many
 from hetertrain.text import size as size
 
-Evaluation = Mapping[str, Any] | None
-"""None: metrics that an earlier release stored or serves have no evaluation record."""
-Headline = Mapping[str, str] | None
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown
+    from hetertrain_cloud.schemas.jobs import JobShown, PrivacyShown
+    from hetertrain_cloud.schemas.releases import DownloadShown, VehicleShown
+    from hetertrain_cloud.schemas.versions import Group, ResultShown
+
+
 NOT_RECORDED = "nodes and examples not recorded"
 
 
@@ -24,61 +31,65 @@ def number(value: float | None) -> str:
     return f"{value:#.4g}"
 
 
-def ordered(names: Iterable[str], headline: Headline) -> list[str]:
+def ordered(names: Iterable[str], headline: HeadlineShown | None) -> list[str]:
     """Put the headline metric first, and keep the order of the others."""
-    first = headline["name"] if headline else None
+    first = headline.name if headline else None
     return sorted(dict.fromkeys(names), key=lambda name: name != first)
 
 
-def direction(headline: Mapping[str, str]) -> str:
+def direction(headline: HeadlineShown) -> str:
     """Say which way the headline metric improves."""
-    return f"{'lower' if headline['direction'] == 'min' else 'higher'} is better"
+    return f"{'lower' if headline.direction == 'min' else 'higher'} is better"
 
 
-def means(metrics: Mapping[str, float] | None, evaluation: Evaluation) -> dict[str, float]:
+def means(
+    metrics: Mapping[str, float] | None, evaluation: EvaluationShown | None
+) -> dict[str, float]:
     """Return a version's values; a candidate has provisional ones in its evaluation only."""
     if evaluation is None:
         return dict(metrics or {})
-    found = {name: figure["mean"] for name, figure in evaluation["figures"].items()}
-    if evaluation.get("is_held_out") and len(found) > 1:
+    found = {name: figure.mean for name, figure in evaluation.figures.items()}
+    if evaluation.is_held_out and len(found) > 1:
         found.pop(EXAMPLES, None)  # The nodes' mean count; each basis has their sum.
     return found
 
 
-def basis(evaluation: Evaluation, name: str) -> str:
+def basis(evaluation: EvaluationShown | None, name: str) -> str:
     """Say whose data, and how much of it, a metric rests on."""
-    if evaluation is None or name not in evaluation["figures"]:
+    if evaluation is None or name not in evaluation.figures:
         return NOT_RECORDED
-    figure = evaluation["figures"][name]
-    text: str = figure["basis"]
-    if node := figure.get("dominant"):
-        text += f"; {node} dominates: {number(figure['mean_without'])} without it"
-    return text if evaluation["is_complete"] else f"{text}, provisional"
+    figure = evaluation.figures[name]
+    text = figure.basis
+    if node := figure.dominant:
+        text += f"; {node} dominates: {number(figure.mean_without)} without it"
+    return text if evaluation.is_complete else f"{text}, provisional"
 
 
 def figures(
-    metrics: Mapping[str, float] | None, evaluation: Evaluation, headline: Headline = None
+    metrics: Mapping[str, float] | None,
+    evaluation: EvaluationShown | None,
+    headline: HeadlineShown | None = None,
 ) -> str:
     """Write a version's metrics, as "mae 12.74, r2 0.9100 (3 nodes, 410 examples)"."""
     values = means(metrics, evaluation)
     return _by_basis(values, {name: basis(evaluation, name) for name in ordered(values, headline)})
 
 
-def measured(row: Mapping[str, Any]) -> dict[str, float | None]:
+def measured(row: Group | ResultShown | VehicleShown) -> dict[str, float | None]:
     """Return a node's or a group's metrics without the count of examples, which is shown apart."""
-    return {name: value for name, value in row["metrics"].items() if name != EXAMPLES}
+    return {name: value for name, value in row.metrics.items() if name != EXAMPLES}
 
 
-def group_basis(group: Mapping[str, Any]) -> str:
+def group_basis(group: Group) -> str:
     """Say what a group's metrics rest on, and name the metrics if that differs between them."""
     names: dict[str, list[str]] = {}
     for name in measured(group):
-        text = group.get("basis", {}).get(name)
-        text = text or f"{many(group['nodes'], 'node')}, examples not recorded"
+        text = group.basis.get(name)
+        text = text or f"{many(group.nodes, 'node')}, examples not recorded"
         names.setdefault(text, []).append(name)
     if len(names) > 1:
         return "; ".join(f"{', '.join(each)}: {text}" for text, each in names.items())
-    return next(iter(names), "no value" if group["nodes"] else "no answer")
+    return next(iter(names), "no value" if group.nodes else "no answer")
 
 
 def _by_basis(values: Mapping[str, float], bases: Mapping[str, str]) -> str:
@@ -93,89 +104,97 @@ def listed(metrics: Mapping[str, float | None]) -> str:
     return ", ".join(f"{name} {number(value)}" for name, value in metrics.items())
 
 
-def why_no_value(evaluation: Evaluation, *, is_carried: bool = False) -> str:
+def why_no_value(evaluation: EvaluationShown | None, *, is_carried: bool = False) -> str:
     """Say why a version lacks a metric; ``is_carried``: a change of code has made the version."""
     if evaluation is None:
         return "not evaluated since the code changed" if is_carried else "not evaluated"
     return waiting(evaluation) or problems(evaluation) or "its evaluation lacks this metric"
 
 
-def is_carried(job: Mapping[str, Any], version: int | None) -> bool:
+def is_carried(job: JobShown, version: int | None) -> bool:
     """Tell whether a version is the first of a job's changed code; an older cloud does not say."""
-    return bool(version) and version == job.get("code_since")
+    return bool(version) and version == job.code_since
 
 
-def why_best_has_no_value(job: Mapping[str, Any]) -> str:
+def why_best_has_no_value(job: JobShown) -> str:
     """Say why a job's best version lacks the headline metric; empty: nothing is lacking."""
-    headline, evaluation = job.get("headline"), job.get("best_evaluation")
-    if job["best"] is None or not headline:
+    headline, evaluation = job.headline, job.best_evaluation
+    if job.best is None or not headline:
         return ""
-    if headline["name"] in means(job.get("best_metrics"), evaluation):
+    if headline.name in means(job.best_metrics, evaluation):
         return ""
-    return why_no_value(evaluation, is_carried=is_carried(job, job["best"]))
+    return why_no_value(evaluation, is_carried=is_carried(job, job.best))
 
 
-def problems(evaluation: Evaluation) -> str:
-    """Name the nodes of an evaluation or a group that lack a value, and why."""
+def problems(evaluation: EvaluationShown | None) -> str:
+    """Name the nodes of an evaluation that lack a value, and why."""
     if evaluation is None:
         return ""
-    named = [f"{node}: {why}" for node, why in evaluation.get("problems", {}).items()]
-    return "; ".join(_with_rest(named, evaluation.get("num_problems", 0)))
+    return _problems(evaluation.problems, evaluation.num_problems)
 
 
-def job_problems(job: Mapping[str, Any]) -> dict[str, str]:
+def group_problems(group: Group) -> str:
+    """Name the nodes of a group that lack a value, and why."""
+    return _problems(group.problems, len(group.problems))
+
+
+def _problems(reasons: Mapping[str, str], total: int) -> str:
+    return "; ".join(_with_rest([f"{node}: {why}" for node, why in reasons.items()], total))
+
+
+def job_problems(job: JobShown) -> dict[str, str]:
     """Return the problems of a job's evaluations, by the versions that have them in common."""
     found: dict[str, set[int]] = {}
-    for key in ("best_evaluation", "newest_evaluation", "node_evaluation", "candidate"):
-        if text := problems(job.get(key)):
-            found.setdefault(text, set()).add(job[key]["version"])
+    for each in (job.best_evaluation, job.newest_evaluation, job.node_evaluation, job.candidate):
+        if each and (text := problems(each)):
+            found.setdefault(text, set()).add(each.version)
     return {
         f"version{'s' * (len(versions) > 1)} {', '.join(map(str, sorted(versions)))}": text
         for text, versions in found.items()
     }
 
 
-def further_outliers(job: Mapping[str, Any]) -> str:
+def further_outliers(job: JobShown) -> str:
     """Count a job's outliers that the API does not name; empty: it names all."""
-    more = job.get("num_outliers", 0) - len(job.get("outliers", ()))
+    more = job.num_outliers - len(job.outliers)
     if more <= 0:
         return ""
     return f"{many(more, 'more node')}: the results of a version mark each one"
 
 
-def waiting(evaluation: Evaluation) -> str:
+def waiting(evaluation: EvaluationShown | None) -> str:
     """Say whom an evaluation waits for; empty: it is complete."""
-    if evaluation is None or evaluation["is_complete"]:
+    if evaluation is None or evaluation.is_complete:
         return ""
-    if question := evaluation.get("question"):
-        return f"{evaluation['answered']:,} of {evaluation['needed']:,} have answered {question}"
-    text = f"{evaluation['answered']:,} answered, {evaluation['needed']:,} needed"
-    absent = ", ".join(_with_rest(evaluation["absent"], evaluation["num_absent"]))
-    verb = "waiting for" if evaluation["is_open"] else "no answer from"
+    if question := evaluation.question:
+        return f"{evaluation.answered:,} of {evaluation.needed:,} have answered {question}"
+    text = f"{evaluation.answered:,} answered, {evaluation.needed:,} needed"
+    absent = ", ".join(_with_rest(evaluation.absent, evaluation.num_absent))
+    verb = "waiting for" if evaluation.is_open else "no answer from"
     return f"{text}; {verb} {absent}" if absent else text
 
 
-def epsilon(privacy: Mapping[str, Any] | None) -> str:
+def epsilon(privacy: PrivacyShown | None) -> str:
     """Write what a version has spent, as "3.10 of 4 (δ = 10⁻⁶)"; empty: its job is plain."""
     if privacy is None:
         return ""
-    if privacy["epsilon"] is None:
+    if privacy.epsilon is None:
         return "unbounded: masks without noise"
-    spent = epsilon_text(privacy["epsilon"])
-    return f"{spent} of {privacy['epsilon_max']:.4g} (δ = {delta_text(privacy['delta'])})"
+    spent = epsilon_text(privacy.epsilon)
+    return f"{spent} of {privacy.epsilon_max:.4g} (δ = {delta_text(privacy.delta)})"
 
 
-def key_holder(privacy: Mapping[str, Any] | None) -> str:
+def key_holder(privacy: PrivacyShown | None) -> str:
     """Name a version's key holder, and say if the cloud is trusted; empty: its job is plain."""
-    return "" if privacy is None else str(privacy["key_holder"])
+    return "" if privacy is None else privacy.key_holder
 
 
 def _with_rest(named: list[str], total: int) -> list[str]:
     return [*named, f"and {total - len(named):,} more"] if total > len(named) else named
 
 
-def download(case: Mapping[str, Any]) -> str:
+def download(case: DownloadShown) -> str:
     """Say what a vehicle downloads of a release, given what it has."""
-    text = f"{size(case['bytes'])} for a vehicle that has {case['having']}"
-    alone = [f"{name} {size(num)}" for name, num in case["formats"].items() if num < case["bytes"]]
+    text = f"{size(case.bytes)} for a vehicle that has {case.having}"
+    alone = [f"{name} {size(num)}" for name, num in case.formats.items() if num < case.bytes]
     return f"{text} (with model_formats: {', '.join(alone)})" if alone else text

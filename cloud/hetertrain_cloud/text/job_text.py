@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.coverage import Coverage
+    from hetertrain_cloud.schemas.jobs import JobShown
 
 
-def state_word(job: Mapping[str, Any]) -> str:
+def state_word(job: JobShown) -> str:
     """Return a job's state for people. The API calls a job that never ran ``stopped`` too."""
-    return "not started" if job.get("is_new") else str(job["state"])
+    return "not started" if job.is_new else job.state
 
 
-def coverage_text(coverage: Mapping[str, Any] | None) -> str:
+def coverage_text(coverage: Coverage | None) -> str:
     """Return the sentence of a coverage. Earlier versions of the cloud have recorded none."""
-    return str(coverage["text"]) if coverage else "unknown"
+    return coverage.text if coverage else "unknown"
 
 
-def has_poor_coverage(job: Mapping[str, Any]) -> bool:
+def has_poor_coverage(job: JobShown) -> bool:
     """Tell whether a job's best version is known to stand for too few of its vehicles."""
-    return bool(job.get("coverage") and job["coverage"]["is_poor"])
+    return bool(job.coverage and job.coverage.is_poor)

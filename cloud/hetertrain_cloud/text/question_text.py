@@ -1,16 +1,19 @@
-"""A question in words, for the command line, the plot and the console. All take the API's JSON."""
+"""A question in words, for the command line, the plot and the console."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from decimal import Decimal
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hetertrain.privacy.plan import BATCH_MIN
 from hetertrain.text import delta_text
 
-Json = Mapping[str, Any]
+if TYPE_CHECKING:
+    from hetertrain.privacy.estimates import ColumnFigures, ExpectedError, Figure
+    from hetertrain_cloud.schemas.questions import QuestionListed, QuestionPreview
+
+
 FIGURES = {"vehicles": "vehicles", "rows": "rows", "mean": "mean", "std": "standard deviation"}
 UNFINISHED = ("planning", "open", "closing")
 SWAMPED = "noise exceeds signal"
@@ -26,20 +29,25 @@ def rounded(value: float, error: float) -> str:
     return f"{round(value, decimals) + 0.0:,.{max(0, decimals)}f}"
 
 
-def figure(column: Json, name: str) -> tuple[str, str]:
+def figures(column: ColumnFigures) -> dict[str, Figure]:
+    """Return a column's figures by their keys in ``FIGURES``."""
+    return dict(zip(FIGURES, (column.vehicles, column.rows, column.mean, column.std), strict=True))
+
+
+def figure(column: ColumnFigures, name: str) -> tuple[str, str]:
     """Write one of ``FIGURES``, and its interval."""
-    found = column[name]
-    error = (found["high"] - found["low"]) / 2
+    found = figures(column)[name]
+    error = (found.high - found.low) / 2
     if name in ("vehicles", "rows"):
         error = max(error, 10)  # Whole numbers.
-    value = "unknown" if found["value"] is None else rounded(found["value"], error)
-    return value, f"{rounded(found['low'], error)} to {rounded(found['high'], error)}"
+    value = "unknown" if found.value is None else rounded(found.value, error)
+    return value, f"{rounded(found.low, error)} to {rounded(found.high, error)}"
 
 
-def share(found: Json) -> tuple[str, str]:
+def share(found: Figure) -> tuple[str, str]:
     """Write a bin's share, and its interval."""
-    value = "unknown" if found["value"] is None else f"{100 * found['value']:.1f} %"
-    return value, f"{100 * found['low']:.1f} to {100 * found['high']:.1f}"
+    value = "unknown" if found.value is None else f"{100 * found.value:.1f} %"
+    return value, f"{100 * found.low:.1f} to {100 * found.high:.1f}"
 
 
 def span(start: float, end: float) -> str:
@@ -56,71 +64,72 @@ def edge(value: float, width: float) -> str:
     return text.rstrip("0").removesuffix(".") if "." in text else text
 
 
-def warnings(question: Json, column: Json) -> list[str]:
+def warnings(question: QuestionPreview, column: ColumnFigures) -> list[str]:
     """Say what the reader of a column's figures must not overlook."""
-    if column["mean"]["value"] is None:
+    if column.mean.value is None:
         return [
             "The noise hides whether any vehicle has numbers in this column. Check the names of "
             "file and column, or ask more vehicles."
         ]
     found = []
-    swamped = [words for name, words in FIGURES.items() if column[name]["is_swamped"]]
-    swamped += ["histogram"] if column["histogram"][0]["share"]["is_swamped"] else []
+    swamped = [FIGURES[name] for name, each in figures(column).items() if each.is_swamped]
+    swamped += ["histogram"] if column.histogram[0].share.is_swamped else []
     if swamped:
         found.append(f"Noise swamps these, so do not rely on them: {', '.join(swamped)}.")
-    if column["rows"]["value"] > 0.8 * question["rows_cap"] * column["vehicles"]["value"]:
+    if (column.rows.value or 0) > 0.8 * question.rows_cap * (column.vehicles.value or 0):
         found.append("Most vehicles seem to reach the cap on rows, so the fleet has more rows.")
     return found
 
 
-def caveats(question: Json) -> str:
+def caveats(question: QuestionPreview) -> str:
     """Say what the figures of a result mean."""
     return (
         "Vehicles weigh equally, whatever their number of rows. Values are clamped to the bounds. "
-        f"A vehicle counts as {question['rows_cap']:,} rows at most. The 95 % intervals cover the "
+        f"A vehicle counts as {question.rows_cap:,} rows at most. The 95 % intervals cover the "
         f"privacy noise, not the vehicles that did not answer. {few_vehicles(question)}"
     ).rstrip()
 
 
-def few_vehicles(question: Json) -> str:
+def few_vehicles(question: QuestionPreview) -> str:
     """Say what a small batch gives away; empty: it is not small."""
-    if question["vehicles_min"] >= BATCH_MIN:
+    if question.vehicles_min >= BATCH_MIN:
         return ""
     return (
-        f"With as few as {question['vehicles_min']} answers, only the noise hides a vehicle's "
+        f"With as few as {question.vehicles_min} answers, only the noise hides a vehicle's "
         "data, and at a large ε it hides little."
     )
 
 
-def cost(question: Json) -> str:
+def cost(question: QuestionPreview) -> str:
     """Say what a question costs, and who is trusted."""
-    spent = f"ε = {question['epsilon']:.4g} (δ = {delta_text(question['delta'])}) for each vehicle"
-    if not question["epsilon"]:
+    spent = f"ε = {question.epsilon:.4g} (δ = {delta_text(question.delta)}) for each vehicle"
+    if not question.epsilon:
         spent = "masks without noise"
-    return f"{spent}; key holder: {question['key_holder']}"
+    return f"{spent}; key holder: {question.key_holder}"
 
 
-def audience(question: Json) -> str:
+def audience(question: QuestionPreview) -> str:
     """Say whom a question is for."""
-    text = f"{question['eligible']:,} vehicles"
-    if question["sampled"] < question["eligible"]:
-        text = f"a random {question['sampled']:,} of {text}"
-    labels = ", ".join(f"{key}={value}" for key, value in question["labels"].items())
+    text = f"{question.eligible:,} vehicles"
+    if question.sampled < question.eligible:
+        text = f"a random {question.sampled:,} of {text}"
+    labels = ", ".join(f"{key}={value}" for key, value in question.labels.items())
     return f"{text} with {labels}" if labels else text
 
 
-def progress(question: Json) -> str:
+def progress(question: QuestionListed) -> str:
     """Say how many have replied."""
-    refused = f", {question['refused']:,} refused" if question["refused"] else ""
-    return f"{question['answered']:,} of {question['sampled']:,} vehicles answered{refused}"
+    refused = f", {question.refused:,} refused" if question.refused else ""
+    return f"{question.answered:,} of {question.sampled:,} vehicles answered{refused}"
 
 
-def expected(column: Json) -> dict[str, str]:
+def expected(column: ExpectedError) -> dict[str, str]:
     """Write the errors to expect in a column, by figure."""
-    texts = {name: f"± {rounded(column[name], column[name])}" for name in FIGURES}
-    texts["share"] = f"± {100 * column['share']:.1f} points"
+    errors = zip(FIGURES, (column.vehicles, column.rows, column.mean, column.std), strict=True)
+    texts = {name: f"± {rounded(error, error)}" for name, error in errors}
+    texts["share"] = f"± {100 * column.share:.1f} points"
     titles = FIGURES | {"share": "each bin"}
-    return {titles[n]: SWAMPED if n in column["swamped"] else text for n, text in texts.items()}
+    return {titles[n]: SWAMPED if n in column.swamped else text for n, text in texts.items()}
 
 
 def read_column(text: str) -> dict[str, Any]:

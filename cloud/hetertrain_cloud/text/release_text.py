@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
-from hetertrain.ota.canary import WEATHER
 from hetertrain.text import many
 from hetertrain_cloud.text.figure_text import number
 
-Row = Mapping[str, Any]
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.jobs import JobShown
+    from hetertrain_cloud.schemas.releases import (
+        ReleaseShown,
+        ReleaseStory,
+        StageEnded,
+        VehicleShown,
+    )
+    from hetertrain_cloud.schemas.shadows import DifferenceShown, ShadowStatus
+
+
 NO_PAIRS = (
     "no vehicle has compared it yet: each needs an agent of 0.6 or later, an active release, and "
     "an application that runs the shadow and reports the rule's metric, as hetertrain.runner does"
@@ -18,70 +27,65 @@ HARMED_SHARE = 0.05
 """A release that is clearly worse on this share of the vehicles needs a look. Chance alone puts a
 few vehicles of a large fleet there, and only a part of a harmed tenth has a clear result."""
 PERIODS = {"shadow": "As a shadow", "canary": "As a canary"}
-_SIDES = {
-    "min": {"better": "num_lower", "worse": "num_higher"},
-    "max": {"better": "num_higher", "worse": "num_lower"},
-    None: {"lower": "num_lower", "higher": "num_higher"},
-}
 
 
-def num_passed(counts: Row) -> int:
+def num_passed(counts: ReleaseShown | StageEnded) -> int:
     """Return how many vehicles of a release or a stage have checked it, and found it good."""
-    return int(counts["good"] - counts.get("unchecked", 0))
+    return counts.good - counts.unchecked
 
 
-def verdicts(counts: Row) -> str:
+def verdicts(counts: ReleaseShown | StageEnded) -> str:
     """Count the verdicts of a release or a stage."""
-    unchecked = f", {num:,} unchecked" if (num := counts.get("unchecked")) else ""
-    return f"{num_passed(counts):,} passed, {counts['worse']:,} failed{unchecked}"
+    unchecked = f", {num:,} unchecked" if (num := counts.unchecked) else ""
+    return f"{num_passed(counts):,} passed, {counts.worse:,} failed{unchecked}"
 
 
-def stage(release: Row) -> str:
+def stage(release: ReleaseShown) -> str:
     """Write a release's current stage and all of its shares, as in ``1 of 2 (30%, 100%)``."""
-    shares = [f"{100 * share:g}%" for share in release["shares"]]
-    return f"{release['stage'] + 1} of {len(shares)} ({', '.join(shares)})"
+    shares = [f"{100 * share:g}%" for share in release.shares]
+    return f"{release.stage + 1} of {len(shares)} ({', '.join(shares)})"
 
 
-def verdict(vehicle: Row) -> str:
+def verdict(vehicle: VehicleShown) -> str:
     """Write one vehicle's verdict; empty if it has none yet."""
-    if vehicle["is_good"] and vehicle.get("is_unchecked"):
+    if vehicle.is_good and vehicle.is_unchecked:
         return "unchecked"
-    return {True: "passed", False: "failed"}.get(vehicle["is_good"], "")
+    return "" if vehicle.is_good is None else "passed" if vehicle.is_good else "failed"
 
 
-def rule(release: Row) -> str:
+def rule(release: ReleaseStory) -> str:
     """Write a release's rule, and what a stage needs to end; empty if it has no rule."""
-    if not release["watch"]:
+    if not release.watch:
         return ""
-    least = f"reports: {release['reports_min']}; vehicles: half of a stage, at least "
-    text = f"{release['watch']} (minimum {least}{release['vehicles_min']})"
-    if release.get("canary"):
+    least = f"reports: {release.reports_min}; vehicles: half of a stage, at least "
+    text = f"{release.watch} (minimum {least}{release.vehicles_min})"
+    if release.canary:
         text += "; the fleet's comparison decides, so a vehicle can pass despite a small miss"
     return text
 
 
-def vehicle_ratio(vehicle: Row) -> str:
+def vehicle_ratio(vehicle: VehicleShown) -> str:
     """Write one vehicle's comparison, as ``0.900, better``; empty if it has none."""
-    if not (own := vehicle.get("comparison")):  # A cloud of 0.6.0 has only the change.
-        return "" if vehicle.get("change") is None else f"{1 + vehicle['change']:.3f}"
+    if not (own := vehicle.comparison):  # A cloud of 0.6.0 has only the change.
+        return "" if vehicle.change is None else f"{1 + vehicle.change:.3f}"
     parts = (
-        "" if own["ratio"] is None else f"{own['ratio']:.3f}",
-        own["verdict"] != "undecided" and own["verdict"],
-        own["is_unpaired"] and "different drives",
+        "" if own.ratio is None else f"{own.ratio:.3f}",
+        own.verdict != "undecided" and own.verdict,
+        own.is_unpaired and "different drives",
     )
-    return ", ".join(filter(None, parts))
+    return ", ".join(part for part in parts if part)
 
 
-def interval(found: Row) -> str:
+def interval(found: DifferenceShown) -> str:
     """Write the confidence interval of a ratio."""
-    return "95 % interval {:.3f} to {:.3f}".format(*found["interval"])
+    return "95 % interval {:.3f} to {:.3f}".format(*found.interval or ())
 
 
-def change(found: Row) -> str:
+def change(found: DifferenceShown) -> str:
     """Write a ratio with its interval, or 0.6.0's ``-4.2% ± 1.1%``; empty if it is unknown."""
-    if found.get("ratio") is not None:
-        return f"{found['ratio']:.3f} ({interval(found)})"
-    return "" if found["change"] is None else f"{found['change']:+.1%} ± {found['margin']:.1%}"
+    if found.ratio is not None:
+        return f"{found.ratio:.3f} ({interval(found)})"
+    return "" if found.change is None else f"{found.change:+.1%} ± {found.margin:.1%}"
 
 
 def duration(seconds: float) -> str:
@@ -91,68 +95,68 @@ def duration(seconds: float) -> str:
     return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:,.0f} h"
 
 
-def comparison(status: Row, group: Row | None = None) -> list[str]:
+def comparison(status: ShadowStatus, group: DifferenceShown | None = None) -> list[str]:
     """Describe a shadow's or a canary's comparison, in the fleet or in one group, as lines."""
-    found, metric = group or status, status["metric"] or "error"
-    if found["change"] is None:
+    found, metric = group or status, status.metric or "error"
+    if found.change is None:
         return [meaning(status, found) or NO_PAIRS]
-    if found.get("is_pooled"):
-        other = "the limit " * found["has_limit"] + number(found["active"])
-        metric = f"pooled {metric} {number(found['value'])} against {other},"
-    figure = f"{metric}{' ratio' * (found.get('ratio') is not None)} {change(found)}"
-    basis = sides(status, found) or many(found["vehicles"], "vehicle")
+    if found.is_pooled:
+        other = "the limit " * found.has_limit + number(found.active)
+        metric = f"pooled {metric} {number(found.value)} against {other},"
+    figure = f"{metric}{' ratio' * (found.ratio is not None)} {change(found)}"
+    basis = sides(status, found) or many(found.vehicles, "vehicle")
     return [
         f"{figure}: {meaning(status, found)}",
-        f"{basis}, {duration(found['seconds'])} in all",
+        f"{basis}, {duration(found.seconds)} in all",
         *(_ratio_notes(group) if group else notes(status)),
     ]
 
 
-def side_counts(status: Row, found: Row) -> dict[str, int]:
+def side_counts(status: ShadowStatus, found: DifferenceShown) -> dict[str, int]:
     """Count the vehicles on which a release is clearly better and worse (or lower and higher).
 
     It is empty unless vehicles have compared two models on the same inputs.
     """
-    if (
-        found.get("ratio") is None
-        or found["has_limit"]
-        or found["num_unpaired"] == found["vehicles"]
-    ):
+    if found.ratio is None or found.has_limit or found.num_unpaired == found.vehicles:
         return {}
-    return {word: found[key] for word, key in _SIDES[status["direction"]].items()}
+    return {
+        "min": {"better": found.num_lower, "worse": found.num_higher},
+        "max": {"better": found.num_higher, "worse": found.num_lower},
+        None: {"lower": found.num_lower, "higher": found.num_higher},
+    }[status.direction]
 
 
-def sides(status: Row, found: Row) -> str:
+def sides(status: ShadowStatus, found: DifferenceShown) -> str:
     """Write ``side_counts``, as ``clearly better on 3 of 3 vehicles and worse on 0``."""
     if not (counts := side_counts(status, found)):
         return ""
     first, second = (f"{word} on {num:,}" for word, num in counts.items())
-    return f"clearly {first} of {many(found['vehicles'], 'vehicle')} and {second}"
+    return f"clearly {first} of {many(found.vehicles, 'vehicle')} and {second}"
 
 
-def harms_many(status: Row, found: Row) -> bool:
+def harms_many(status: ShadowStatus, found: DifferenceShown) -> bool:
     """Tell whether a release fails or is clearly worse on at least ``HARMED_SHARE``."""
-    num = side_counts(status, found).get("worse", 0) + found["failing"]
-    return bool(num and num >= HARMED_SHARE * (found["vehicles"] + found["failing"]))
+    num = side_counts(status, found).get("worse", 0) + found.failing
+    return bool(num and num >= HARMED_SHARE * (found.vehicles + found.failing))
 
 
-def is_convincing(status: Row) -> bool:
+def is_convincing(status: ShadowStatus) -> bool:
     """Tell whether a comparison speaks for a release without reservation."""
-    return status["verdict"] == "better" and not harms_many(status, status)
+    return status.verdict == "better" and not harms_many(status, status)
 
 
-def meaning(status: Row, found: Row) -> str:
+def meaning(status: ShadowStatus, found: DifferenceShown) -> str:
     """Say what a comparison shows; empty if no vehicle has compared."""
-    word, text = found["verdict"], ""
+    word, text = found.verdict, ""
     if word == "undecided":
-        text = _why_undecided(found.get("lacks"), is_open=status.get("is_open", False))
+        text = _why_undecided(found.lacks, is_open=status.is_open)
     elif word == "better" and (harmed := side_counts(status, found).get("worse")):
         text = f"it is better overall, but worse on {many(harmed, 'vehicle')}"
     elif word not in ("waiting", "failing"):
-        verb = "seems" if found.get("num_unpaired") else "is"
-        text = f"it {verb} {word}" + " than the limit" * found.get("has_limit", False)
-    num = found["failing"]
-    failing = num and f"it crashes or gives no finite result in {many(num, 'vehicle')}"
+        verb = "seems" if found.num_unpaired else "is"
+        text = f"it {verb} {word}" + " than the limit" * found.has_limit
+    num = found.failing
+    failing = f"it crashes or gives no finite result in {many(num, 'vehicle')}" if num else ""
     return "; ".join(filter(None, (text, failing)))
 
 
@@ -165,34 +169,36 @@ def _why_undecided(lacks: str | None, *, is_open: bool) -> str:
     return text + " from this much driving" * (lacks == "time")
 
 
-def notes(status: Row) -> Iterator[str]:
+def notes(status: ShadowStatus) -> Iterator[str]:
     """Yield what the fleet's ratio does not show, beginning with the harmed vehicles."""
-    if harmed := status.get("harmed"):
-        ratios = ("false alarms" if e["ratio"] is None else f"{e['ratio']:.3f}" for e in harmed)
-        named = ", ".join(f"{e['name']} ({r})" for e, r in zip(harmed, ratios, strict=True))
+    if harmed := status.harmed:
+        ratios = ("false alarms" if e.ratio is None else f"{e.ratio:.3f}" for e in harmed)
+        named = ", ".join(f"{e.name} ({r})" for e, r in zip(harmed, ratios, strict=True))
         more = side_counts(status, status).get("worse", 0) - len(harmed)
         yield f"worse on {named}" + f" and {more:,} more" * (more > 0)
     yield from _ratio_notes(status)
-    if num := status.get("num_unpaired"):
+    if num := status.num_unpaired:
+        from hetertrain.ota.canary import WEATHER  # Too slow to import for every command.
+
         yield f"on {many(num, 'vehicle')}, {WEATHER}; hetertrain.runner compares the same inputs"
-    if num := status.get("num_excused"):
+    if num := status.num_excused:
         yield (
             f"{many(num, 'older agent')} rolled it back for a miss that different drives can "
             "explain, which does not count as a failure of the stage"
         )
 
 
-def _ratio_notes(found: Row) -> Iterator[str]:
-    if num := found.get("num_outliers"):
-        overall = found["ratio_with_outliers"]
+def _ratio_notes(found: DifferenceShown) -> Iterator[str]:
+    if num := found.num_outliers:
+        overall = found.ratio_with_outliers
         yield f"the ratio leaves out {many(num, 'outlier')}, and is {overall:.3f} with all vehicles"
-    if found.get("is_pooled") and not (found["value"] or found["active"]):
+    if found.is_pooled and not (found.value or found.active):
         yield "neither model has a hit, so this is the ratio of the old model's mistakes to its own"
 
 
-def deletion_warning(job: Row) -> str:
+def deletion_warning(job: JobShown) -> str:
     """Say what deleting a job means for its releases in use; empty if it has none."""
-    if not (names := job.get("releases_in_use")):
+    if not (names := job.releases_in_use):
         return ""
     return (
         f"vehicles run {', '.join(names)} of this job, and will keep doing so. The job's history "

@@ -2,34 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.jobs import JobShown, PartShown
 
 
-def split_rows(job: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return a job's ``split``, each part with a ``note`` on why its share differs, if it does."""
-    parts = job.get("split", ())
-    has_ranks = len({part["priority"] for part in parts}) > 1
+def split_rows(job: JobShown) -> list[tuple[PartShown, str]]:
+    """Return a job's ``split``, each part with a note on why its share differs, if it does."""
+    parts = job.split
+    has_ranks = len({part.priority for part in parts}) > 1
     rows = []
     for part in parts:
-        notes = [f"priority {part['priority']}"] if has_ranks else []
-        if part["yields"]:
-            notes.append(f"yields because it is {part['yields']}")
-        if part["planned"]:
-            notes.append(f"its privacy plan needs {part['planned']:,}")
-        rows.append({**part, "note": ", ".join(notes)})
+        notes = [f"priority {part.priority}"] if has_ranks else []
+        if part.yields:
+            notes.append(f"yields because it is {part.yields}")
+        if part.planned:
+            notes.append(f"its privacy plan needs {part.planned:,}")
+        rows.append((part, ", ".join(notes)))
     return rows
 
 
-def split_lines(job: Mapping[str, Any]) -> list[str]:
+def split_lines(job: JobShown) -> list[str]:
     """Return one line for each job that competes for this job's vehicles, including itself."""
     return [
-        f"{row['job']}: {row['vehicles']:,} vehicle{'s' * (row['vehicles'] != 1)}"
-        + (f" ({row['note']})" if row["note"] else "")
-        for row in split_rows(job)
+        f"{part.job}: {part.vehicles:,} vehicle{'s' * (part.vehicles != 1)}"
+        + (f" ({note})" if note else "")
+        for part, note in split_rows(job)
     ]
 
 
-def num_assigned(job: Mapping[str, Any]) -> int | None:
+def num_assigned(job: JobShown) -> int | None:
     """Return how many vehicles a job has; None: no other job competes for them."""
-    return next((p["vehicles"] for p in job.get("split", ()) if p["job"] == job["name"]), None)
+    return next((p.vehicles for p in job.split if p.job == job.name), None)

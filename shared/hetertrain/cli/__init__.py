@@ -15,6 +15,7 @@ import stat
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
+from functools import cache
 
 from hetertrain import config
 from hetertrain.cli.command import PARAMETERS, Command, KeyValues
@@ -24,6 +25,7 @@ from hetertrain.cli.parser import build_parser
 from hetertrain.cli.parts import all_commands, installed_commands
 from hetertrain.cli.portable import check_system
 from hetertrain.errors import HetertrainError
+from hetertrain.startup import large_imports
 from hetertrain.text import printable
 
 __all__ = ["PARAMETERS", "Command", "KeyValues", "enrol_command", "installed_commands", "main"]
@@ -113,7 +115,17 @@ def _commands_for(words: list[str]) -> dict[str, Command]:
     agent does not load, and keep, what is the cloud's.
     """
     own = installed_commands(words[0]) if words else {}
-    return own if words and words[0] in own else installed_commands()
+    if words and words[0] in own:
+        return own
+    _import_parts()
+    return installed_commands()
+
+
+@cache
+def _import_parts() -> None:
+    """Import all parts. It runs once, because ``large_imports`` keeps whatever exists for good."""
+    with large_imports():
+        installed_commands()
 
 
 def _is_runnable(words: list[str], commands: Mapping[str, Command]) -> bool:

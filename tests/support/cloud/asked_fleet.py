@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from hetertrain.core.frames import pack, unpack, unpack_as
-from hetertrain.errors import ControlError
 from hetertrain.identity.security import Signer, Verifier, load_or_make_key
 from hetertrain.key_holder.holder import describe_ledger
 from hetertrain.privacy.plan import read_plan
@@ -124,22 +123,3 @@ class Fleet:
 def is_near(figure, truth):
     """The noise takes no seed: allow three times the 95 % interval."""
     return abs(figure["value"] - truth) <= 3 * (figure["high"] - figure["low"])
-
-
-class Client:
-    """The commands' client, on the API in this process."""
-
-    def __init__(self, http):
-        self._http = http
-
-    def get(self, path, **query):
-        given = {name: value for name, value in query.items() if value is not None}
-        return self._read(self._http.get(f"/api/v1{path}", params=given))
-
-    def post(self, path, body=None):
-        return self._read(self._http.post(f"/api/v1{path}", json=body))
-
-    def _read(self, response):
-        if response.is_error:
-            raise ControlError(response.json()["code"], response.json()["detail"])
-        return response.json()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import argparse
 
-from hetertrain.identity.control import ControlClient
 from hetertrain_cloud.operator.commands import COMMANDS
+from tests.support.cloud.clients import api_client
 
 
 class Operator:
@@ -15,9 +15,7 @@ class Operator:
         self.api, self.requests, self._capsys = bench.client(), [], capsys
         self.api.follow_redirects = False
         self.api.event_hooks["request"].append(self.requests.append)
-        with ControlClient("https://testserver") as self.client:
-            pass
-        self.client._http = self.api
+        self.client = api_client(self.api)
 
     def run(self, name, *arguments):
         """Run a command, and return what it wrote to stdout and stderr."""

@@ -8,6 +8,7 @@ import pytest
 
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.operator.commands import COMMANDS
+from tests.support.cloud.clients import stub_client
 
 
 @pytest.fixture
@@ -17,7 +18,7 @@ def printed(monkeypatch, capsys):
     def run(name, arguments, answer, stream="out"):
         answer = {"items": answer, "next_cursor": None} if isinstance(answer, list) else answer
         cloud = SimpleNamespace(get=lambda *_, **__: answer)
-        monkeypatch.setattr(calls, "connect", lambda _: nullcontext(cloud))
+        monkeypatch.setattr(calls, "connect", lambda _: nullcontext(stub_client(cloud)))
         command, parser = next(c for c in COMMANDS if c.name == name), argparse.ArgumentParser()
         command.add_arguments(parser)
         command.run(parser.parse_args(arguments.split()))

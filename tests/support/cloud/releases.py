@@ -15,13 +15,13 @@ from fastapi.testclient import TestClient
 
 from hetertrain.cli import main
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.identity.control import ControlClient
 from hetertrain.ota.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
 from hetertrain_cloud.control.upkeep import release_files
 from hetertrain_cloud.operator import calls, publishing
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path, write_model
 from tests.support.builders import note_metrics, note_version
+from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import JOB, TASK, Bench, enrol
 from tests.support.nodes.publishers import ANNA, LIST
 
@@ -68,8 +68,7 @@ def run(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys):
     """Run an operator's command as the publisher anna; it returns the exit code and all output."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     publishing.Keys.here().add("anna")
-    api = ControlClient("https://testserver")
-    monkeypatch.setattr(api, "_http", bench.client())
+    api = api_client(bench.client())
     monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api))
     monkeypatch.setattr(publishing.time, "sleep", lambda _: release_files.export_next(bench.plane))
 

@@ -10,6 +10,8 @@ import numpy as np
 from safetensors.numpy import save_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from tests.support.cloud.clients import stub_client
+
 AT = "2026-01-01T00:00:00Z"
 
 
@@ -20,6 +22,10 @@ class Api:
     errors: list[BaseException | None] = field(default_factory=list)
     """What the next requests for metrics raise."""
     has_paging: bool = True
+
+    @property
+    def client(self):
+        return stub_client(self)
 
     def get(self, path: str, limit: int = 0, after: int | None = None) -> Any:
         if "/versions/" in path:

@@ -10,12 +10,15 @@ import numpy as np
 import pytest
 
 from hetertrain.arrays import save_initial
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import estimate, rounded
 from hetertrain_cloud.forecast.schedule import Schedule
 from hetertrain_cloud.operator.job_requests import create_job
 from hetertrain_cloud.operator.traffic import traffic_lines
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.schemas.jobs import JobShown
+from tests.support.cloud.clients import stub_client
 
 RESNET = 11_200_000
 
@@ -107,7 +110,7 @@ def test_job_create_prints_the_estimate_for_the_enrolled_fleet(tmp_path, capsys)
     cloud = SimpleNamespace(upload=str, post=lambda _, body: body | {"nodes_eligible": 5})
     given = dict.fromkeys(("file", "priority", "task", "start")) | {"name": "a", "parameters": {}}
 
-    create_job(cloud, argparse.Namespace(**given, initial_model=tmp_path / "model"))
+    create_job(stub_client(cloud), argparse.Namespace(**given, initial_model=tmp_path / "model"))
 
     assert estimate(Workload(vehicles=5, size=65_000)).traffic_text in capsys.readouterr().err
 
@@ -123,12 +126,16 @@ def test_job_create_prints_the_estimate_for_the_enrolled_fleet(tmp_path, capsys)
     ],
 )
 def test_job_create_says_why_it_has_no_estimate(specification, vehicles, size, reason):
-    (line,) = traffic_lines({"specification": specification, "nodes_eligible": vehicles}, size)
+    (line,) = traffic_lines(
+        parse(JobShown, {"specification": specification, "nodes_eligible": vehicles}), size
+    )
     assert reason in line
 
 
 def test_a_job_that_ends_at_a_version_gets_no_month():
-    month, hour = traffic_lines({"specification": {"max_versions": 20}, "nodes_eligible": 2}, 10)
+    month, hour = traffic_lines(
+        parse(JobShown, {"specification": {"max_versions": 20}, "nodes_eligible": 2}), 10
+    )
     assert ("ends at version 20" in month, "MB an hour" in hour) == (True, True)
 
 
@@ -138,5 +145,7 @@ def test_projected_figures_have_two_digits():
 
 
 def test_the_first_month_counts_the_package():
-    month, _ = traffic_lines({"specification": {}, "nodes_eligible": 2}, 10, 900_000_000)
+    month, _ = traffic_lines(
+        parse(JobShown, {"specification": {}, "nodes_eligible": 2}), 10, 900_000_000
+    )
     assert "about 900 MB in the first month" in month

@@ -4,6 +4,7 @@ import pytest
 from pydantic import ValidationError
 
 from hetertrain.identity.security import utc_now
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.operations.jobs import delete
@@ -11,6 +12,7 @@ from hetertrain_cloud.operator.job_requests import _effects
 from hetertrain_cloud.option_kinds import Applies, declarations, names_of
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.schemas.job_specification import JobSpecification
+from hetertrain_cloud.schemas.jobs import JobShown
 from tests.support.cloud.supervised import TASK, Supervised
 
 
@@ -75,7 +77,7 @@ def test_an_option_of_the_other_kind_of_job_is_refused(options, text):
 def test_job_change_says_when_each_change_takes_effect(wanted, text):
     after = {"priority": 1, "policy": "fedavg", "seed": 0}
     job = {"specification": after, "wanted": wanted, "state": wanted}
-    live, restart = _effects({"priority": 0, "policy": "sap", "seed": 0}, job)
+    live, restart = _effects({"priority": 0, "policy": "sap", "seed": 0}, parse(JobShown, job))
     assert live == "priority: A change takes effect within seconds."
     assert restart.startswith("policy: ")
     assert text in restart

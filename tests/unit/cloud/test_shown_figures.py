@@ -23,7 +23,7 @@ def summary_of(counts, *, is_held_out=True):
 
 def text_of(summary):
     record = Record(version=1, source="nodes", digest="0" * 32, summary=summary)
-    return figure_text.figures(summary.metrics, evaluation_shown(record).model_dump())
+    return figure_text.figures(summary.metrics, evaluation_shown(record))
 
 
 def test_the_mean_count_of_examples_is_not_shown_beside_their_sum():

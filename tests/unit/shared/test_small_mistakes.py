@@ -12,11 +12,14 @@ from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain.transport.link_error import link_error
 from hetertrain_cloud.console.words import rate, size
 from hetertrain_cloud.operator.job_requests import create_job
+from tests.support.cloud.clients import stub_client
 
 
 def create(client, **given):
     unset = dict.fromkeys(("file", "priority", "task", "initial_model", "start"))
-    create_job(client, argparse.Namespace(**unset | {"name": "a", "parameters": {}} | given))
+    create_job(
+        stub_client(client), argparse.Namespace(**unset | {"name": "a", "parameters": {}} | given)
+    )
 
 
 def test_a_certificate_that_is_not_yet_valid_gets_advice_about_the_clock():

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from functools import partial
+from operator import itemgetter
 from typing import Any
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import (
     Copy,
@@ -19,10 +20,10 @@ from hetertrain_cloud.console.elements import (
     tag,
 )
 from hetertrain_cloud.console.forms import Dialog
-from hetertrain_cloud.console.list_screen import Action, Column, Filter, List, Table
+from hetertrain_cloud.console.list_screen import Action, Column, Columns, Filter, List, Table
 from hetertrain_cloud.console.view import Screen, View, link_cell
+from hetertrain_cloud.schemas.system import Entry, Verification
 
-Entry = Mapping[str, Any]
 SECONDS = 5.0
 KINDS = ("node", "claim", "job", "release", "question", "user", "token")
 FILTERS = (
@@ -36,22 +37,22 @@ FILTERS = (
 
 def changed_thing(entry: Entry) -> dict[str, str]:
     """Return a cell with the way to what was changed, if it has a page."""
-    name, kind = entry["object"], entry["kind"]
+    name, kind = entry.object, entry.kind
     has_page = kind in ("node", "job", "release", "question")
     return link_cell(f"{kind}s", name) if has_page else {"text": name}
 
 
-COLUMNS = (
-    Column("Change", lambda entry: words.plain(entry["action"])),
+COLUMNS: Columns[Entry] = (
+    Column("Change", lambda entry: words.plain(entry.action)),
     Column("Of", changed_thing, "link"),
-    Column("By", "actor"),
-    Column("When", "at", "date"),
-    Column("Entry", "number", "number", phone=False),
+    Column("By", lambda each: each.actor),
+    Column("When", lambda each: each.at, "date"),
+    Column("Entry", lambda each: each.number, "number", phone=False),
 )
-CHANGES = (
-    Column("Field", "name"),
-    Column("Before", "before", "code"),
-    Column("After", "after", "code"),
+CHANGES: Columns[Mapping[str, object]] = (
+    Column("Field", itemgetter("name")),
+    Column("Before", itemgetter("before"), "code"),
+    Column("After", itemgetter("after"), "code"),
 )
 
 
@@ -77,16 +78,16 @@ def _fields(value: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, str
             yield f"{path}{name}", each if isinstance(each, str) else json.dumps(each)
 
 
-def show_verification(found: Mapping[str, Any]) -> None:
+def show_verification(found: Verification) -> None:
     """Show whether the record is complete."""
-    entries = words.many(found["entries"], "entry", "entries")
-    if found["broken_at"] is None:
+    entries = words.many(found.entries, "entry", "entries")
+    if found.broken_at is None:
         text = "Keep this digest elsewhere, to detect a replacement of the whole trail."
         with callout(f"The audit trail is intact: {entries}.", text, "good"):
-            Copy("Digest of the newest entry", found["head"])
+            Copy("Digest of the newest entry", found.head)
     else:
         callout(
-            f"Entry {found['broken_at']:,} was altered or removed.",
+            f"Entry {found.broken_at:,} was altered or removed.",
             f"The {entries} before it are unchanged. Somebody has written to the database without "
             "the control plane: compare it with a backup.",
             "bad",
@@ -95,19 +96,19 @@ def show_verification(found: Mapping[str, Any]) -> None:
 
 def show_entry(view: View, entry: Entry) -> None:
     """Show what an entry changed."""
-    changes, num_same = difference(entry["before"], entry["after"])
-    title = f"{words.plain(entry['action']).capitalize()}: {entry['object']}"
+    changes, num_same = difference(entry.before, entry.after)
+    title = f"{words.plain(entry.action).capitalize()}: {entry.object}"
     with Dialog(view, title, is_wide=True) as dialog:
         facts(
             {
-                "By": entry["actor"],
-                "When": lambda: moment(entry["at"], ago=False),
-                "Entry": f"{entry['number']:,}",
-                "Digest": lambda: tag("code", entry["digest"]),
+                "By": entry.actor,
+                "When": lambda: moment(entry.at, ago=False),
+                "Entry": f"{entry.number:,}",
+                "Digest": lambda: tag("code", entry.digest),
             }
         )
         if changes:
-            Table("Changed fields", CHANGES).show(changes)
+            Table("Changed fields", CHANGES, key=itemgetter("name")).show(changes)
         same = words.many(num_same, "other field")
         tag("p", f"{same} unchanged." if changes else "No field was changed.", "note")
         with tag("div", "", "row row-end"):
@@ -118,7 +119,7 @@ async def build(view: View) -> None:
     """Make the screen."""
 
     async def verify() -> None:
-        if found := await view.attempt(view.api.get("/audit/verification")):
+        if found := await view.attempt(view.api.send(routes.verify_entries())):
             verified.show(found)
 
     with view.head():
@@ -128,10 +129,10 @@ async def build(view: View) -> None:
         entries = List(
             view,
             "Changes, newest first",
-            partial(view.api.get, "/audit"),
+            view.api.reader(routes.list_entries()),
             COLUMNS,
-            [Action("Show", partial(show_entry, view))],
-            key="number",
+            [Action("Show", lambda entry: show_entry(view, entry))],
+            key=lambda each: each.number,
             nothing=("No change yet", "Every change to the fleet appears here."),
             filters=FILTERS,
             is_log=True,

@@ -2,80 +2,79 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.request import Route
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import card
-from hetertrain_cloud.console.list_screen import Action, Column, List
+from hetertrain_cloud.console.list_screen import Action, Column, Columns, List
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import View
+from hetertrain_cloud.schemas.fleet import CellShown, GatewayShown
 
-Cell = Mapping[str, Any]
 TONES = {"serving": "good", "draining": "warning", "lost": "bad"}
 
 
-def status(cell: Cell) -> dict[str, str]:
+def status(cell: CellShown) -> dict[str, str]:
     """Say how a cell is."""
-    down = [each["job"] for each in cell["gateways"] if not each["is_up"]]
+    down = [each.job for each in cell.gateways if not each.is_up]
     notes = (
-        "drained by an operator" if cell["is_to_drain"] else "",
-        "shut down" if cell["state"] == "drained" and not cell["is_up"] else "",
-        f"no gateway for {', '.join(down)}" if down and cell["is_up"] else "",
+        "drained by an operator" if cell.is_to_drain else "",
+        "shut down" if cell.state == "drained" and not cell.is_up else "",
+        f"no gateway for {', '.join(down)}" if down and cell.is_up else "",
     )
-    tone = TONES.get(cell["state"], "quiet")
-    return {"text": cell["state"], "tone": tone, "note": "; ".join(filter(None, notes))}
+    tone = TONES.get(cell.state, "quiet")
+    return {"text": cell.state, "tone": tone, "note": "; ".join(filter(None, notes))}
 
 
-def backlog(cell: Cell) -> str:
+def backlog(cell: CellShown | GatewayShown) -> str:
     """Say what a cell still has to deliver."""
-    num = cell["backlog_updates"]
-    return f"{words.many(num, 'update')}, {words.size(cell['backlog_bytes'])}" if num else "nothing"
+    num, num_bytes = cell.backlog_updates, cell.backlog_bytes or 0
+    return f"{words.many(num, 'update')}, {words.size(num_bytes)}" if num else "nothing"
 
 
-COLUMNS = (
-    Column("Cell", lambda cell: node_cell(cell["name"]), "link"),
+COLUMNS: Columns[CellShown] = (
+    Column("Cell", lambda cell: node_cell(cell.name), "link"),
     Column("Status", status, "pill"),
-    Column("Address", lambda cell: f"{cell['host']}:{cell['port']}", "code", phone=False),
-    Column("Sessions", "sessions", "number"),
+    Column("Address", lambda cell: f"{cell.host}:{cell.port}", "code", phone=False),
+    Column("Sessions", lambda each: each.sessions, "number"),
     Column("Backlog", backlog),
-    Column("Last seen", lambda cell: "now" if cell["is_up"] else cell["seen_at"], "ago"),
+    Column("Last seen", lambda cell: "now" if cell.is_up else cell.seen_at, "ago"),
 )
 
 
-def cell_list(view: View) -> List:
+def cell_list(view: View) -> List[CellShown]:
     """Show the cells."""
 
-    def ask(word: str, text: str, cell: Cell, method: str, *action: str) -> None:
-        request = method, url_path("cells", cell["name"], *action)
-        do = partial(view.order, request, "Request accepted.", cells.refresh)
-        view.confirm(f"{word} {cell['name']}?", text, word, do)
+    def ask(word: str, text: str, cell: CellShown, route: Route[object]) -> None:
+        do = partial(view.order, route(cell.name), "Request accepted.", cells.refresh)
+        view.confirm(f"{word} {cell.name}?", text, word, do)
 
-    def drain(cell: Cell) -> None:
+    def drain(cell: CellShown) -> None:
         text = "Its vehicles move to other cells, and it forwards its backlog to the cloud."
-        ask("Drain", text, cell, "POST", "drain")
+        ask("Drain", text, cell, routes.drain_cell)
 
-    def resume(cell: Cell) -> None:
-        ask("Resume", "Its share of the vehicles returns to it.", cell, "POST", "resume")
+    def resume(cell: CellShown) -> None:
+        ask("Resume", "Its share of the vehicles returns to it.", cell, routes.resume_cell)
 
-    def remove(cell: Cell) -> None:
+    def remove(cell: CellShown) -> None:
         text = "Its gateways are decommissioned. If it is restarted, it enrols again."
-        ask("Remove", text, cell, "DELETE")
+        ask("Remove", text, cell, routes.remove_cell)
 
     actions = [
-        Action("Drain", drain, lambda cell: not cell["is_to_drain"] and cell["state"] != "drained"),
-        Action("Resume", resume, lambda cell: cell["is_to_drain"]),
-        Action("Remove", remove, lambda cell: cell["state"] == "drained", rare=True),
+        Action("Drain", drain, lambda cell: not cell.is_to_drain and cell.state != "drained"),
+        Action("Resume", resume, lambda cell: cell.is_to_drain),
+        Action("Remove", remove, lambda cell: cell.state == "drained", rare=True),
     ]
     with card("Cells of the data centre", "card-flush"):
         cells = List(
             view,
             "Cells",
-            partial(view.api.get, "/cells"),
+            view.api.reader(routes.list_cells()),
             COLUMNS,
             actions if view.may("nodes:write") else [],
+            key=lambda each: each.name,
             nothing=("No cells left", "Vehicles use the cloud's broker."),
         )
     return cells

@@ -5,23 +5,26 @@ expire; and the dialog that adds a node.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
 import segno
 
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.request import Route
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import Copy, Region, button, callout, card, link, switch, tag
 from hetertrain_cloud.console.forms import Dialog, Field
-from hetertrain_cloud.console.list_screen import Action, Column, List
+from hetertrain_cloud.console.list_screen import Action, Column, Columns, List
 from hetertrain_cloud.console.screens.nodes import last_seen, node_cell
 from hetertrain_cloud.console.view import Screen, View, to
+from hetertrain_cloud.schemas.claims import ClaimShown
+from hetertrain_cloud.schemas.nodes import NodeShown
+from hetertrain_cloud.schemas.pages import Page
 
-Claim = Mapping[str, Any]
 SECONDS = 5.0
 JOIN_SECONDS = 2.0
 EXPIRING_DAYS = 7
@@ -32,67 +35,67 @@ MODULE_PIXELS = 4
 USABLE, ALL = "Usable", "All claims"
 
 
-def claim_state(claim: Claim) -> dict[str, str]:
+def claim_state(claim: ClaimShown) -> dict[str, str]:
     """Say whether a claim can still be used, and if not, why."""
-    if claim["revoked_at"] is not None:
+    if claim.revoked_at is not None:
         return {"text": "revoked", "tone": "bad"}
-    if claim["uses"] >= claim["uses_max"]:
+    if claim.uses >= claim.uses_max:
         return {"text": "used up", "tone": "quiet"}
-    if datetime.fromisoformat(claim["expires_at"]) <= datetime.now(UTC):
+    if claim.expires_at <= datetime.now(UTC):
         return {"text": "expired", "tone": "quiet"}
     return {"text": "usable", "tone": "good"}
 
 
-def is_usable(claim: Claim) -> bool:
+def is_usable(claim: ClaimShown) -> bool:
     """Tell whether a node can join with a claim."""
     return claim_state(claim)["text"] == "usable"
 
 
-def claim_for(claim: Claim) -> dict[str, str]:
+def claim_for(claim: ClaimShown) -> dict[str, str]:
     """Say which nodes a claim is for."""
-    node = claim["node"]
-    return (node_cell(node) if node else {"text": ROLES[claim["role"]]}) | {"note": claim["id"]}
+    node = claim.node
+    return (node_cell(node) if node else {"text": ROLES[claim.role]}) | {"note": claim.id}
 
 
-def used(claim: Claim) -> dict[str, Any]:
+def used(claim: ClaimShown) -> dict[str, Any]:
     """Say how many nodes have joined with a claim."""
-    uses, most = claim["uses"], claim["uses_max"]
+    uses, most = claim.uses, claim.uses_max
     return {"share": uses / most, "text": f"{uses:,} of {most:,}"}
 
 
-def is_expired(node: Mapping[str, Any]) -> bool:
+def is_expired(node: NodeShown) -> bool:
     """Tell whether a node's certificate has expired."""
-    return datetime.fromisoformat(node["expires_at"]) <= datetime.now(UTC)
+    return node.expires_at is not None and node.expires_at <= datetime.now(UTC)
 
 
-def renewal_advice(node: Mapping[str, Any]) -> str:
+def renewal_advice(node: NodeShown) -> str:
     """Say what to do about a node whose certificate expires soon."""
     if is_expired(node):
         return "Too late to renew: create a claim for this node, and enrol it again."
-    if node["live"] and node["live"]["is_online"]:
+    if node.live and node.live.is_online:
         return "Online, but not renewed: check that it reaches the control plane by HTTPS."
     return "It renews automatically once it is online again: find out why it is offline."
 
 
-PENDING_COLUMNS = (
-    Column("Node", lambda node: node_cell(node["name"]), "link"),
-    Column("Role", lambda node: "gateway" if node["role"] == "edge" else node["role"]),
-    Column("Labels", lambda node: words.label_texts(node["labels"]), "labels"),
-    Column("Claim", "claim", "code", phone=False),
-    Column("Since", "enrolled_at", "ago"),
+PENDING_COLUMNS: Columns[NodeShown] = (
+    Column("Node", lambda node: node_cell(node.name), "link"),
+    Column("Role", lambda node: "gateway" if node.role == "edge" else node.role),
+    Column("Labels", lambda node: words.label_texts(node.labels), "labels"),
+    Column("Claim", lambda each: each.claim, "code", phone=False),
+    Column("Since", lambda each: each.enrolled_at, "ago"),
 )
-CLAIM_COLUMNS = (
+CLAIM_COLUMNS: Columns[ClaimShown] = (
     Column("For", claim_for, "link"),
     Column("State", claim_state, "pill"),
-    Column("Labels", lambda claim: words.label_texts(claim["labels"]), "labels"),
+    Column("Labels", lambda claim: words.label_texts(claim.labels), "labels"),
     Column("Used", used, "bar"),
-    Column("Approval", lambda claim: "needed" if claim["needs_approval"] else "not needed"),
-    Column("Created by", "created_by", phone=False),
-    Column("Expires", "expires_at", "date"),
+    Column("Approval", lambda claim: "needed" if claim.needs_approval else "not needed"),
+    Column("Created by", lambda each: each.created_by, phone=False),
+    Column("Expires", lambda each: each.expires_at, "date"),
 )
-EXPIRING_COLUMNS = (
-    Column("Node", lambda node: node_cell(node["name"]), "link"),
-    Column("Certificate expires", "expires_at", "date"),
+EXPIRING_COLUMNS: Columns[NodeShown] = (
+    Column("Node", lambda node: node_cell(node.name), "link"),
+    Column("Certificate expires", lambda each: each.expires_at, "date"),
     Column("Last seen", last_seen, "ago"),
     Column("What to do", renewal_advice),
 )
@@ -103,7 +106,7 @@ class Enrolment:
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self._lists: list[List] = []
+        self._lists: list[List[NodeShown] | List[ClaimShown]] = []
         self._asked: dict[str, bool | None] = {"is_usable": True}
 
     async def build(self) -> None:
@@ -130,21 +133,22 @@ class Enrolment:
         ClaimForm(self._view, self._refresh, role, node)
 
     def _show_pending(self) -> None:
-        async def count(page: Mapping[str, Any]) -> None:
-            several.set_visibility(page["total"] > 1 and may)
+        async def count(_: object) -> None:
+            several.set_visibility((pending.total or 0) > 1 and may)
 
         may = self._view.may("nodes:write")
-        actions = [
-            Action("Approve", partial(self._order, "approve", "may take part now")),
+        actions: list[Action[NodeShown]] = [
+            Action("Approve", partial(self._order, routes.approve_node, "may take part now")),
             Action("Refuse", self._refuse),
         ]
         with card("Waiting for approval", "card-flush"):
             pending = List(
                 self._view,
                 "Nodes awaiting approval",
-                partial(self._view.api.get, "/nodes", state="pending"),
+                self._view.api.reader(routes.list_nodes(state="pending")),
                 PENDING_COLUMNS,
                 actions if may else [],
+                key=lambda each: each.name,
                 nothing=("No node is waiting", "A claim can ask for approval of each node."),
                 on_page=count,
             )
@@ -153,8 +157,8 @@ class Enrolment:
         self._lists.append(pending)
 
     def _show_claims(self) -> None:
-        async def read(**query: object) -> Any:
-            return await self._view.api.get("/claims", **self._asked, **query)
+        async def read(**query: object) -> Page[ClaimShown]:
+            return await self._view.api.send(routes.list_claims(**self._asked, **query))
 
         async def choose(which: str) -> None:
             self._asked["is_usable"] = True if which == USABLE else None
@@ -169,14 +173,14 @@ class Enrolment:
                 read,
                 CLAIM_COLUMNS,
                 [Action("Revoke", self._revoke, is_usable, rare=True)] if may else [],
-                key="id",
+                key=lambda each: each.id,
                 nothing=("No claim", "A claim is a token that enrols vehicles or gateways."),
             )
         self._lists.append(claims)
 
     def _show_expiring(self) -> None:
-        def renew(node: Mapping[str, Any]) -> None:
-            self._add(node["role"], node["name"])
+        def renew(node: NodeShown) -> None:
+            self._add(node.role, node.name)
 
         asked = {"state": "active", "expires_within_days": EXPIRING_DAYS}
         may = self._view.may("claims:write")
@@ -184,24 +188,24 @@ class Enrolment:
             expiring = List(
                 self._view,
                 "Nodes whose certificate expires soon",
-                partial(self._view.api.get, "/nodes", **asked),
+                self._view.api.reader(routes.list_nodes(**asked)),
                 EXPIRING_COLUMNS,
                 [Action("New claim", renew, is_expired)] if may else [],
+                key=lambda each: each.name,
                 nothing=("None", "Nodes renew their certificates ten days before they expire."),
             )
         self._lists.append(expiring)
 
-    async def _order(self, action: str, done: str, node: Mapping[str, Any]) -> None:
-        request = "POST", url_path("nodes", node["name"], action)
-        await self._view.order(request, f"{node['name']} {done}.", self._refresh)
+    async def _order(self, route: Route[NodeShown], done: str, node: NodeShown) -> None:
+        await self._view.order(route(node.name), f"{node.name} {done}.", self._refresh)
 
-    def _refuse(self, node: Mapping[str, Any]) -> None:
+    def _refuse(self, node: NodeShown) -> None:
         text = "It gets no certificate, and needs another claim to try again."
-        then = partial(self._order, "revoke", "is refused", node)
-        self._view.confirm(f"Refuse {node['name']}?", text, "Refuse", then)
+        then = partial(self._order, routes.revoke_node, "is refused", node)
+        self._view.confirm(f"Refuse {node.name}?", text, "Refuse", then)
 
-    def _revoke(self, claim: Claim) -> None:
-        request = "DELETE", url_path("claims", claim["id"])
+    def _revoke(self, claim: ClaimShown) -> None:
+        request = routes.revoke_claim(claim.id)
         do = partial(self._view.order, request, "The claim is revoked.", self._refresh)
         text = "No more nodes can join with it. Nodes that joined with it stay."
         self._view.confirm("Revoke this claim?", text, "Revoke", do)
@@ -271,14 +275,14 @@ class ClaimForm:
         body["node"] = str(body["node"]).strip() or None
         for name in ("uses", "hours"):  # What is no number is refused by the API, at its field.
             body[name] = int(body[name]) if str(body[name]).isdigit() else body[name]
-        answer = await forms.send(self._view, fields, ("POST", "/claims"), body)
+        answer = await forms.send(self._view, fields, routes.create_claim(body=body))
         if answer is not None:
             self._dialog.close()
             await self._changed()
-            self._show(answer["claim"], answer["secret"])
+            self._show(answer.claim, answer.secret)
 
-    def _show(self, claim: Claim, secret: str) -> None:
-        role, node = claim["role"], claim["node"] or ""
+    def _show(self, claim: ClaimShown, secret: str) -> None:
+        role, node = claim.role, claim.node or ""
         with Dialog(self._view, f"Add {node or ROLES[role]}", is_wide=True) as dialog:
             text = "Anyone with this claim can join your fleet. It is shown only once."
             callout(text, tone="warning")
@@ -295,7 +299,7 @@ class ClaimForm:
 
             async def look() -> None:
                 try:
-                    now = await self._view.api.get(url_path("claims", claim["id"]))
+                    now = await self._view.api.send(routes.show_claim(claim.id))
                 except ProblemAnswer:
                     return  # It is tried again, and the page itself says what is wrong.
                 joined.show(now)
@@ -305,10 +309,10 @@ class ClaimForm:
                 button("Done", dialog.close, "button-primary")
 
 
-def show_joined(claim: Claim) -> None:
+def show_joined(claim: ClaimShown) -> None:
     """Say whether the nodes that a claim was made for have joined."""
-    node, uses, most = claim["node"], claim["uses"], claim["uses_max"]
-    asks = " and wait for approval" if claim["needs_approval"] else ""
+    node, uses, most = claim.node, claim.uses, claim.uses_max
+    asks = " and wait for approval" if claim.needs_approval else ""
     if not uses:
         callout(f"Waiting for {node or 'the node'} …", tone="busy", picture="hourglass_top")
     elif most == 1:

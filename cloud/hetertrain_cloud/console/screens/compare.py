@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from operator import itemgetter
 
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import (
     COLOURS,
@@ -18,64 +19,71 @@ from hetertrain_cloud.console.charts import (
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import Region, card, empty, icon, link, tag
 from hetertrain_cloud.console.forms import Field, unlisted
-from hetertrain_cloud.console.list_screen import Column, Table
+from hetertrain_cloud.console.list_screen import Column, Columns, Table
 from hetertrain_cloud.console.screens.job import CURVE_POINTS, CURVE_SECONDS, axis_field
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
+from hetertrain_cloud.schemas.evaluations import HeadlineShown
+from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.job_text import has_poor_coverage
 
 JOBS = 200
 JOBS_MAX = len(COLOURS)
 """There is a colour for each."""
-COLUMNS = (
-    Column("Headline", "title"),
-    Column("Job", "job", "link"),
-    Column("Best", "best", "link"),
-    Column("Coverage", "coverage", "link", phone=False),
-    Column("At version", "version", "number", phone=False),
-    Column("After", "after", "seconds"),
-    Column("Data received", "received", "bytes"),
-    Column("Latest", "latest", "link"),
+COLUMNS: Columns[Mapping[str, object]] = (
+    Column("Headline", itemgetter("title")),
+    Column("Job", itemgetter("job"), "link"),
+    Column("Best", itemgetter("best"), "link"),
+    Column("Coverage", itemgetter("coverage"), "link", phone=False),
+    Column("At version", itemgetter("version"), "number", phone=False),
+    Column("After", itemgetter("after"), "seconds"),
+    Column("Data received", itemgetter("received"), "bytes"),
+    Column("Latest", itemgetter("latest"), "link"),
 )
 
 
-def best_rows(jobs: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def best_rows(
+    jobs: Iterable[JobShown], reached: Mapping[str, Measurement]
+) -> list[dict[str, object]]:
     """Return each job's best version; among jobs with one headline, the best first.
 
-    Poorly covered jobs come last. A job's ``reached`` is the measurement of its best version.
+    Poorly covered jobs come last. ``reached`` has the best versions' measurements, by job.
     """
-    ranked = (j for j in jobs if j["headline"] and j["headline"]["name"] in j["best_metrics"])
-    return [_best_row(job) for job in sorted(ranked, key=_rank)]
+    ranked = [(j, j.headline) for j in jobs if j.headline and j.headline.name in j.best_metrics]
+    ranked.sort(key=lambda pair: _rank(*pair))
+    return [_best_row(job, headline, reached.get(job.name)) for job, headline in ranked]
 
 
-def _rank(job: Mapping[str, Any]) -> tuple[str, str, bool, float]:
-    name, direction = job["headline"]["name"], job["headline"]["direction"]
-    value = job["best_metrics"][name]
+def _rank(job: JobShown, headline: HeadlineShown) -> tuple[str, str, bool, float]:
+    name, direction = headline.name, headline.direction
+    value = job.best_metrics[name]
     return name, direction, has_poor_coverage(job), value if direction == "min" else -value
 
 
-def _best_row(job: Mapping[str, Any]) -> dict[str, Any]:
-    metric, latest = job["headline"]["name"], (job["newest"] or {}).get("metrics")
+def _best_row(
+    job: JobShown, headline: HeadlineShown, reached: Measurement | None
+) -> dict[str, object]:
+    metric, latest = headline.name, job.newest.metrics if job.newest else None
     _, covered, note = evaluations.coverage_stat(job)
     return {
-        "key": job["name"],
-        "title": evaluations.metric_title(metric, job["headline"]),
-        "job": link_cell("jobs", job["name"]),
-        "best": evaluations.headline_cell(metric, job["best_metrics"], job["best_evaluation"]),
+        "key": job.name,
+        "title": evaluations.metric_title(metric, headline),
+        "job": link_cell("jobs", job.name),
+        "best": evaluations.headline_cell(metric, job.best_metrics, job.best_evaluation),
         "coverage": {"text": covered, "note": note},
-        "version": job["best"],
-        "after": job["reached"].get("elapsed_seconds"),
-        "received": job["reached"].get("uplink_bytes"),
-        "latest": evaluations.headline_cell(metric, latest, job["newest_evaluation"]),
+        "version": job.best,
+        "after": reached and reached.elapsed_seconds,
+        "received": reached and reached.uplink_bytes,
+        "latest": evaluations.headline_cell(metric, latest, job.newest_evaluation),
     }
 
 
-def _warnings(job: Mapping[str, Any]) -> list[str]:
+def _warnings(job: JobShown) -> list[str]:
     """Return a job's warnings, and the reason if its best version cannot be ranked."""
     why = figure_text.why_best_has_no_value(job)
-    waits = job["waiting_for"]
-    blocked = [waits["text"]] * (waits["code"] == "coverage")
-    return [*blocked, *job["warnings"], *([f"its best version has no value: {why}"] if why else [])]
+    waits = job.waiting_for
+    blocked = [waits.text] * (waits.code == "coverage")
+    return [*blocked, *job.warnings, *([f"its best version has no value: {why}"] if why else [])]
 
 
 class Compare:
@@ -84,14 +92,14 @@ class Compare:
     def __init__(self, view: View) -> None:
         self._view = view
         self._jobs: list[str] = []
-        self._runs: dict[str, list[dict[str, Any]]] = {}
+        self._runs: dict[str, list[Measurement]] = {}
         self._charts: dict[str, Chart] = {}
 
     async def build(self) -> None:
         """Make the screen."""
         view = self._view
-        page = await view.api.get("/jobs", sort="state", limit=JOBS)
-        names = [job["name"] for job in page["items"]]
+        page = await view.api.send(routes.list_jobs(sort="state", limit=JOBS))
+        names = [job.name for job in page.items]
         # Without a choice, the jobs that run or ran last.
         chosen = list(dict.fromkeys(view.asked("jobs")))
         self._jobs = (chosen or names)[:JOBS_MAX]
@@ -101,17 +109,17 @@ class Compare:
             self._across = axis_field(lambda _: self._draw())
             if others and len(self._jobs) < JOBS_MAX:
                 options = [("", "choose"), *((name, name) for name in others)]
-                options += unlisted(page["total"] - len(names))
+                options += unlisted(page.total - len(names))
                 Field("Add a job", kind="select", options=options, on_value=self._add)
         self._legend()
-        if more := (len(chosen) or page["total"]) - len(self._jobs):
+        if more := (len(chosen) or page.total) - len(self._jobs):
             text = f"Not shown: {words.many(more, 'more job')}. Remove a job to add another."
             tag("p", text, "muted")
         self._missing = Region(self._show_missing)
         self._notices = Region(evaluations.show_notices, "stack")
         self._grid = Region(self._make_charts, "grid")
         with card("Best versions", "card-flush"):
-            self._table = Table("The best of each job", COLUMNS, key="key")
+            self._table = Table("The best of each job", COLUMNS, key=itemgetter("key"))
         await view.live(self._refresh, CURVE_SECONDS)
 
     def _legend(self) -> None:
@@ -131,32 +139,29 @@ class Compare:
         if job:
             self._view.go("/compare", jobs=[*self._jobs, job])
 
-    async def _read_job(self, name: str) -> dict[str, Any]:
-        job, rows = await self._view.api.get(url_path("jobs", name)), []
-        if job["best"] is not None:  # A thinned curve may lack the best version.
-            rows = await self._view.api.get(
-                url_path("jobs", name, "metrics"), after=job["best"] - 1, limit=1
-            )
-        return {**job, "reached": rows[0] if rows else {}}
-
     async def _refresh(self) -> None:
-        jobs = []
-        for job in self._jobs:
+        api, jobs = self._view.api, []
+        reached: dict[str, Measurement] = {}
+        for name in self._jobs:
             try:
-                path = url_path("jobs", job, "metrics")
-                self._runs[job] = await self._view.api.get(path, points=CURVE_POINTS)
-                jobs.append(await self._read_job(job))
+                self._runs[name] = await api.send(routes.list_metrics(name, points=CURVE_POINTS))
+                job = await api.send(routes.show_job(name))
+                if job.best is not None:  # A thinned curve may lack the best version.
+                    best = routes.list_metrics(name, after=job.best - 1, limit=1)
+                    if rows := await api.send(best):
+                        reached[name] = rows[0]
+                jobs.append(job)
             except ProblemAnswer as problem:
                 if problem.status not in (404, 422):
                     raise
-                self._runs[job] = []
+                self._runs[name] = []
         self._missing.show([job for job, rows in self._runs.items() if not by_metric(rows)])
-        self._notices.show([(j["name"], text, "warning") for j in jobs for text in _warnings(j)])
-        headlines = {job["headline"]["name"] for job in jobs if job["headline"]}
+        self._notices.show([(j.name, text, "warning") for j in jobs for text in _warnings(j)])
+        headlines = {job.headline.name for job in jobs if job.headline}
         names = {name for rows in self._runs.values() for name in by_metric(rows)}
         self._grid.show(sorted(names & headlines) + sorted(names - headlines))
         self._draw()
-        self._table.show(best_rows(jobs))
+        self._table.show(best_rows(jobs, reached))
 
     def _show_missing(self, jobs: list[str]) -> None:
         if jobs:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
 
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.request import Route
 from hetertrain_cloud.console.elements import Region, button, card, link, tag
 from hetertrain_cloud.console.forms import Field
 from hetertrain_cloud.console.view import View, to
+from hetertrain_cloud.schemas.jobs import ExcludedShown, JobShown
 
 
 class ExcludedVehicles:
@@ -23,30 +25,28 @@ class ExcludedVehicles:
             if view.may("jobs:write"):
                 self._node = Field("Vehicle", example="car-4")
                 with tag("div", "", "row"):
-                    button("Exclude", partial(self._send, "exclude"))
-                    button("Include", partial(self._send, "include"))
+                    button("Exclude", partial(self._send, routes.exclude_nodes, "excluded"))
+                    button("Include", partial(self._send, routes.include_nodes, "included"))
 
-    def show(self, job: Mapping[str, Any]) -> None:
+    def show(self, job: JobShown) -> None:
         """Show those of a job as the API describes it."""
-        self._list.show(job["excluded"])
+        self._list.show(job.excluded)
 
-    def _draw(self, excluded: Sequence[Mapping[str, Any]]) -> None:
+    def _draw(self, excluded: Sequence[ExcludedShown]) -> None:
         if not excluded:
             tag("p", "None. Training and evaluation ignore an excluded vehicle.", "note")
         for each in excluded:
             with tag("div", "", "row"):
-                link(each["node"], to(url_path("nodes", each["node"])))
-                if (version := each["sound_version"]) is not None:
+                link(each.node, to(url_path("nodes", each.node)))
+                if (version := each.sound_version) is not None:
                     text = f"Roll back to version {version:,} to undo its work"
                     link(text, to(url_path("jobs", self._job, "versions", version)))
 
-    async def _send(self, action: str) -> None:
+    async def _send(self, route: Route[JobShown], done: str) -> None:
         if not (node := str(self._node.value).strip()):
             self._node.complain("Enter a vehicle's name.")
             return
-        request = self._view.api.send(
-            "POST", url_path("jobs", self._job, action), {"nodes": [node]}
-        )
-        if await self._view.attempt(request, f"{node} will be {action}d within seconds."):
+        request = route(self._job, body={"nodes": [node]})
+        if await self._view.succeeds(request, f"{node} will be {done} within seconds."):
             self._node.set("")
             await self._changed()

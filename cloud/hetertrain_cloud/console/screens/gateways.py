@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import card, link, tag
-from hetertrain_cloud.console.list_screen import Column, List
+from hetertrain_cloud.console.list_screen import Column, Columns, List
 from hetertrain_cloud.console.screens import cells
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import Screen, View, to
+from hetertrain_cloud.schemas.fleet import GatewayShown
 
-Gateway = Mapping[str, Any]
 ADD = to("/claims", role="edge")
 USUAL = "waiting for updates of "
 """A gateway at work always waits for the next updates."""
@@ -26,62 +25,62 @@ NOTHING = (
 )
 
 
-def status(gateway: Gateway) -> dict[str, Any]:
+def status(gateway: GatewayShown) -> dict[str, Any]:
     """Say what a gateway does."""
-    if gateway["state"] != "active":
-        return {"text": gateway["state"], "tone": words.NODE_TONES[gateway["state"]]}
-    if not gateway["is_online"]:
+    if gateway.state != "active":
+        return {"text": gateway.state, "tone": words.NODE_TONES[gateway.state]}
+    if not gateway.is_online:
         return {"text": "offline", "tone": "bad"}
-    doing, _, more = str(gateway["doing"] or "").partition("; ")
-    waits = f"waiting for {gateway['waiting_for']}" if gateway["waiting_for"] else ""
+    doing, _, more = str(gateway.doing or "").partition("; ")
+    waits = f"waiting for {gateway.waiting_for}" if gateway.waiting_for else ""
     if waits.startswith(USUAL):
         waits = ""
     note = "; ".join(filter(None, (more, waits)))
     return {"text": words.plain(doing), "tone": words.doing_tone(doing), "note": note}
 
 
-def members(gateway: Gateway) -> dict[str, str]:
+def members(gateway: GatewayShown) -> dict[str, str]:
     """Say how many nodes are in a gateway's cell, and what they do."""
-    by_doing = gateway["members"]
+    by_doing = gateway.members
     return {
         "text": words.many(sum(by_doing.values()), "node"),
-        "href": to("/nodes", cell=gateway["name"], state="active"),
+        "href": to("/nodes", cell=gateway.name, state="active"),
         "note": ", ".join(f"{count:,} {words.plain(doing)}" for doing, count in by_doing.items()),
     }
 
 
-def uplink(gateway: Gateway) -> str | None:
+def uplink(gateway: GatewayShown) -> str | None:
     """Say how fast a gateway's link to the cloud is."""
-    if gateway["job"] is None:
+    if gateway.job is None:
         return None
-    return f"{gateway['tier']}, {words.rate(gateway['goodput_bits_per_second'])}"
+    return f"{gateway.tier}, {words.rate(gateway.goodput_bits_per_second)}"
 
 
-def backlog(gateway: Gateway) -> str | None:
+def backlog(gateway: GatewayShown) -> str | None:
     """Say what a gateway still has to deliver."""
-    return None if gateway["job"] is None else cells.backlog(gateway)
+    return None if gateway.job is None else cells.backlog(gateway)
 
 
-def version(gateway: Gateway) -> str | None:
+def version(gateway: GatewayShown) -> str | None:
     """Say which version a gateway serves."""
-    number, local = gateway["version"], gateway["local"]
+    number, local = gateway.version, gateway.local
     if number is None:
         return None
     own = f", and {words.many(local, 'model')} of its own" if local else ""
     return ("none yet" if number < 0 else f"{number:,}") + own
 
 
-COLUMNS = (
-    Column("Gateway", lambda gateway: node_cell(gateway["name"]), "link"),
+COLUMNS: Columns[GatewayShown] = (
+    Column("Gateway", lambda gateway: node_cell(gateway.name), "link"),
     Column("Status", status, "pill"),
     Column("Cell", members, "link"),
     Column("Link", uplink, phone=False),
     Column("Backlog", backlog),
     Column("Version", version, phone=False),
-    Column("From its cell", "cell_bytes_up", "bytes", phone=False),
-    Column("To the cloud", "bytes_up", "bytes", phone=False),
-    Column("From the cloud", "bytes_down", "bytes", phone=False),
-    Column("Last seen", lambda each: "now" if each["is_online"] else each["seen_at"], "ago"),
+    Column("From its cell", lambda each: each.cell_bytes_up, "bytes", phone=False),
+    Column("To the cloud", lambda each: each.bytes_up, "bytes", phone=False),
+    Column("From the cloud", lambda each: each.bytes_down, "bytes", phone=False),
+    Column("Last seen", lambda each: "now" if each.is_online else each.seen_at, "ago"),
 )
 
 
@@ -90,17 +89,20 @@ async def build(view: View) -> None:
     with view.head():
         if view.may("claims:write"):
             link("Add a gateway", ADD, "button button-primary")
-    has_cells = bool((await view.api.get("/cells", limit=1))["items"])
-    lists = [cells.cell_list(view)] if has_cells else []
+    has_cells = bool((await view.api.send(routes.list_cells(limit=1))).items)
+    cell_list = cells.cell_list(view) if has_cells else None
     with card("Gateways" if has_cells else "", "card-flush"):
-        read = partial(view.api.get, "/gateways")
+        read = view.api.reader(routes.list_gateways())
         nothing = view.offer("claims:write", *NOTHING)
-        lists.append(List(view, "Gateways", read, COLUMNS, nothing=nothing))
+        gateways = List(
+            view, "Gateways", read, COLUMNS, key=lambda each: each.name, nothing=nothing
+        )
     tag("p", "Traffic is counted since a gateway started.", "note is-wide")
 
     async def refresh() -> None:
-        for each in lists:
-            await each.refresh()
+        if cell_list is not None:
+            await cell_list.refresh()
+        await gateways.refresh()
 
     await view.live(refresh)
 

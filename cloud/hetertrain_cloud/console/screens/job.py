@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 from nicegui import ui
 
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.console import evaluations, quality, words
 from hetertrain_cloud.console.charts import (
     ACROSS,
@@ -19,8 +22,8 @@ from hetertrain_cloud.console.charts import (
 )
 from hetertrain_cloud.console.elements import Region, card, empty, facts, link, stats, tag
 from hetertrain_cloud.console.forms import Field
-from hetertrain_cloud.console.list_screen import Column, Table, buttons
-from hetertrain_cloud.console.screens.alerts import job_findings, show_findings
+from hetertrain_cloud.console.list_screen import Column, Columns, Table, buttons
+from hetertrain_cloud.console.screens.alerts import Findings, job_findings, show_findings
 from hetertrain_cloud.console.screens.exclusions import ExcludedVehicles
 from hetertrain_cloud.console.screens.jobs import (
     figures,
@@ -38,56 +41,60 @@ from hetertrain_cloud.console.screens.releases import JobLinks
 from hetertrain_cloud.console.screens.versions import LabelResults, show_rollback
 from hetertrain_cloud.console.specification import form_of, without_defaults, written
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
-from hetertrain_cloud.record_options import recording_rows, span_facts
+from hetertrain_cloud.schemas.evaluations import EvaluationShown
+from hetertrain_cloud.schemas.jobs import JobShown, PartShown
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text.recording_text import recording_rows, span_facts
 from hetertrain_cloud.text.split_text import split_rows
 
 CURVE_POINTS = 500
 CURVE_SECONDS = 6.0
 LAGS_SHOWN = 12
-RECORDING = (
-    Column("State", "meaning"),
-    Column("Code", "code"),
-    Column("Vehicles", "num", "number"),
+RECORDING: Columns[Mapping[str, object]] = (
+    Column("State", itemgetter("meaning")),
+    Column("Code", itemgetter("code")),
+    Column("Vehicles", itemgetter("num"), "number"),
 )
-SPLIT = (
-    Column("Job", "job"),
-    Column("Note", "note"),
-    Column("Vehicles", "vehicles", "number"),
+SPLIT: Columns[tuple[PartShown, str]] = (
+    Column("Job", lambda row: row[0].job),
+    Column("Note", lambda row: row[1]),
+    Column("Vehicles", lambda row: row[0].vehicles, "number"),
 )
-ON_NODES = (
-    Column("Metric", "title"),
-    Column("Version", "version", "number"),
-    Column("Fleet", "mean", "link"),
-    Column("Range over nodes", "range"),
+ON_NODES: Columns[Mapping[str, object]] = (
+    Column("Metric", itemgetter("title")),
+    Column("Version", itemgetter("version"), "number"),
+    Column("Fleet", itemgetter("mean"), "link"),
+    Column("Range over nodes", itemgetter("range")),
 )
 
 
-def node_rows(job: Mapping[str, Any]) -> list[dict[str, Any]]:
+def node_rows(job: JobShown) -> list[dict[str, Any]]:
     """Return the figures of the newest complete evaluation on nodes."""
-    evaluation, headline, rows = job["node_evaluation"], job["headline"], []
+    if (evaluation := job.node_evaluation) is None:
+        return []
+    headline, rows = job.headline, []
     for name in figure_text.means(None, evaluation):
-        figure = evaluation["figures"][name]
-        ends = [figure_text.number(figure[end]) for end in ("least", "most")]
-        if headline and headline["name"] == name:
-            ends[1 if headline["direction"] == "min" else 0] += " (worst)"
+        figure = evaluation.figures[name]
+        ends = [figure_text.number(end) for end in (figure.least, figure.most)]
+        if headline and headline.name == name:
+            ends[1 if headline.direction == "min" else 0] += " (worst)"
         rows.append(
             {
                 "metric": name,
                 "title": evaluations.metric_title(name, headline),
-                "version": evaluation["version"],
+                "version": evaluation.version,
                 "mean": evaluations.headline_cell(name, None, evaluation),
-                "range": "not disclosed" if figure.get("private") else " to ".join(ends),
+                "range": "not disclosed" if figure.private else " to ".join(ends),
             }
         )
     return rows
 
 
-def grouped_evaluation(job: Mapping[str, Any]) -> figure_text.Evaluation:
+def grouped_evaluation(job: JobShown) -> EvaluationShown | None:
     """Return the evaluation to show by label: the best version's, else the newest on nodes."""
-    found = (job["best_evaluation"], job["node_evaluation"])
-    return next((each for each in found if each and each["source"] == "nodes"), None)
+    found = (job.best_evaluation, job.node_evaluation)
+    return next((each for each in found if each and each.source == "nodes"), None)
 
 
 class Parameters:
@@ -98,8 +105,10 @@ class Parameters:
         self._given: Mapping[str, Any] = {}
         self._defaults: dict[str, str] = {}
         with card("Parameters"):
-            self._values = Region(lambda values: facts(values) if values else None, "stack")
-            self._note = Region(lambda text: tag("p", text, "note"))
+            self._values = Region[dict[str, str]](
+                lambda values: facts(values) if values else None, "stack"
+            )
+            self._note = Region[str](lambda text: tag("p", text, "note"))
         self._note.show("Reading the task's defaults …")
         # The first request loads the task, which takes seconds: the page does not wait for it.
         ui.timer(0, self._read_defaults, once=True)
@@ -111,7 +120,7 @@ class Parameters:
         self._values.show(self._defaults | values)
 
     async def _read_defaults(self) -> None:
-        schema = (await self._view.api.get("/job-schema", job=self._name))["parameters"]
+        schema = (await self._view.api.send(routes.show_job_schema(job=self._name))).parameters
         for name, field in schema["properties"].items() if schema else ():
             if "default" in field:
                 self._defaults[name] = f"{', '.join(written(field['default']))} (default)"
@@ -120,9 +129,8 @@ class Parameters:
         self.show(self._given)
 
 
-def by_lag(counts: Mapping[str, int]) -> dict[str, Any]:
+def by_lag(found: Mapping[int, int]) -> dict[str, Any]:
     """Return a chart of counts by lag, every lag up to the highest; a long tail stands together."""
-    found = {int(lag): num for lag, num in counts.items()}
     last = max(found, default=0)
     shown = {str(lag): float(found.get(lag, 0)) for lag in range(min(last, LAGS_SHOWN) + 1)}
     if last > LAGS_SHOWN:
@@ -133,21 +141,21 @@ def by_lag(counts: Mapping[str, int]) -> dict[str, Any]:
 class Curves:
     """The card with the chart of the headline metric, or of another that the viewer chooses."""
 
-    def __init__(self, view: View, job: Mapping[str, Any]) -> None:
+    def __init__(self, view: View, job: JobShown) -> None:
         self._view, self.job = view, job
         self._names: list[str] = []
         self._rows: quality.Rows = []
         with card():
             with tag("div", "", "row"):
-                self._title = Region(lambda text: tag("h2", text))
+                self._title = Region[str](lambda text: tag("h2", text))
                 with tag("div", "", "row row-end") as self._menus:
                     self._metric = Field("Metric", kind="select", on_value=self._redraw)
                     self._across = axis_field(self._redraw)
-            self._verdict = Region(lambda text: text and tag("strong", text), "stack")
+            self._verdict = Region[str](lambda text: text and tag("strong", text), "stack")
             self._plot = quality.QualityPlot(evaluations.unmeasured(job), "chart-large")
-            self._note = Region(lambda text: text and tag("p", text, "note"), "stack")
+            self._note = Region[str](lambda text: text and tag("p", text, "note"), "stack")
 
-    async def follow(self, job: Mapping[str, Any]) -> None:
+    async def follow(self, job: JobShown) -> None:
         """Take the job as it is now, and keep the marks in step with the figures above them."""
         before, self.job = self.job, job
         if quality.marked(before) != quality.marked(job):
@@ -156,11 +164,11 @@ class Curves:
     async def refresh(self) -> None:
         """Read the measurements again."""
         self._rows = await quality.read_curve(self._view.api, self.job, CURVE_POINTS)
-        headline = self.job["headline"]
+        headline = self.job.headline
         self._names = quality.without_baselines(
             figure_text.ordered(by_metric(self._rows), headline)
         )
-        self._title.show(evaluations.quality_title(self.job["newest_evaluation"]))
+        self._title.show(evaluations.quality_title(self.job.newest_evaluation))
         self._verdict.show(quality.verdict(self.job))
         self._menus.set_visibility(bool(self._names))
         self._metric.change(
@@ -173,11 +181,11 @@ class Curves:
     def _redraw(self, _: str = "") -> None:
         metric = self._metric.value
         self._plot.draw(self._rows, metric, self._across.value, self.job)
-        note = evaluations.curve_note(self._rows, self.job["newest_evaluation"])
+        note = evaluations.curve_note(self._rows, self.job.newest_evaluation)
         self._note.show(note if metric in self._names[:1] else "")
 
 
-def axis_field(on_value: Any) -> Field:
+def axis_field(on_value: Callable[[str], object]) -> Field:
     """Return the menu of what curves are drawn over."""
     return Field("Over", TIME, kind="select", options=list(ACROSS.items()), on_value=on_value)
 
@@ -185,24 +193,23 @@ def axis_field(on_value: Any) -> Field:
 async def build(view: View) -> None:
     """Make the screen."""
     name = view.path["name"]
-    path = url_path("jobs", name)
-    first = await view.api.get(path)
+    first = await view.api.send(routes.show_job(name))
     options = (await form_of(view.api)).options
 
     async def refresh() -> None:
-        job = await view.api.get(path)
-        live = job["live"] or {}
+        job = await view.api.send(routes.show_job(name))
+        live = job.live
         state.show(state_word(job))
-        orders.show({key: job[key] for key in ("name", "state", "wanted", "can_continue")})
+        orders.show(job, key=(job.state, job.wanted, job.can_continue, job.releases_in_use))
         waits.show(status(job))
-        restarts.show(job["restarts"])
+        restarts.show(job.restarts)
         rollback.show(rollback_of(job))
         numbers.show(figures(job))
         exchange.show([*synchronisation(live), *traffic(live)] if live else [])
-        work.show(job["nodes_by_doing"])
-        split_card.set_visibility(bool(job["split"]))
+        work.show(job.nodes_by_doing)
+        split_card.set_visibility(bool(job.split))
         split.show(split_rows(job))
-        counts = live.get("updates_by_lag")
+        counts = live.updates_by_lag if live else {}
         lag_card.set_visibility(bool(counts))
         if counts:
             lags.draw("updates by staleness", by_lag(counts))
@@ -220,44 +227,50 @@ async def build(view: View) -> None:
         rows = node_rows(job)
         own_data.set_visibility(bool(rows))
         on_nodes.show(rows)
-        parameters.show(job["specification"]["parameters"])
-        specification.show(without_defaults(job["specification"] | {"parameters": {}}, options))
+        parameters.show(job.specification.parameters)
+        specification.show(
+            without_defaults(as_sent(job.specification) | {"parameters": {}}, options)
+        )
         if curves is not None:
             await curves.follow(job)
         if groups is not None:
             grouped = grouped_evaluation(job)
-            await groups.refresh(grouped["version"] if grouped else None, grouped, job["headline"])
+            await groups.refresh(grouped.version if grouped else None, grouped, job.headline)
 
     crumbs(("Jobs", "/jobs"), here=name)
     actions = job_actions(view, refresh)
     with view.head(name):
         state = Region(state_pill, name="span")
-        orders = Region(lambda job: buttons(actions, job, name), "row")
+        orders = Region[JobShown](lambda job: buttons(actions, job, name), "row")
     job_tabs(view, name)
     waits = Region(show_status)
     restarts = Region(show_restarts)
     rollback = Region(show_rollback)
-    notices = Region(partial(show_findings, view, refresh), "stack")
+    notices = Region[Findings](partial(show_findings, view, refresh), "stack")
     with card():
         numbers = Region(stats)
         links = JobLinks(view, name)
     curves = Curves(view, first) if view.may("versions:read") else None
     groups = LabelResults(view, name) if view.may("versions:read") else None
     with card("Latest evaluation on the nodes' own data", "card-flush") as own_data:
-        on_nodes = Table("What nodes measured on their own data", ON_NODES, key="metric")
+        on_nodes = Table(
+            "What nodes measured on their own data", ON_NODES, key=itemgetter("metric")
+        )
     with tag("div", "", "grid"):
         with card("Nodes"):
-            work = Region(partial(show_work, name))
+            work = Region[dict[str, int]](partial(show_work, name))
             exchange = Region(stats)
         with card("Update staleness") as lag_card:
             lags = Chart()
     with card("Split of the fleet", "card-flush") as split_card:
-        split = Table("The running jobs that compete for these vehicles", SPLIT, key="job")
+        split = Table(
+            "The running jobs that compete for these vehicles", SPLIT, key=lambda row: row[0].job
+        )
     with card("Recording", "card-flush") as recording_card:
-        recording = Table("Recording status of the vehicles", RECORDING, key="code")
+        recording = Table("Recording status of the vehicles", RECORDING, key=itemgetter("code"))
         span = Region(facts, "card-foot")
     parameters = Parameters(view, name)
-    specification = specification_card(view, path)
+    specification = specification_card(view, url_path("jobs", name))
     excluded = ExcludedVehicles(view, name, refresh)
     await view.live(refresh)
     await view.live(links.read_releases, CURVE_SECONDS)
@@ -274,7 +287,7 @@ def show_work(job: str, by_doing: dict[str, int]) -> None:
         empty("No nodes yet", "Nodes that work on this job appear here.")
 
 
-def specification_card(view: View, path: str) -> Region:
+def specification_card(view: View, path: str) -> Region[Mapping[str, Any]]:
     """Make the card of a job's options, and return the part that lists them."""
     with card():
         with tag("div", "", "row"):

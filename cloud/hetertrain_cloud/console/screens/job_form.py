@@ -8,6 +8,8 @@ from typing import Any
 from nicegui.element import Element
 
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import (
@@ -41,6 +43,7 @@ from hetertrain_cloud.console.specification import (
 )
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.option_kinds import Applies, Section
+from hetertrain_cloud.schemas.job_specification import JobSpecification
 
 KINDS = {
     "choice": "select",
@@ -251,19 +254,21 @@ def section(title: str, text: str) -> Any:
         return tag("div", "", "stack")
 
 
-def code_field(uploaded: Mapping[str, Specification], use: Callable[[Specification], bool]) -> None:
+def code_field(
+    uploaded: Mapping[str, JobSpecification], use: Callable[[Specification], bool]
+) -> None:
     """Offer the code that was uploaded for other jobs; ``use`` takes the chosen job's options."""
     chosen = ""
 
     def choose(job: str) -> None:
         nonlocal chosen
-        if use(uploaded.get(job, {})):
+        if use(as_sent(uploaded[job]) if job in uploaded else {}):
             chosen = job
         else:
             field.set(chosen)
             field.complain("Fix the highlighted fields first.")
 
-    options = [(job, f"Uploaded for {job} ({each['task']})") for job, each in uploaded.items()]
+    options = [(job, f"Uploaded for {job} ({each.task})") for job, each in uploaded.items()]
     hint = "Uploaded code brings its job's initial model, parameters and other options with it."
     with section("Code", "To sign and upload new code, run `hetertrain job create --task`."):
         field = Field(
@@ -278,7 +283,8 @@ def code_field(uploaded: Mapping[str, Specification], use: Callable[[Specificati
 async def build_new(view: View) -> None:
     """Make the screen of a new job."""
     form = await form_of(view.api)
-    uploaded = {each["job"]: each["specification"] for each in await view.api.get("/uploaded-code")}
+    code = await view.api.send(routes.list_uploaded_code())
+    uploaded = {each.job: each.specification for each in code}
     crumbs(("Jobs", "/jobs"), here="new")
     view.head("New job")
     with section("Name", "You can't change the name later."), tag("div", "", "form"):
@@ -299,7 +305,7 @@ async def build_new(view: View) -> None:
             specification.get(key) != written.template.get(key) for key in (*CODE, "parameters")
         )
         try:
-            job = await view.api.send("POST", "/jobs", body)
+            job = await view.api.send(routes.create_job(body=body))
         except ProblemAnswer as problem:
             found = {} if "" in errors else errors_of(problem, form)
             if errors:
@@ -314,10 +320,10 @@ async def build_new(view: View) -> None:
 
         async def go_on() -> None:
             if is_started:
-                await view.attempt(view.api.send("POST", url_path("jobs", chosen, "start")))
+                await view.attempt(view.api.send(routes.start_job(chosen)))
             view.go(url_path("jobs", chosen))
 
-        if warnings := job["model_warnings"]:
+        if warnings := job.model_warnings:
             text = " ".join(map(words.sentence, warnings))
             action = "Start the job" if is_started else "Go to the job"
             view.confirm(f"{chosen} is created, but check its model", text, action, go_on)
@@ -334,24 +340,26 @@ async def build_edit(view: View) -> None:
     """Make the screen that changes a job."""
     name = view.path["name"]
     path = url_path("jobs", name)
-    job = await view.api.get(path)
+    job = await view.api.send(routes.show_job(name))
     form = await form_of(view.api, name)
     crumbs(("Jobs", "/jobs"), (name, path), here="edit")
     view.head(f"Edit {name}")
-    is_running = job["wanted"] == "running"
+    is_running = job.wanted == "running"
     if is_running:
         text = "Changes take effect as soon as you save them; each option says how."
         callout("This job is running.", text)
-    kept = without_defaults(job["specification"], form.options)
+    kept = without_defaults(as_sent(job.specification), form.options)
     written = SpecificationForm(form, kept, is_running=is_running, is_new=False)
 
     async def save() -> None:
+        nonlocal job
         specification, errors = written.read()
         if errors:
             refuse(view, written, errors)
             return
         try:
-            saved = await view.api.send("PUT", path, specification, if_match=job["revision"])
+            request = routes.change_job(name, body=specification)
+            saved = await view.api.send(request, if_match=job.revision)
         except ProblemAnswer as problem:
             refuse(view, written, errors_of(problem, form), problem)
             return
@@ -359,8 +367,8 @@ async def build_edit(view: View) -> None:
         async def go_on() -> None:
             view.go(path)
 
-        if warnings := saved["model_warnings"]:
-            job["revision"] = saved["revision"]  # The form stays open if the dialog is cancelled.
+        if warnings := saved.model_warnings:
+            job = saved  # The form stays open if the dialog is cancelled, and needs the revision.
             text = " ".join(map(words.sentence, warnings))
             view.confirm(f"{name} is saved, but check its task", text, "Go to the job", go_on)
         else:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.elements import Stat, Tone, callout, card, link, pill, tag
-from hetertrain_cloud.console.list_screen import Action, Column, List
+from hetertrain_cloud.console.list_screen import Action, Column, Columns, List
 from hetertrain_cloud.console.view import Screen, View, link_cell, tabs, to
+from hetertrain_cloud.schemas.jobs import JobLive, JobShown
 from hetertrain_cloud.text import figure_text, release_text
 from hetertrain_cloud.text.job_text import state_word
 from hetertrain_cloud.text.split_text import num_assigned
 
-Job = Mapping[str, Any]
 TONES: dict[str, Tone] = {
     "running": "good",
     "starting": "busy",
@@ -42,39 +42,45 @@ def state_pill(state: str) -> None:
     pill(state, TONES.get(state, "quiet"))
 
 
-def actions_of(job: Job) -> tuple[str, ...]:
+def actions_of(job: JobShown) -> tuple[str, ...]:
     """Return what can be done to a job as it is."""
-    if job["wanted"] == "running" and job["state"] != "completed":
+    if job.wanted == "running" and job.state != "completed":
         # A failed job is tried again by itself, less and less often: a start does so at once.
-        return (*(("start",) if job["state"] == "failed" else ()), "pause", "stop")
-    start = ("start",) if job.get("can_continue", True) else ()
-    stop = ("stop",) if job["wanted"] == "paused" else ()
+        return (*(("start",) if job.state == "failed" else ()), "pause", "stop")
+    start = ("start",) if job.can_continue else ()
+    stop = ("stop",) if job.wanted == "paused" else ()
     # The API refuses to delete a job whose aggregator has not stopped yet.
-    delete = () if job["state"] in ("starting", "running") else ("delete",)
+    delete = () if job.state in ("starting", "running") else ("delete",)
     return (*start, *stop, *delete)
 
 
-def job_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action]:
+async def order_job(
+    view: View, action: str, name: str, changed: Callable[[], Awaitable[object]]
+) -> None:
+    """Start, pause or stop a job; ``changed`` is called if the API accepts that."""
+    route = {"start": routes.start_job, "pause": routes.pause_job, "stop": routes.stop_job}[action]
+    await view.order(route(name), f"{name} will {action} within seconds.", changed)
+
+
+def job_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action[JobShown]]:
     """Return what the viewer may do to jobs; ``changed`` is called when it is done."""
 
-    async def order(action: str, job: Job) -> None:
-        done = {"start": "will start", "pause": "will pause", "stop": "will stop"}[action]
-        request = "POST", url_path("jobs", job["name"], action)
-        await view.order(request, f"{job['name']} {done} within seconds.", changed)
+    async def order(action: str, job: JobShown) -> None:
+        await order_job(view, action, job.name, changed)
 
-    def stop(job: Job) -> None:
+    def stop(job: JobShown) -> None:
         text = "Nodes stop training for it. Its versions are kept, and you can start it again."
-        view.confirm(f"Stop {job['name']}?", text, "Stop", partial(order, "stop", job))
+        view.confirm(f"Stop {job.name}?", text, "Stop", partial(order, "stop", job))
 
-    def delete(job: Job) -> None:
+    def delete(job: JobShown) -> None:
         async def do() -> None:
-            if await view.attempt(view.api.send("DELETE", url_path("jobs", job["name"]))):
+            if await view.succeeds(routes.delete_job(job.name)):
                 view.go("/jobs")
 
         text = "Its versions, models and history are deleted permanently."
         if warning := release_text.deletion_warning(job):
             text += f" {words.sentence(warning)}"
-        view.confirm(f"Delete {job['name']}?", text, "Delete", do, word=job["name"])
+        view.confirm(f"Delete {job.name}?", text, "Delete", do, word=job.name)
 
     if not view.may("jobs:write"):
         return []
@@ -90,27 +96,27 @@ def job_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Ac
     ]
 
 
-def can(action: str, job: Job) -> bool:
+def can(action: str, job: JobShown) -> bool:
     """Tell whether something can be done to a job as it is."""
     return action in actions_of(job)
 
 
-def latest_cell(job: Job) -> dict[str, str] | None:
+def latest_cell(job: JobShown) -> dict[str, str] | None:
     """Return the figure of a job's latest evaluated version."""
-    metrics = (job["newest"] or {}).get("metrics")
-    return evaluations.metrics_cell(metrics, job["newest_evaluation"], job["headline"])
+    metrics = job.newest.metrics if job.newest else None
+    return evaluations.metrics_cell(metrics, job.newest_evaluation, job.headline)
 
 
-def status(job: Job) -> tuple[str, bool]:
+def status(job: JobShown) -> tuple[str, bool]:
     """Say how a job stands, and whether it waits for something."""
-    text = job["waiting_for"]["text"]
-    if job["state"] not in ("running", "starting") or job["waiting_for"]["code"] in AT_REST:
+    text = job.waiting_for.text
+    if job.state not in ("running", "starting") or job.waiting_for.code in AT_REST:
         return words.sentence(text, is_ours=True), False
-    if job["waiting_for"]["code"] not in AT_WORK:
+    if job.waiting_for.code not in AT_WORK:
         return words.sentence(text, is_ours=True), True
-    if not job["versions_per_hour"]:
-        return words.sentence(f"waiting for {job['waiting_for']['summary']}"), True
-    seconds = 3600 / job["versions_per_hour"]
+    if not job.versions_per_hour:
+        return words.sentence(f"waiting for {job.waiting_for.summary}"), True
+    seconds = 3600 / job.versions_per_hour
     every = f"{seconds:.1f} s" if seconds < 10 else words.duration(seconds)
     return f"Merging, a version every {every}", False
 
@@ -124,46 +130,46 @@ def show_status(shown: tuple[str, bool]) -> None:
         tag("p", text, "muted")
 
 
-def rollback_of(job: Job) -> str:
+def rollback_of(job: JobShown) -> str:
     """Say from which version a job will continue, and when; empty: from its newest."""
-    version = job["rollback_to"]
+    version = job.rollback_to
     if version is None:
         return ""
-    is_running = job["wanted"] == "running" and job["state"] != "completed"
+    is_running = job.wanted == "running" and job.state != "completed"
     when = "within seconds" if is_running else "when it is started"
     return f"continues from version {version:,} {when}"
 
 
-def online(job: Job) -> tuple[int, int]:
+def online(job: JobShown) -> tuple[int, int]:
     """Return how many nodes are online for a job, and how many it has: its share of the fleet if
     other jobs compete for that, else all that are eligible.
     """
-    by_doing, assigned = job["nodes_by_doing"], num_assigned(job)
-    num = job["nodes_eligible"] if assigned is None else assigned
+    by_doing, assigned = job.nodes_by_doing, num_assigned(job)
+    num = job.nodes_eligible if assigned is None else assigned
     return sum(by_doing.values()) - by_doing.get("offline", 0), num
 
 
-def figures(job: Job) -> list[Stat]:
+def figures(job: JobShown) -> list[Stat]:
     """Return the figures that matter most."""
     num, eligible = online(job)
-    found = [("Version", "none yet" if job["version"] is None else f"{job['version']:,}", "")]
+    found = [("Version", "none yet" if job.version is None else f"{job.version:,}", "")]
     found += evaluations.headline_stats(job)
-    if privacy := job.get("privacy"):
+    if privacy := job.privacy:
         spent, _, rest = figure_text.epsilon(privacy).replace(":", "").partition(" ")
         note = f"{rest}; key holder: {figure_text.key_holder(privacy)}"
         found.append(("Epsilon spent", spent, note))
-    if job["version"]:
+    if job.version:
         found.append(evaluations.coverage_stat(job))
     kind = "eligible" if num_assigned(job) is None else "assigned"
     found.append(("Nodes online", f"{num:,}", f"of {eligible:,} {kind}"))
     return found
 
 
-def synchronisation(live: Mapping[str, Any]) -> list[Stat]:
+def synchronisation(live: JobLive) -> list[Stat]:
     """Return when a job next synchronises its nodes, if it does."""
-    found, seconds = [], live.get("sync_in_seconds")
-    if live.get("is_syncing") or seconds is not None:
-        due = "now" if live["is_syncing"] else words.duration(max(0.0, seconds or 0.0))
+    found, seconds = [], live.sync_in_seconds
+    if live.is_syncing or seconds is not None:
+        due = "now" if live.is_syncing else words.duration(max(0.0, seconds or 0.0))
         found.append(("Next synchronisation", due, "all nodes restart from the same model"))
     return found
 
@@ -178,10 +184,12 @@ def saved(num_bytes: int, dense: int) -> str:
     return f"{times:,.{0 if times >= 10 else 1}f} times less than uncompressed"
 
 
-def traffic(live: Mapping[str, Any]) -> list[Stat]:
+def traffic(live: JobLive) -> list[Stat]:
     """Return what a job's aggregator has received and sent."""
-    ways = (("Updates received", "uplink"), ("Versions broadcast", "downlink"))
-    found = [(name, live[f"{way}_bytes"], live[f"{way}_dense_bytes"]) for name, way in ways]
+    found = (
+        ("Updates received", live.uplink_bytes, live.uplink_dense_bytes),
+        ("Versions broadcast", live.downlink_bytes, live.downlink_dense_bytes),
+    )
     return [(name, words.size(num), saved(num, dense)) for name, num, dense in found if num]
 
 
@@ -192,15 +200,15 @@ def job_tabs(view: View, name: str) -> None:
     tabs(name, paths, view)
 
 
-COLUMNS = (
-    Column("Job", lambda job: link_cell("jobs", job["name"]), "link"),
+COLUMNS: Columns[JobShown] = (
+    Column("Job", lambda job: link_cell("jobs", job.name), "link"),
     Column(
         "State",
-        lambda job: {"text": state_word(job), "tone": TONES.get(job["state"], "quiet")},
+        lambda job: {"text": state_word(job), "tone": TONES.get(job.state, "quiet")},
         "pill",
     ),
     Column("Status", lambda job: status(job)[0]),
-    Column("Version", "version", "number"),
+    Column("Version", lambda each: each.version, "number"),
     Column("Latest metrics", latest_cell, "link"),
     Column("Nodes online", lambda job: "{:,} of {:,}".format(*online(job))),
 )
@@ -218,9 +226,12 @@ async def build(view: View) -> None:
         await jobs.refresh()
 
     with card("", "card-flush"):
-        read = partial(view.api.get, "/jobs")
+        read = view.api.reader(routes.list_jobs())
         nothing = view.offer("jobs:write", *NOTHING)
-        jobs = List(view, "Jobs", read, COLUMNS, job_actions(view, refresh), nothing=nothing)
+        actions = job_actions(view, refresh)
+        jobs = List(
+            view, "Jobs", read, COLUMNS, actions, key=lambda each: each.name, nothing=nothing
+        )
     await view.live(refresh)
 
 

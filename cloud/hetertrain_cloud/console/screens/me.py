@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import forms
+from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import button, card, labels, tag
 from hetertrain_cloud.console.forms import Dialog
 from hetertrain_cloud.console.screens.tokens import SECONDS, new_token, token_list
@@ -20,7 +22,12 @@ def change_password(view: View) -> None:
 
     async def send() -> None:
         about = {"password_wrong": "old", "guesses_used_up": "old"}
-        if await forms.send(view, fields, ("PUT", "/me/password"), about=about):
+        body = {name: field.value for name, field in fields.items()}
+        try:
+            await view.api.send(routes.change_own_password(body=body))
+        except ProblemAnswer as problem:
+            forms.complain(view, fields, problem, about)
+        else:
             dialog.close()
             view.say("Your password is changed.")
 
@@ -29,8 +36,8 @@ def change_password(view: View) -> None:
 
 async def build(view: View) -> None:
     """Make the screen."""
-    me = await view.api.get("/me")
-    rights, issuer = me["rights"], me["issuer"]
+    me = await view.api.send(routes.who_am_i())
+    rights, issuer = me.rights, me.issuer
     with view.head("Your account"):
         if issuer is None:
             button("Change password", lambda: change_password(view))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,6 +10,9 @@ from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.text import epsilon_text
 from hetertrain.url_paths import url_path
 from hetertrain.wire.topics import NO_JOB
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import time_as_sent
+from hetertrain_cloud.client.request import Route
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import (
@@ -28,14 +31,24 @@ from hetertrain_cloud.console.elements import (
     with_code,
 )
 from hetertrain_cloud.console.forms import Dialog, Field
-from hetertrain_cloud.console.list_screen import Action, Column, List, buttons
+from hetertrain_cloud.console.list_screen import Action, Column, Columns, List, buttons
 from hetertrain_cloud.console.screens.node_work import NodeWork
-from hetertrain_cloud.console.screens.nodes import cell_cell
+from hetertrain_cloud.console.screens.nodes import cell_cell, last_seen
 from hetertrain_cloud.console.screens.releases import VEHICLE_TONES
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.schemas.jobs import RefusalPage
+from hetertrain_cloud.schemas.nodes import (
+    Check,
+    Explanation,
+    Happening,
+    LiveState,
+    LogTail,
+    NodeRelease,
+    NodeShown,
+)
+from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.text import figure_text
 
-Node = Mapping[str, Any]
 HISTORY_SECONDS = 6.0
 WORK_SECONDS = 15.0
 REFUSALS = 5
@@ -59,59 +72,67 @@ EVENT_TONES: dict[str, Tone] = {
 }
 
 
-def event(happened: Mapping[str, Any]) -> dict[str, str]:
+def event(happened: Happening) -> dict[str, str]:
     """Say what happened to a node, how often, and who did it."""
-    times = f" {happened['count']} times" if happened["count"] > 1 else ""
-    by = f"by {happened['actor']}" if happened["actor"] else ""
+    times = f" {happened.count} times" if happened.count > 1 else ""
+    by = f"by {happened.actor}" if happened.actor else ""
     return {
-        "text": words.plain(happened["kind"]) + times,
-        "tone": EVENT_TONES.get(happened["kind"], "quiet"),
-        "note": " ".join(filter(None, (happened["text"], by))),
+        "text": words.plain(happened.kind) + times,
+        "tone": EVENT_TONES.get(happened.kind, "quiet"),
+        "note": " ".join(filter(None, (happened.text, by))),
     }
 
 
-EVENTS = (Column("Event", event, "pill"), Column("When", "at", "ago"))
+EVENTS: Columns[Happening] = (
+    Column("Event", event, "pill"),
+    Column("When", lambda each: each.at, "ago"),
+)
 
 
-def fold_tiers(events: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+def fold_tiers(events: Sequence[Happening]) -> list[Happening]:
     """Count a page's changes of tier in the row of the newest: a mobile link has many."""
-    changes = [each for each in events if each["kind"] == "tier_changed"]
+    changes = [each for each in events if each.kind == "tier_changed"]
     if len(changes) < 2:
         return list(events)
-    count, newest = sum(each["count"] for each in changes), changes[0]
-    folded = {**newest, "count": count, "text": f"most recently {newest['text']}"}
-    kept = (each for each in events if each is newest or each["kind"] != "tier_changed")
+    count, newest = sum(each.count for each in changes), changes[0]
+    text = f"most recently {newest.text}"
+    folded = Happening(at=newest.at, kind=newest.kind, text=text, count=count, actor=newest.actor)
+    kept = (each for each in events if each is newest or each.kind != "tier_changed")
     return [folded if each is newest else each for each in kept]
 
 
-def status_tone(check: Mapping[str, Any] | None, *, is_training: bool) -> Tone:
+def status_tone(check: Check | None, *, is_training: bool) -> Tone:
     """Return the tone for a node's first check that does not hold. Only a fault is red."""
-    if check is not None and check["state"] == "waiting":
-        return "quiet" if check["code"] == "job" else "busy"
+    if check is not None and check.state == "waiting":
+        return "quiet" if check.code == "job" else "busy"
     if is_training:
         return "good"
-    return "warning" if check is not None and check["code"] == "eligible" else "bad"
+    return "warning" if check is not None and check.code == "eligible" else "bad"
 
 
-def show_explanation(found: Mapping[str, Any]) -> None:
+def _detail(check: Check) -> str:
+    return "" if check.code in CHANGING else check.detail
+
+
+def show_explanation(found: Explanation) -> None:
     """Show whether the node trains; if not, why and what to do; and folded, what is all right."""
-    checks = found["checks"]
-    first = next((check for check in checks if check["state"] != "ok"), None)
-    tone = status_tone(first, is_training=found["is_training"])
-    with callout(found["summary"], tone=tone):
-        if first is not None and first["advice"]:
+    checks = found.checks
+    first = next((check for check in checks if check.state != "ok"), None)
+    tone = status_tone(first, is_training=found.is_training)
+    with callout(found.summary, tone=tone):
+        if first is not None and first.advice:
             with tag("p"):
-                with_code("span", f"{words.sentence(first['advice'], is_ours=True)} ")
-                if first["link"]:
-                    link("Show", to(first["link"]))
-    passed = [check for check in checks if check["state"] == "ok"]
+                with_code("span", f"{words.sentence(first.advice, is_ours=True)} ")
+                if first.link:
+                    link("Show", to(first.link))
+    passed = [check for check in checks if check.state == "ok"]
     with tag("details"):
         tag("summary", f"{words.many(len(passed), 'check')} passed")
         with tag("ul", "", "lines"):
             for check in passed:
                 with tag("li", "", "check"):
-                    tag("span", check["title"])
-                    tag("span", check["detail"], "muted")
+                    tag("span", check.title)
+                    tag("span", _detail(check), "muted")
 
 
 def show_state(shown: tuple[str, bool]) -> None:
@@ -130,9 +151,9 @@ def way_to(cell: Mapping[str, str]) -> None:
         tag("span", cell["text"])
 
 
-def privacy_budget(live: Mapping[str, Any]) -> dict[str, str]:
+def privacy_budget(live: LiveState) -> dict[str, str]:
     """Return what a vehicle has said of its ε; empty: nothing."""
-    spent, left = live["epsilon_spent"], live["epsilon_left"]
+    spent, left = live.epsilon_spent, live.epsilon_left
     if spent is None and left is None:
         return {}
     return {
@@ -141,103 +162,109 @@ def privacy_budget(live: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def groups(node: Node) -> dict[str, dict[str, Any]]:
+def groups(node: NodeShown) -> dict[str, dict[str, Any]]:
     """Return the facts of a node in groups; what is not known is empty."""
-    live = node["live"]
+    live = node.live
     found: dict[str, dict[str, Any]] = {}
     if live is not None:
-        updates, size = live["backlog_updates"], words.size(live["backlog_bytes"])
+        updates, size = live.backlog_updates, words.size(live.backlog_bytes)
         backlog = f"{words.many(updates, 'update')}, {size}" if updates else "empty"
-        failed = words.many(live["train_failures"], "time")
-        to_job = partial(link, live["job"], to(url_path("jobs", live["job"])))
-        metrics = figure_text.listed(live["metrics"])
-        if metrics and live["measured"] >= 0:
-            metrics += f" (version {live['measured']:,})"
+        failed = words.many(live.train_failures, "time")
+        to_job = partial(link, live.job, to(url_path("jobs", live.job)))
+        metrics = figure_text.listed(live.metrics)
+        if metrics and live.measured >= 0:
+            metrics += f" (version {live.measured:,})"
         found["Training"] = {
-            "Job": "none yet" if live["job"] == NO_JOB else to_job,
-            "Jobs declined": "; ".join(f"{j}: {why}" for j, why in live["refused_jobs"].items()),
-            "Version": "none yet" if live["version"] < 0 else f"{live['version']:,}",
-            "Steps": live["steps"]
-            and f"{live['steps']:,} ({words.duration(live['step_seconds'])} each)",
+            "Job": "none yet" if live.job == NO_JOB else to_job,
+            "Jobs declined": "; ".join(f"{j}: {why}" for j, why in live.refused_jobs.items()),
+            "Version": "none yet" if live.version < 0 else f"{live.version:,}",
+            "Steps": live.steps and f"{live.steps:,} ({words.duration(live.step_seconds)} each)",
             "Local metrics": metrics,
-            "Failed": live["train_failures"] and failed,
-            "Last problem": live["failure"],
-            "Skipped batches": live["skipped_batches"] and f"{live['skipped_batches']:,}",
-            "Last skipped for": live["skip_cause"],
+            "Failed": live.train_failures and failed,
+            "Last problem": live.failure,
+            "Skipped batches": live.skipped_batches and f"{live.skipped_batches:,}",
+            "Last skipped for": live.skip_cause,
         }
-        if node["role"] != GATEWAY_ROLE:
+        if node.role != GATEWAY_ROLE:
             budget = privacy_budget(live)
             found["Privacy budget"] = budget | {"Basis": EPSILON_BASIS} if budget else NO_EPSILON
         found["Network"] = {
-            "Cell": lambda: way_to(cell_cell(live["cell"])),
-            "Tier": words.tier(live["tier"]),
-            "Measured speed": not live["via"] and words.rate(live["goodput_bits_per_second"]),
-            "Updates sent": f"{live['updates']:,}",
+            "Cell": lambda: way_to(cell_cell(live.cell)),
+            "Tier": words.tier(live.tier),
+            "Measured speed": not live.via and words.rate(live.goodput_bits_per_second),
+            "Updates sent": f"{live.updates:,}",
             "Backlog": backlog,
-            "Sent": words.size(live["bytes_up"]),
-            "Received": words.size(live["bytes_down"]),
+            "Sent": words.size(live.bytes_up),
+            "Received": words.size(live.bytes_down),
             "Received for": ", ".join(
                 f"{cause.replace('_', '-')} {words.size(num_bytes)}"
-                for cause, num_bytes in (live["bytes_down_by_cause"] or {}).items()
+                for cause, num_bytes in (live.bytes_down_by_cause or {}).items()
                 if num_bytes
             ),
             "Counted since": "the node started or its job changed",
-            "This month": live["month_bytes"] and words.size(live["month_bytes"]),
-            "Budgets": live["budgets"],
+            "This month": live.month_bytes and words.size(live.month_bytes),
+            "Budgets": live.budgets,
         }
-    is_in_tpm = node["key_store"] == "tpm"
+    is_in_tpm = node.key_store == "tpm"
     found["Device"] = {
-        "Role": "gateway" if node["role"] == GATEWAY_ROLE else node["role"],
-        "Labels": lambda: labels(words.label_texts(node["labels"])),
-        "Software": (live and live["agent"]) or node["software"],
-        "Memory": live and live["rss_mib"] and f"{live['rss_mib']:,} MiB",
-        "Enrolled": lambda: moment(node["enrolled_at"], ago=False),
-        "Claim": node["claim"],
+        "Role": "gateway" if node.role == GATEWAY_ROLE else node.role,
+        "Labels": lambda: labels(words.label_texts(node.labels)),
+        "Software": (live and live.agent) or node.software,
+        "Memory": live and live.rss_mib and f"{live.rss_mib:,} MiB",
+        "Enrolled": lambda: moment(node.enrolled_at, ago=False),
+        "Claim": node.claim,
         "Private key": "in a TPM, as the node reports" if is_in_tpm else "in a file",
-        "Certificate expires": lambda: moment(node["expires_at"], ago=False),
-        "Last seen": "now" if live and live["is_online"] else lambda: moment(node["seen_at"]),
+        "Certificate expires": lambda: moment(node.expires_at, ago=False),
+        "Last seen": "now" if live and live.is_online else lambda: moment(node.seen_at),
     }
     return found
 
 
-def show_facts(node: Node) -> None:
+def show_facts(node: NodeShown) -> None:
     """Show what is known of a node."""
-    live = node["live"]
+    live = node.live
     if live is None:
         empty("No heartbeat yet", "The node has sent nothing since the control plane started.")
-    elif live["via"]:
+    elif live.via:
         text = "Its cell has its own broker, so only what the gateway reports is known."
-        callout(f"Seen through gateway {live['via']}", text, picture="cell_tower")
+        callout(f"Seen through gateway {live.via}", text, picture="cell_tower")
     for name, rows in groups(node).items():
         with card(name):
             facts(rows)
 
 
-def show_releases(releases: list[dict[str, Any]]) -> None:
+def _facts_key(node: NodeShown) -> object:
+    """Return what ``show_facts`` shows. The node itself changes with the age of its heartbeat."""
+    texts = [each for rows in groups(node).values() for each in rows.values() if not callable(each)]
+    links = node.live and (node.live.job, node.live.cell, node.live.via)
+    return texts, links, node.labels, node.enrolled_at, node.expires_at, last_seen(node)
+
+
+def show_releases(releases: list[NodeRelease]) -> None:
     """Show which release the vehicle uses, or is about to."""
     with card("Release"):
         if not releases:
             tag("p", "The node reports no release.", "muted")
         for each in releases:
             with tag("div", "", "row"):
-                link(each["name"], to(url_path("releases", each["name"])))
-                tag("span", f"version {each['version']:,}")
-                pill(words.plain(each["state"]), VEHICLE_TONES.get(each["state"], "quiet"))
-            if each["why"]:
-                tag("p", each["why"], "note")
+                link(each.name, to(url_path("releases", each.name)))
+                tag("span", f"version {each.version:,}")
+                pill(words.plain(each.state), VEHICLE_TONES.get(each.state, "quiet"))
+            if each.why:
+                tag("p", each.why, "note")
 
 
-def show_refusals(found: Mapping[str, Any]) -> None:
+def show_refusals(found: RefusalPage) -> None:
     """Show what was refused of the node, and what that means."""
-    if found["items"]:
+    if found.items:
         with card("Refused updates"):
-            for reason in found["by_reason"]:
-                what = words.plain(reason["reason"]).capitalize()
-                text = f"{reason['explanation']} {reason['advice']}"
-                callout(f"{what}, {words.many(reason['count'], 'time')}", text, "warning", "block")
+            for reason in found.by_reason:
+                what = words.plain(reason.reason).capitalize()
+                text = f"{reason.explanation} {reason.advice}"
+                callout(f"{what}, {words.many(reason.count, 'time')}", text, "warning", "block")
 
 
-def show_log(found: dict[str, Any] | ProblemAnswer | str) -> None:
+def show_log(found: LogTail | ProblemAnswer | str) -> None:
     """Show the last lines of the log, why there are none, or what is happening meanwhile."""
     if isinstance(found, ProblemAnswer):
         callout("The log is not available", words.sentence(found.detail), "warning")
@@ -246,7 +273,7 @@ def show_log(found: dict[str, Any] | ProblemAnswer | str) -> None:
     else:
         # With tabindex it scrolls by keyboard, too.
         with tag("div", "", "log", role="region", aria_label="Last lines", tabindex="0"):
-            tag("pre", "\n".join(found["lines"]) or "Nothing logged yet.")
+            tag("pre", "\n".join(found.lines) or "Nothing logged yet.")
 
 
 class OneNode:
@@ -255,34 +282,34 @@ class OneNode:
     def __init__(self, view: View) -> None:
         self._view = view
         self._name = view.path["name"]
-        self._path = url_path("nodes", self._name)
-        self._node: dict[str, Any] = {}
 
     async def build(self) -> None:
         """Make the screen."""
         view = self._view
-        self._node = await view.api.get(self._path)
-        is_gateway = self._node["role"] == GATEWAY_ROLE
+        self._node = await view.api.send(routes.show_node(self._name))
+        is_gateway = self._node.role == GATEWAY_ROLE
         crumbs(("Gateways", "/gateways") if is_gateway else ("Nodes", "/nodes"), here=self._name)
         with view.head(self._name):
             self._state = Region(show_state, "row")
             if is_gateway:
                 link("Nodes of its cell", to("/nodes", cell=self._name, state="active"), "button")
             actions = self._actions() if view.may("nodes:write") else []
-            self._buttons = Region(lambda node: buttons(actions, node, self._name), "row")
+            self._buttons = Region[NodeShown](
+                lambda node: buttons(actions, node, self._name), "row"
+            )
         with tag("div", "", "split"):
             with tag("div", "", "stack"):
                 with card("Training status"):
                     self._why = Region(show_explanation, "stack")
                 self._refused = Region(show_refusals, "stack")
-                work = NodeWork(view, self._path, is_gateway=is_gateway)
+                work = NodeWork(view, self._name, is_gateway=is_gateway)
                 with card("Activity", "card-flush"):
                     events = List(
                         view,
                         "The node's events, newest first",
                         self._read_events,
                         EVENTS,
-                        key=lambda each: f"{each['at']} {each['kind']}",
+                        key=lambda each: f"{time_as_sent(each.at)} {each.kind}",
                         nothing=("No events yet", "The node's events appear here."),
                         is_log=True,
                     )
@@ -303,38 +330,33 @@ class OneNode:
         if view.may("releases:read") and not is_gateway:
             await view.live(self._read_releases, HISTORY_SECONDS)
 
-    async def _read_events(self, **query: object) -> Any:
-        page = await self._view.api.get(f"{self._path}/events", **query)
-        return page | {"items": fold_tiers(page["items"])}
+    async def _read_events(self, **query: object) -> Page[Happening]:
+        page = await self._view.api.send(routes.list_node_events(self._name, **query))
+        return Page(items=fold_tiers(page.items), next_cursor=page.next_cursor)
 
     async def _read_releases(self) -> None:
-        if self._node["live"] is not None:
-            self._releases.show((await self._view.api.get(f"{self._path}/releases"))["items"])
+        if self._node.live is not None:
+            page = await self._view.api.send(routes.list_node_releases(self._name))
+            self._releases.show(page.items)
 
     async def _refresh(self) -> None:
-        self._node = node = await self._view.api.get(self._path)
-        live = node["live"]
-        is_online = bool(live and live["is_online"])
-        self._state.show((node["state"], is_online))
-        self._buttons.show({"state": node["state"], "role": node["role"]})
-        why = await self._view.api.get(f"{self._path}/explanation")
-        for check in why["checks"]:
-            if check["code"] in CHANGING:
-                check["detail"] = ""
-        self._why.show(why)
-        seen_at = None if is_online else node["seen_at"]
-        live = live and {name: value for name, value in live.items() if name != "seconds_ago"}
-        self._facts.show(node | {"live": live, "seen_at": seen_at})
+        self._node = node = await self._view.api.send(routes.show_node(self._name))
+        live = node.live
+        is_online = bool(live and live.is_online)
+        self._state.show((node.state, is_online))
+        self._buttons.show(node, key=(node.state, node.role))
+        why = await self._view.api.send(routes.explain_node(self._name))
+        checks = [(c.code, c.title, c.state, _detail(c), c.advice, c.link) for c in why.checks]
+        self._why.show(why, key=(why.is_training, why.summary, checks))
+        self._facts.show(node, key=_facts_key(node))
 
     async def _look_for_refusals(self) -> None:
-        live = self._node["live"]
+        live = self._node.live
         if live is None:
             return
         asked = {"node": self._name, "limit": REFUSALS}
         try:
-            self._refused.show(
-                await self._view.api.get(url_path("jobs", live["job"], "refusals"), **asked)
-            )
+            self._refused.show(await self._view.api.send(routes.list_refusals(live.job, **asked)))
         except ProblemAnswer as problem:
             if problem.status != 404:  # A node may name a job that does not exist here.
                 raise
@@ -342,30 +364,28 @@ class OneNode:
     async def _ask_log(self) -> None:
         self._log.show("Asking the node …")
         try:
-            self._log.show(await self._view.api.get(f"{self._path}/log"))
+            self._log.show(await self._view.api.send(routes.read_node_log(self._name)))
         except ProblemAnswer as problem:
             self._log.show(problem)
 
-    def _actions(self) -> list[Action]:
+    def _actions(self) -> list[Action[NodeShown]]:
         """Return what can be done to the node."""
         name = self._name
 
-        async def order(action: str, done: str) -> None:
-            request = self._view.api.send("POST", self._path + url_path(action))
-            node = await self._view.attempt(request)
-            if node and node["warning"]:
-                self._view.say(f"{name} {done}, but {node['warning']}.", is_bad=True)
+        async def order(route: Route[NodeShown], done: str) -> None:
+            node = await self._view.attempt(self._view.api.send(route(name)))
+            if node and node.warning:
+                self._view.say(f"{name} {done}, but {node.warning}.", is_bad=True)
             elif node:
                 self._view.say(f"{name} {done}.")
             await self._refresh()
 
-        def ask(action: str, text: str, done: str) -> None:
-            label = action.capitalize()
-            then = partial(order, action, done)
+        def ask(label: str, route: Route[NodeShown], text: str, done: str) -> None:
+            then = partial(order, route, done)
             self._view.confirm(f"{label} {name}?", text, label, then, word=name)
 
         async def forget() -> None:
-            if await self._view.attempt(self._view.api.send("POST", f"{self._path}/forget")):
+            if await self._view.succeeds(routes.forget_node(name)):
                 self._view.go("/nodes")
 
         erased = (
@@ -377,17 +397,19 @@ class OneNode:
         gone = "It leaves the fleet permanently. What it contributed stays in the model."
         left = "has left the fleet"
         return [
-            Action("Approve", lambda _: order("approve", "may take part now"), _is("pending")),
+            Action(
+                "Approve", lambda _: order(routes.approve_node, "may take part now"), _is("pending")
+            ),
             Action("Labels", lambda _: self._edit_labels()),
             Action(
                 "Revoke",
-                lambda _: ask("revoke", lost, "is revoked"),
+                lambda _: ask("Revoke", routes.revoke_node, lost, "is revoked"),
                 _is("pending", "active"),
                 rare=True,
             ),
             Action(
                 "Decommission",
-                lambda _: ask("decommission", gone, left),
+                lambda _: ask("Decommission", routes.decommission_node, gone, left),
                 _is("pending", "active", "revoked"),
                 rare=True,
             ),
@@ -396,18 +418,18 @@ class OneNode:
                 lambda _: self._view.confirm(
                     f"Forget {name}?", erased, "Forget", forget, word=name
                 ),
-                lambda node: node["state"] == "decommissioned" and node["role"] != GATEWAY_ROLE,
+                lambda node: node.state == "decommissioned" and node.role != GATEWAY_ROLE,
                 rare=True,
             ),
         ]
 
     def _edit_labels(self) -> None:
         # What is seen now is changed, not what a colleague has made of it since.
-        revision = self._node["revision"]
+        revision = self._node.revision
         with Dialog(self._view, f"Labels of {self._name}") as dialog:
             field = Field(
                 "One per line, KEY=VALUE",
-                "\n".join(words.label_texts(self._node["labels"])),
+                "\n".join(words.label_texts(self._node.labels)),
                 kind="textarea",
                 rows=8,
                 hint="Jobs choose their nodes by labels.",
@@ -417,14 +439,16 @@ class OneNode:
             nonlocal revision
             try:
                 body = {"labels": words.read_labels(field.value)}
-                await self._view.api.send("PATCH", self._path, body, if_match=revision)
+                await self._view.api.send(
+                    routes.change_node(self._name, body=body), if_match=revision
+                )
             except ValueError as error:
                 field.complain(words.sentence(str(error)))
             except ProblemAnswer as problem:
                 if problem.code == "changed_meanwhile":
-                    now = await self._view.api.get(self._path)
-                    revision = now["revision"]
-                    theirs = ", ".join(words.label_texts(now["labels"])) or "none"
+                    now = await self._view.api.send(routes.show_node(self._name))
+                    revision = now.revision
+                    theirs = ", ".join(words.label_texts(now.labels)) or "none"
                     field.complain(
                         f"Somebody else has changed the labels to: {theirs}. "
                         "Save again to replace them with yours."
@@ -439,8 +463,8 @@ class OneNode:
         dialog.buttons("Save", save)
 
 
-def _is(*states: str) -> Any:
-    return lambda node: node["state"] in states
+def _is(*states: str) -> Callable[[NodeShown], bool]:
+    return lambda node: node.state in states
 
 
 async def build(view: View) -> None:

@@ -5,22 +5,25 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from datetime import datetime
 from typing import Any
 
 from nicegui.events import GenericEventArguments
 
 from hetertrain.url_paths import url_path
 from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.bulk import ChosenNodes
 from hetertrain_cloud.console.charts import NodeMap
 from hetertrain_cloud.console.elements import Region, button, card, empty, icon, link, shares, tag
 from hetertrain_cloud.console.forms import Dialog, Field
-from hetertrain_cloud.console.list_screen import Column, Filter, List, Options
+from hetertrain_cloud.console.list_screen import Column, Columns, Filter, List, Options
 from hetertrain_cloud.console.view import Screen, View, link_cell, to
+from hetertrain_cloud.schemas.fleet import Fleet, Position
+from hetertrain_cloud.schemas.jobs import JobPage
+from hetertrain_cloud.schemas.nodes import NodeShown
 
-Node = Mapping[str, Any]
 JOBS = 200
 COUNT_SECONDS = 5.0
 NOTHING = ("No node yet", "A node joins with a claim.", to("/claims"), "Add a node")
@@ -54,88 +57,92 @@ def cell_cell(name: str) -> dict[str, str]:
     return {"text": "cloud"} if name == CLOUD_CELL else node_cell(name)
 
 
-def status(node: Node) -> dict[str, Any]:
+def status(node: NodeShown) -> dict[str, Any]:
     """Say what a node does, or why it does not take part."""
-    doing, live = node["doing"], node["live"] or {}
-    if node["state"] != "active":
-        return {"text": node["state"], "tone": words.NODE_TONES[node["state"]]}
+    doing, live = node.doing, node.live
+    if node.state != "active":
+        return {"text": node.state, "tone": words.NODE_TONES[node.state]}
     tone = words.doing_tone(doing)
-    why = live.get("waiting_for") if doing != "offline" and tone != "good" else ""
-    if doing == "no_job" and (declined := live.get("refused_jobs")):
+    why = (live and live.waiting_for) if doing != "offline" and tone != "good" else ""
+    if doing == "no_job" and live and (declined := live.refused_jobs):
         why = "; ".join(f"declines {job}: {reason}" for job, reason in declined.items())
     return {"text": words.plain(doing), "tone": tone, "note": why}
 
 
-def last_seen(node: Node) -> str | None:
+def last_seen(node: NodeShown) -> datetime | str | None:
     """Say when a node was heard last."""
-    is_online = node["live"] and node["live"]["is_online"]
-    return "now" if is_online else node["seen_at"]
+    is_online = node.live and node.live.is_online
+    return "now" if is_online else node.seen_at
 
 
-def said(name: str) -> Any:
-    """Return what reads a field of what a node said last."""
-    return lambda node: node["live"] and node["live"][name]
-
-
-def version_of(node: Node) -> int | None:
+def version_of(node: NodeShown) -> int | None:
     """Return the version that a node holds; None: it has none yet (-1), or was never heard."""
-    live = node["live"]
-    return live["version"] if live and live["version"] >= 0 else None
+    live = node.live
+    return live.version if live and live.version >= 0 else None
 
 
-COLUMNS = (
-    Column("Node", lambda node: node_cell(node["name"]), "link", sort="name"),
+COLUMNS: Columns[NodeShown] = (
+    Column("Node", lambda node: node_cell(node.name), "link", sort="name"),
     Column("Status", status, "pill"),
-    Column("Tier", said("tier")),
-    Column("Cell", lambda node: node["live"] and cell_cell(node["live"]["cell"]), "link"),
-    Column("Labels", lambda node: words.label_texts(node["labels"]), "labels", phone=False),
-    Column("Software", lambda node: node["software"], phone=False),
+    Column("Tier", lambda node: node.live and node.live.tier),
+    Column("Cell", lambda node: node.live and cell_cell(node.live.cell), "link"),
+    Column("Labels", lambda node: words.label_texts(node.labels), "labels", phone=False),
+    Column("Software", lambda node: node.software, phone=False),
     Column("Version", version_of, "number", sort="version", phone=False),
-    Column("Updates", said("updates"), "number", sort="updates", phone=False),
-    Column("Sent recently", said("bytes_up"), "bytes", sort="bytes_up", phone=False),
+    Column(
+        "Updates",
+        lambda node: node.live and node.live.updates,
+        "number",
+        sort="updates",
+        phone=False,
+    ),
+    Column(
+        "Sent recently",
+        lambda node: node.live and node.live.bytes_up,
+        "bytes",
+        sort="bytes_up",
+        phone=False,
+    ),
     Column("Last seen", last_seen, "ago", sort="seen"),
 )
 
 
-def options_of(counts: Mapping[str, Any], jobs: Mapping[str, Any]) -> dict[str, Options]:
+def options_of(counts: Fleet, jobs: JobPage) -> dict[str, Options]:
     """Return what nodes can be filtered by, with how many there are of each.
 
     ``counts`` is the API's answer for the fleet, and ``jobs`` its first page of jobs.
     """
 
-    def counted(field: str, write: Callable[[str], str] = str) -> Options:
-        of = labels if field == "labels" else counts[field]
+    def counted(of: Mapping[str, int], kind: str, write: Callable[[str], str] = str) -> Options:
         listed = [(key, f"{write(key)} ({num:,})") for key, num in of.items()]
-        return listed + forms.unlisted(counts["left_out"].get(field, 0))
+        return listed + forms.unlisted(counts.left_out.get(kind, 0))
 
-    names = [(job["name"], job["name"]) for job in jobs["items"]]
+    names = [(job.name, job.name) for job in jobs.items]
     labels = {
         f"{key}={value}": num
-        for key, values in counts["labels"].items()
+        for key, values in counts.labels.items()
         for value, num in values.items()
     }
     return {
-        "state": counted("by_state"),
-        "doing": counted("by_doing", words.plain),
-        "held_by": counted("not_eligible_by_rule"),
-        "tier": counted("by_tier"),
-        "cell": counted("by_cell"),
-        "software": counted("by_software"),
-        "job": names + forms.unlisted(jobs["total"] - len(names)),
-        "label": counted("labels"),
+        "state": counted(counts.by_state, "by_state"),
+        "doing": counted(counts.by_doing, "by_doing", words.plain),
+        "held_by": counted(counts.not_eligible_by_rule, "not_eligible_by_rule"),
+        "tier": counted(counts.by_tier, "by_tier"),
+        "cell": counted(counts.by_cell, "by_cell"),
+        "software": counted(counts.by_software, "by_software"),
+        "job": names + forms.unlisted(jobs.total - len(names)),
+        "label": counted(labels, "labels"),
     }
 
 
-def places(found: Sequence[Mapping[str, Any]]) -> dict[str, tuple[str, list[dict[str, Any]]]]:
+def places(found: Sequence[Position]) -> dict[str, tuple[str, list[dict[str, Any]]]]:
     """Divide places by what nodes do, each with its colour."""
     groups: dict[str, tuple[str, list[dict[str, Any]]]] = {}
     for each in found:
-        colour = f"var(--fill-{words.doing_tone(each['doing'])})"
-        _, nodes = groups.setdefault(words.plain(each["doing"]), (colour, []))
-        place = [each["longitude"], each["latitude"]]
-        nodes.append(
-            {"name": each["node"], "value": place, "href": to(url_path("nodes", each["node"]))}
-        )
+        colour = f"var(--fill-{words.doing_tone(each.doing)})"
+        _, nodes = groups.setdefault(words.plain(each.doing), (colour, []))
+        place = [each.longitude, each.latitude]
+        nodes.append({"name": each.node, "value": place, "href": to(url_path("nodes", each.node))})
     return groups
 
 
@@ -161,9 +168,9 @@ class Nodes:
             with tag("details") as fold:
                 tag("summary", "Map")
                 self._map = Region(self._make_map)
-                self._scale = Region(lambda text: tag("p", text, "note"))
+                self._scale = Region[str](lambda text: tag("p", text, "note"))
         fold.on("toggle", self._fold, args=["newState"])
-        read = partial(view.api.get, "/nodes")
+        read = view.api.reader(routes.list_nodes())
         self._chosen = ChosenNodes(view, read, lambda: button("Set a label", self._label))
         with card("", "card-flush"):
             self._list = List(
@@ -171,6 +178,7 @@ class Nodes:
                 "Nodes",
                 read,
                 COLUMNS,
+                key=lambda each: each.name,
                 nothing=view.offer("claims:write", *NOTHING),
                 filters=FILTERS,
                 on_page=self._follow,
@@ -180,7 +188,7 @@ class Nodes:
         self._chosen.follow(self._list)
         with self._list.filters.row:
             self._saved = Region(self._show_saved, "row")
-        self._jobs = await view.api.get("/jobs", limit=JOBS)
+        self._jobs = await view.api.send(routes.list_jobs(limit=JOBS))
         await self._read_saved()
         await view.live(self._list.refresh)
 
@@ -191,16 +199,16 @@ class Nodes:
         if not self._list.total:
             self._work.show({})
             return
-        counts = await self._view.api.get("/fleet", **asked)
-        self._work.show(counts["by_doing"])
+        counts = await self._view.api.send(routes.show_fleet(**asked))
+        self._work.show(counts.by_doing)
         self._list.filters.offer(options_of(counts, self._jobs))
         if self._has_map:  # Where thousands of nodes are is not asked for unless somebody looks.
-            positions = await self._view.api.get("/fleet/positions", **asked)
-            found = positions["items"]
+            positions = await self._view.api.send(routes.list_positions(**asked))
+            found = positions.items
             self._map.show(bool(found))
             square = self._drawn.show(places(found)) if found else None
             text = f"A square is {square:g} km wide. Scroll to zoom, drag to move, click a node."
-            if more := positions["total"] - len(found):
+            if more := positions.total - len(found):
                 text += f" The map lacks {words.many(more, 'more node')}: filter the list."
             self._scale.show(text if square else "")
 
@@ -225,8 +233,8 @@ class Nodes:
             await self._count()
 
     async def _read_saved(self) -> None:
-        items = (await self._view.api.get("/me/filters"))["items"]
-        self._filters = {item["name"]: item["query"] for item in items}
+        items = (await self._view.api.send(routes.list_filters())).items
+        self._filters = {item.name: item.query for item in items}
 
     def _show_saved(self, shown: tuple[dict[str, str], str]) -> None:
         """Show the viewer's own filters, each as a link, and a way to keep the present one."""
@@ -246,9 +254,8 @@ class Nodes:
 
         async def keep() -> None:
             chosen = str(name.value).strip()
-            request = ("PUT", url_path("me", "filters", chosen))
-            body = {"query": self._list.query}
-            if await forms.send(self._view, {"name": name}, request, body) is not None:
+            request = routes.save_filter(chosen, body={"query": self._list.query})
+            if await forms.send(self._view, {"name": name}, request) is not None:
                 dialog.close()
                 await self._read_saved()
                 await self._list.refresh()
@@ -256,7 +263,7 @@ class Nodes:
         dialog.buttons("Save", keep)
 
     async def _forget(self, name: str) -> None:
-        if await self._view.attempt(self._view.api.send("DELETE", url_path("me", "filters", name))):
+        if await self._view.succeeds(routes.delete_filter(name)):
             await self._read_saved()
             await self._list.refresh()
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from functools import partial
-from typing import Any
 
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import evaluations, quality, words
 from hetertrain_cloud.console.charts import (
     TIME,
@@ -15,7 +15,12 @@ from hetertrain_cloud.console.charts import (
     online_over,
 )
 from hetertrain_cloud.console.elements import Region, card, empty, icon, link, stats, tag
-from hetertrain_cloud.console.screens.alerts import alert_item, job_findings, show_findings
+from hetertrain_cloud.console.screens.alerts import (
+    Findings,
+    alert_item,
+    job_findings,
+    show_findings,
+)
 from hetertrain_cloud.console.screens.jobs import (
     NOTHING,
     figures,
@@ -28,6 +33,9 @@ from hetertrain_cloud.console.screens.nodes import work_shares
 from hetertrain_cloud.console.screens.releases import JobLinks
 from hetertrain_cloud.console.screens.remedies import Changed
 from hetertrain_cloud.console.view import Screen, View, to
+from hetertrain_cloud.schemas.fleet import Fleet
+from hetertrain_cloud.schemas.jobs import JobShown
+from hetertrain_cloud.schemas.system import AlertShown
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.job_text import state_word
 
@@ -59,82 +67,82 @@ class JobCard:
         self, view: View, name: str, unmeasured: tuple[str, str], changed: Changed
     ) -> None:
         self._view = view
-        self._job: Mapping[str, Any] = {}
+        self._job: JobShown
         with card():
             with tag("div", "", "row"):
                 with tag("h2"):
                     link(name, to(url_path("jobs", name)))
                 self._state = Region(state_pill, name="span")
             self._status = Region(show_status)
-            self._notices = Region(partial(show_findings, view, changed), "stack")
+            self._notices = Region[Findings](partial(show_findings, view, changed), "stack")
             with tag("div", "", "split"):
                 with tag("div", "", "stack"):
-                    self._metric = Region(lambda text: tag("h3", text, "muted"))
+                    self._metric = Region[str](lambda text: tag("h3", text, "muted"))
                     self._plot = quality.QualityPlot(unmeasured)
                 with tag("div", "", "stack"):
                     self._figures = Region(stats)
                     self._nodes = Region(work_shares)
             self.links = JobLinks(view, name)
 
-    def show(self, job: Mapping[str, Any], alerted: Collection[tuple[str, str]]) -> None:
+    def show(self, job: JobShown, alerted: Collection[tuple[str, str]]) -> None:
         """Show the job as it is now, without the alerts (code and name) at the top of the page."""
         self._job = job
-        found = [each for each in job_findings(job) if (each["code"], job["name"]) not in alerted]
+        found = [each for each in job_findings(job) if (each.code, job.name) not in alerted]
         self._notices.show((found, evaluations.job_notices(job)))
         self.links.show(job)
         self._state.show(state_word(job))
         self._status.show(status(job))
         self._figures.show(figures(job))
-        self._nodes.show(job["nodes_by_doing"])
+        self._nodes.show(job.nodes_by_doing)
 
     async def draw(self) -> None:
         """Draw the curve of its headline metric."""
         job = self._job
         rows = await quality.read_curve(self._view.api, job, CURVE_POINTS)
-        if name := next(iter(figure_text.ordered(by_metric(rows, TIME), job["headline"])), ""):
-            self._metric.show(evaluations.metric_title(name, job["headline"]))
+        if name := next(iter(figure_text.ordered(by_metric(rows, TIME), job.headline)), ""):
+            self._metric.show(evaluations.metric_title(name, job.headline))
             self._plot.draw(rows, name, TIME, job)
 
 
-def show_fleet(counts: Mapping[str, Any]) -> None:
+def show_fleet(counts: Fleet) -> None:
     """Show how many nodes are online, what they do, and their traffic."""
-    enrolled = counts["by_state"].get("active", 0)
-    shown = [("Nodes online", f"{counts['online']:,}", f"of {enrolled:,} enrolled")]
-    if num := counts["month_nodes"]:
+    enrolled = counts.by_state.get("active", 0)
+    shown = [("Nodes online", f"{counts.online:,}", f"of {enrolled:,} enrolled")]
+    if num := counts.month_nodes:
         which = "" if num == enrolled else f"{num:,} of "
         note = f"sent and received by {which}{words.many(enrolled, 'node')}"
-        shown.append(("Traffic this month", words.size(counts["month_bytes"]), note))
+        shown.append(("Traffic this month", words.size(counts.month_bytes), note))
     if num < enrolled:  # Every node reports these, even in a private job.
-        both = words.size(counts["bytes_up"] + counts["bytes_down"])
+        both = words.size(counts.bytes_up + counts.bytes_down)
         shown.append(
             ("Recent traffic", both, "of all nodes, since each started or its job changed")
         )
     stats(shown)
-    work_shares(counts["by_doing"])
+    work_shares(counts.by_doing)
 
 
-def reasons(counts: Mapping[str, Any]) -> list[tuple[int, str, str]]:
+def reasons(counts: Fleet) -> list[tuple[int, str, str]]:
     """Return why nodes do not train: how many, why, and the address of just those."""
-    rules = list(counts["not_eligible_by_rule"].items())[:RULES]
+    rules = list(counts.not_eligible_by_rule.items())[:RULES]
     found = [
         (num, f"blocked by the rule {rule}", to("/nodes", held_by=rule, state="active"))
         for rule, num in rules
     ]
     found += [
         (num, HELD[doing][num > 1], to("/nodes", doing=doing, state="active"))
-        for doing, num in counts["by_doing"].items()
+        for doing, num in counts.by_doing.items()
         if doing in HELD
     ]
-    if pending := counts["by_state"].get("pending", 0):
+    if pending := counts.by_state.get("pending", 0):
         text = "is awaiting approval" if pending == 1 else "are awaiting approval"
         found.append((pending, text, to("/claims")))
     return sorted(found, reverse=True)
 
 
-def show_reasons(counts: Mapping[str, Any]) -> None:
+def show_reasons(counts: Fleet) -> None:
     """Show why nodes do not train, the most frequent reason first, each with the way to them."""
     found = reasons(counts)
-    if not found and not counts["by_state"].get("active"):
+    if not found and not counts.by_state.get("active"):
         empty(*NO_NODE[:2])
     elif not found:
         empty("Every node takes part", "Nothing keeps a node from training.")
@@ -144,7 +152,7 @@ def show_reasons(counts: Mapping[str, Any]) -> None:
                 tag("strong", f"{num:,}")
                 tag("span", text)
                 icon("chevron_right")
-    rules = len(counts["not_eligible_by_rule"]) + counts["left_out"].get("not_eligible_by_rule", 0)
+    rules = len(counts.not_eligible_by_rule) + counts.left_out.get("not_eligible_by_rule", 0)
     if rules > RULES:
         link(
             words.many(rules - RULES, "more rule"),
@@ -179,18 +187,18 @@ class Overview:
             await view.live(self._count, FLEET_SECONDS)
             await view.live(self._look_back, HISTORY_SECONDS)
         self._jobs = Region(self._make_cards, "stack")
-        self._more = Region(lambda num: num and link(words.many(num, "more job"), to("/jobs")))
+        self._more = Region[int](lambda num: num and link(words.many(num, "more job"), to("/jobs")))
         await view.live(self._refresh)
         await view.live(self._draw, CURVE_SECONDS)
 
     async def _refresh(self) -> None:
-        page = await self._view.api.get("/jobs", sort="state", limit=JOBS)
-        names = [job["name"] for job in page["items"]]
+        page = await self._view.api.send(routes.list_jobs(sort="state", limit=JOBS))
+        names = [job.name for job in page.items]
         are_others = names != list(self._cards)
-        self._jobs.show([(job["name"], evaluations.unmeasured(job)) for job in page["items"]])
-        self._more.show(page["total"] - len(names))
-        for job in page["items"]:
-            self._cards[job["name"]].show(job, self._alerted)
+        self._jobs.show([(job.name, evaluations.unmeasured(job)) for job in page.items])
+        self._more.show(page.total - len(names))
+        for job in page.items:
+            self._cards[job.name].show(job, self._alerted)
         if are_others:
             await self._draw()
 
@@ -207,33 +215,29 @@ class Overview:
             await each.draw()
             await each.links.read_releases()
 
-    def _show_alerts(self, shown: tuple[list[dict[str, Any]], int]) -> None:
+    def _show_alerts(self, shown: tuple[list[AlertShown], int]) -> None:
         first, total = shown
-        self._alerted = {(alert["code"], alert["name"]) for alert in first}
+        self._alerted = {(alert.code, alert.name) for alert in first}
         for alert in first:
             alert_item(self._view, alert, self._warn)
         if total > len(first):
             link(words.many(total - len(first), "more alert"), to("/alerts"))
 
     async def _warn(self) -> None:
-        found = await self._view.api.get("/alerts")
-        urgent = [alert for alert in found["items"] if alert["severity"] != "info"]
-        total = sum(num for severity, num in found["by_severity"].items() if severity != "info")
+        found = await self._view.api.send(routes.list_alerts())
+        urgent = [alert for alert in found.items if alert.severity != "info"]
+        total = sum(num for severity, num in found.by_severity.items() if severity != "info")
         self._alerts.show((urgent[:ALERTS], total))
 
     async def _look_back(self) -> None:
-        rows = (await self._view.api.get("/fleet/history"))["items"]
+        rows = (await self._view.api.send(routes.show_history())).items
         self._history.draw("nodes online in the last 24 hours", online_over(rows, HOURS))
 
     async def _count(self) -> None:
-        counts = await self._view.api.get("/fleet")
+        counts = await self._view.api.send(routes.show_fleet())
         self._fleet.show(counts)
-        self._reasons.show(
-            {
-                key: counts[key]
-                for key in ("not_eligible_by_rule", "by_doing", "by_state", "left_out")
-            }
-        )
+        key = counts.not_eligible_by_rule, counts.by_doing, counts.by_state, counts.left_out
+        self._reasons.show(counts, key=key)
 
 
 async def build(view: View) -> None:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from hetertrain.privacy.estimates import Bin, ColumnFigures, MetricFigures
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import time_as_sent
+from hetertrain_cloud.client.request import Request, Route
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.elements import (
     Copy,
@@ -23,10 +28,16 @@ from hetertrain_cloud.console.elements import (
     tag,
 )
 from hetertrain_cloud.console.forms import Dialog, Field
-from hetertrain_cloud.console.list_screen import Action, Column, List, buttons
+from hetertrain_cloud.console.list_screen import Action, Column, Columns, List, buttons
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.schemas.questions import (
+    EvaluationAsked,
+    QuestionListed,
+    QuestionPreview,
+    QuestionShown,
+)
 from hetertrain_cloud.text import evaluation_text, question_text
-from hetertrain_cloud.text.question_text import UNFINISHED, Json
+from hetertrain_cloud.text.question_text import UNFINISHED
 
 TONES: dict[str, Tone] = {"done": "good", "failed": "bad", "cancelled": "quiet"}
 NUMBERS = {"epsilon": float, "hours": float, "bins": int, "rows_cap": int, "enough": int}
@@ -42,54 +53,58 @@ ABOUT = {
 """Refusals that are about one field."""
 
 
-def _name(question: Json) -> dict[str, str]:
-    names = ", ".join(column["name"] for column in question["columns"])
-    where = to(url_path("questions", question["name"]))
-    is_table = not question["evaluation"]
-    note = f"{question['file']}: {names}" if is_table else evaluation_text.subject(question)
-    return {"text": question["name"], "href": where, "note": note}
+def _name(question: QuestionListed) -> dict[str, str]:
+    names = ", ".join(column.name for column in question.columns)
+    where = to(url_path("questions", question.name))
+    asked = question.evaluation
+    note = evaluation_text.subject(asked) if asked else f"{question.file}: {names}"
+    return {"text": question.name, "href": where, "note": note}
 
 
-def _state(question: Json) -> dict[str, str]:
-    state = question["state"]
-    return {"text": state, "tone": TONES.get(state, "busy"), "note": question["problem"]}
+def _state(question: QuestionListed) -> dict[str, str]:
+    state = question.state
+    return {"text": state, "tone": TONES.get(state, "busy"), "note": question.problem}
 
 
-COLUMNS = (
+COLUMNS: Columns[QuestionListed] = (
     Column("Question", _name, "link"),
     Column("State", _state, "pill"),
     Column("Replies", question_text.progress),
-    Column(
-        "ε", lambda question: f"{question['epsilon']:.4g}" if question["epsilon"] else "no noise"
-    ),
-    Column("Key holder", "key_holder", phone=False),
-    Column("Asked", "created_at", "ago"),
+    Column("ε", lambda question: f"{question.epsilon:.4g}" if question.epsilon else "no noise"),
+    Column("Key holder", lambda each: each.key_holder, phone=False),
+    Column("Asked", lambda each: each.created_at, "ago"),
 )
 
 
-def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action]:
+def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action[QuestionListed]]:
     """Return what the viewer can do to a question."""
 
-    def order(word: str, text: str, question: Json) -> None:
-        path, is_deleted = url_path("questions", question["name"]), word == "Delete"
-
+    def order(word: str, route: Route[object], text: str, question: QuestionListed) -> None:
         async def do() -> None:
-            request = ("DELETE", path) if is_deleted else ("POST", path + url_path(word.lower()))
-            if await view.attempt(view.api.send(*request), "Request accepted."):
-                if is_deleted:
+            if await view.succeeds(route(question.name), "Request accepted."):
+                if route is routes.delete_question:
                     view.go("/questions")
                 else:
                     await changed()
 
-        view.confirm(f"{word} {question['name']}?", text, f"{word} the question", do)
+        view.confirm(f"{word} {question.name}?", text, f"{word} the question", do)
 
-    close = partial(order, "Close", "The result is computed from the answers so far, once.")
-    cancel = partial(order, "Cancel", "There is no result, and spent ε is not refunded.")
-    delete = partial(order, "Delete", "Its result is lost. Asking again costs ε again.")
-    offered = [
-        Action("Close", close, lambda question: question["state"] == "open"),
-        Action("Cancel", cancel, lambda question: question["state"] in UNFINISHED, rare=True),
-        Action("Delete", delete, lambda question: question["state"] not in UNFINISHED, rare=True),
+    close = partial(
+        order,
+        "Close",
+        routes.close_question,
+        "The result is computed from the answers so far, once.",
+    )
+    cancel = partial(
+        order, "Cancel", routes.cancel_question, "There is no result, and spent ε is not refunded."
+    )
+    delete = partial(
+        order, "Delete", routes.delete_question, "Its result is lost. Asking again costs ε again."
+    )
+    offered: list[Action[QuestionListed]] = [
+        Action("Close", close, lambda question: question.state == "open"),
+        Action("Cancel", cancel, lambda question: question.state in UNFINISHED, rare=True),
+        Action("Delete", delete, lambda question: question.state not in UNFINISHED, rare=True),
     ]
     return offered if view.may("jobs:write") else []
 
@@ -124,7 +139,7 @@ def new_question(view: View) -> None:
             "name": Field("Name", hint="Empty: a random one."),
         }
 
-    _review(view, dialog, fields, "/question-previews", "/questions")
+    _review(view, dialog, fields, routes.preview_question(), routes.create_question())
 
 
 def new_evaluation(view: View, job: str, version: int) -> None:
@@ -143,36 +158,40 @@ def new_evaluation(view: View, job: str, version: int) -> None:
                 "Labels, one per line", kind="textarea", hint="KEY=VALUE. Empty: all vehicles."
             ),
         }
-    path = url_path("jobs", job, "versions", version)
-    _review(view, dialog, fields, f"{path}/evaluation-previews", f"{path}/evaluations")
+    requests = routes.preview_evaluation(job, version), routes.create_evaluation(job, version)
+    _review(view, dialog, fields, *requests)
 
 
 def _review(
-    view: View, dialog: Dialog, fields: dict[str, Field], preview_path: str, path: str
+    view: View,
+    dialog: Dialog,
+    fields: dict[str, Field],
+    estimate: Request[QuestionPreview],
+    create: Request[QuestionShown],
 ) -> None:
     """End a dialog with the button that shows the expected errors, and then asks."""
 
     async def review() -> None:
         if (body := _read(fields)) is None:
             return
-        request = ("POST", preview_path)
-        if (preview := await forms.send(view, fields, request, body, about=ABOUT)) is None:
+        request = replace(estimate, body=body)
+        if (preview := await forms.send(view, fields, request, about=ABOUT)) is None:
             return
         with Dialog(view, "Expected errors", is_wide=True) as confirmation:
-            what = evaluation_text.subject(preview) if preview["evaluation"] else preview["file"]
+            what = (
+                evaluation_text.subject(preview.evaluation) if preview.evaluation else preview.file
+            )
             tag("p", f"{what} in {question_text.audience(preview)}.")
             tag("p", f"{question_text.cost(preview)}.")
             _expected(preview)
 
         async def ask() -> None:
             confirmation.close()
-            asked = body | (
-                {"allow_swamped": preview["is_swamped"]} if preview["evaluation"] else {}
-            )
-            if made := await forms.send(view, fields, ("POST", path), asked, about=ABOUT):
-                view.go(url_path("questions", made["name"]))
+            asked = body | ({"allow_swamped": preview.is_swamped} if preview.evaluation else {})
+            if made := await forms.send(view, fields, replace(create, body=asked), about=ABOUT):
+                view.go(url_path("questions", made.name))
 
-        confirmation.buttons(f"Ask{' anyway' if preview['is_swamped'] else ''}, and spend ε", ask)
+        confirmation.buttons(f"Ask{' anyway' if preview.is_swamped else ''}, and spend ε", ask)
 
     dialog.buttons("Show the expected errors", review)
 
@@ -200,23 +219,23 @@ def _read(fields: dict[str, Field]) -> dict[str, Any] | None:
     return body
 
 
-def _expected(question: Json) -> None:
-    if asked := question["evaluation"]:
-        if question["is_swamped"]:
+def _expected(question: QuestionPreview) -> None:
+    if asked := question.evaluation:
+        if question.is_swamped:
             callout("Noise will swamp the result.", "It takes more vehicles or ε.", "warning")
-        tag("p", evaluation_text.terms(question))
-        error = evaluation_text.expected(asked["expected"])
-        facts({f"Error with {question['enough']:,} answers": error})
+        tag("p", evaluation_text.terms(asked))
+        error = evaluation_text.expected(asked.expected)
+        facts({f"Error with {question.enough:,} answers": error})
         tag("p", evaluation_text.ASSUMPTION, "note")
         return
-    if any(column["swamped"] for column in question["expected"]):
+    if any(column.swamped for column in question.expected):
         advice = "Raise ε, or ask more vehicles about fewer columns."
-        what = "all but the counts" if question["is_swamped"] else "some figures"
+        what = "all but the counts" if question.is_swamped else "some figures"
         callout(f"Noise will swamp {what}.", advice, "warning")
     if caveat := question_text.few_vehicles(question):
         callout(caveat, tone="warning")
-    for column in question["expected"]:
-        tag("h3", f"{column['name']}, with {question['enough']:,} answers")
+    for column in question.expected:
+        tag("h3", f"{column.name}, with {question.enough:,} answers")
         facts(question_text.expected(column))
     tag("p", question_text.ASSUMPTION, "note")
 
@@ -232,38 +251,48 @@ async def build(view: View) -> None:
 
     advice = "A question gets private statistics of a table in the vehicles, without a job."
     with card("", "card-flush"):
-        read, offered = partial(view.api.get, "/questions"), actions(view, refresh)
-        questions = List(view, "Questions", read, COLUMNS, offered, nothing=("None yet", advice))
+        read, offered = view.api.reader(routes.list_questions()), actions(view, refresh)
+        questions = List(
+            view,
+            "Questions",
+            read,
+            COLUMNS,
+            offered,
+            key=lambda each: each.name,
+            nothing=("None yet", advice),
+        )
     await view.live(refresh)
 
 
 async def build_one(view: View) -> None:
     """Make a question's page."""
     name = view.path["name"]
-    await view.api.get(url_path("questions", name))  # An unknown one gets the usual page.
+    await view.api.send(routes.show_question(name))  # An unknown one gets the usual page.
 
     async def refresh() -> None:
-        question = await view.api.get(url_path("questions", name))
-        orders.show({"name": name, "state": question["state"]})
+        question = await view.api.send(routes.show_question(name))
+        orders.show(question, key=question.state)
         content.show(question)
 
     crumbs(("Statistics", "/questions"), here=name)
     with view.head(name):
-        orders = Region(lambda shown: buttons(actions(view, refresh), shown, name), "row")
+        orders = Region[QuestionShown](
+            lambda shown: buttons(actions(view, refresh), shown, name), "row"
+        )
     content = Region(_question, "stack")
     await view.live(refresh)
 
 
-def _question(question: Json) -> None:
-    state = question["state"]
-    if question["problem"]:
+def _question(question: QuestionShown) -> None:
+    state = question.state
+    if question.problem:
         title = "There is no result." if state == "failed" else "The key holder is not responding."
-        callout(title, words.sentence(question["problem"]), TONES.get(state, "warning"))
-    for column in question["result"] or ():
+        callout(title, words.sentence(question.problem), TONES.get(state, "warning"))
+    for column in question.result or ():
         _column(question, column)
-    asked = question["evaluation"]
-    if asked and asked["result"]:
-        _metric(question, asked["result"])
+    asked = question.evaluation
+    if asked and asked.result:
+        _metric(asked, asked.result)
     elif state == "done":
         tag("p", question_text.caveats(question), "note")
     with card("The question"):
@@ -271,82 +300,82 @@ def _question(question: Json) -> None:
         facts(
             {
                 "State": lambda: pill(state, TONES.get(state, "busy")),
-                "File": question["file"],
-                "Evaluates": asked and partial(_subject_link, question),
+                "File": question.file,
+                "Evaluates": asked and partial(_subject_link, asked),
                 "Vehicles": question_text.audience(question),
                 "Privacy": question_text.cost(question),
-                "Asked": f"{question['created_at']} by {question['created_by']}",
-                "Open until" if state in UNFINISHED else "Closed": question["closes_at"],
+                "Asked": f"{time_as_sent(question.created_at)} by {question.created_by}",
+                "Open until" if state in UNFINISHED else "Closed": time_as_sent(question.closes_at),
             }
         )
-        for reason, count in question["refusals"].items():
+        for reason, count in question.refusals.items():
             tag("p", f"{count:,} refused: {reason}", "note")
         if state == "done" and not asked and can_scale(question):
-            command = f"hetertrain job create JOB --task task.py --scaling {question['name']}"
+            command = f"hetertrain job create JOB --task task.py --scaling {question.name}"
             Copy("To standardise a task's inputs", command)
     if state in UNFINISHED:
         with card("Expected errors", "stack"):
             _expected(question)
 
 
-def _subject_link(question: Json) -> None:
-    asked = question["evaluation"]
+def _subject_link(asked: EvaluationAsked) -> None:
     link(
-        evaluation_text.subject(question),
-        to(url_path("jobs", asked["job"], "versions", asked["version"])),
+        evaluation_text.subject(asked),
+        to(url_path("jobs", asked.job, "versions", asked.version)),
     )
 
 
-def _metric(question: Json, figures: Json) -> None:
-    with card(evaluation_text.subject(question)), tag("div", "", "stack"):
+def _metric(asked: EvaluationAsked, figures: MetricFigures) -> None:
+    with card(evaluation_text.subject(asked)), tag("div", "", "stack"):
         for warning in evaluation_text.warnings(figures):
             callout(words.sentence(warning), tone="warning")
-        stats([(figures["name"], evaluation_text.value(figures), evaluation_text.basis(figures))])
-        tag("p", f"{evaluation_text.CAVEATS} {evaluation_text.terms(question)}", "note")
+        stats([(figures.name, evaluation_text.value(figures), evaluation_text.basis(figures))])
+        tag("p", f"{evaluation_text.CAVEATS} {evaluation_text.terms(asked)}", "note")
 
 
-def can_scale(question: Json) -> bool:
+def can_scale(question: QuestionShown) -> bool:
     """Tell whether ``--scaling`` takes a result: it refuses a swamped mean or deviation."""
-    figures = [column[kind] for column in question["result"] or () for kind in ("mean", "std")]
-    return bool(figures) and not any(f["value"] is None or f["is_swamped"] for f in figures)
+    figures = [each for column in question.result or () for each in (column.mean, column.std)]
+    return bool(figures) and not any(f.value is None or f.is_swamped for f in figures)
 
 
-def _replies(question: Json) -> None:
-    silent = question["sampled"] - question["answered"] - question["refused"]
+def _replies(question: QuestionShown) -> None:
+    silent = question.sampled - question.answered - question.refused
     parts: list[tuple[str, int, Tone]] = [
-        ("answered", question["answered"], "good"),
-        ("refused", question["refused"], "warning"),
+        ("answered", question.answered, "good"),
+        ("refused", question.refused, "warning"),
         ("have not replied", silent, "quiet"),
     ]
     shares(parts, "Replies")
 
 
-def _column(question: Json, column: Json) -> None:
-    bounds = question_text.span(column["low"], column["high"])
-    with card(f"{column['name']}, clamped to {bounds}"), tag("div", "", "stack"):
+def _column(question: QuestionShown, column: ColumnFigures) -> None:
+    bounds = question_text.span(column.low, column.high)
+    with card(f"{column.name}, clamped to {bounds}"), tag("div", "", "stack"):
         for warning in question_text.warnings(question, column):
             callout(warning, tone="warning")
         figures = []
-        for name, title in question_text.FIGURES.items():
+        for name, figure in question_text.figures(column).items():
+            title = question_text.FIGURES[name]
             value, interval = question_text.figure(column, name)
-            note = f"; {question_text.SWAMPED}" if column[name]["is_swamped"] else ""
+            note = f"; {question_text.SWAMPED}" if figure.is_swamped else ""
             figures.append((title.capitalize(), value, f"95 %: {interval}{note}"))
         stats(figures)
-        if column["mean"]["value"] is not None:
-            _histogram(column["histogram"])
+        if column.mean.value is not None:
+            _histogram(column.histogram)
 
 
-def _histogram(bins: list[Json]) -> None:
+def _histogram(bins: Sequence[Bin]) -> None:
     """Show a bar for each bin, with its 95 % interval as a whisker and in words."""
-    scale = 100 / max(each["share"]["high"] for each in bins)
+    scale = 100 / max(each.share.high for each in bins)
     with tag("ul", "", "histogram", aria_label="Histogram, with 95 % intervals"):
         for each in bins:
-            share = each["share"]
-            value, low, high = (scale * share[key] for key in ("value", "low", "high"))
+            share = each.share
+            value, low, high = (scale * part for part in (share.value or 0, share.low, share.high))
             with tag("li"):
-                tag("span", question_text.span(each["start"], each["end"]))
+                tag("span", question_text.span(each.start, each.end))
                 with tag("span", "", "histogram-track", aria_hidden="true"):
-                    tone = "quiet" if share["is_swamped"] else "busy"
+                    tone = "quiet" if share.is_swamped else "busy"
                     tag("span", "", f"histogram-bar dot-{tone}").style(f"width: {value:.2f}%")
                     whisker = tag("span", "", "histogram-whisker")
                     whisker.style(f"left: {low:.2f}%; width: {high - low:.2f}%")

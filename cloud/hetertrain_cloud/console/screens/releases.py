@@ -6,11 +6,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
 from hetertrain.ota.standing import Standing
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.alert_box import Details, Remedy, alert_box
 from hetertrain_cloud.console.elements import (
@@ -30,18 +32,25 @@ from hetertrain_cloud.console.elements import (
 from hetertrain_cloud.console.field_card import FieldCard
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.group_table import show_groups
-from hetertrain_cloud.console.list_screen import Action, Column, List, Table, buttons
+from hetertrain_cloud.console.list_screen import Action, Column, Columns, List, Table, buttons
 from hetertrain_cloud.console.screens.nodes import node_cell
-from hetertrain_cloud.console.screens.versions import privacy_facts
+from hetertrain_cloud.console.screens.versions import privacy_facts, share_cell
 from hetertrain_cloud.console.shadow_card import show_comparisons
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence
-from hetertrain_cloud.control.db.origin import Origin, json_of, origin_of
+from hetertrain_cloud.schemas.jobs import JobShown
+from hetertrain_cloud.schemas.releases import (
+    Origin,
+    ReleaseShown,
+    ReleaseStory,
+    StageEnded,
+    VehicleShown,
+)
+from hetertrain_cloud.schemas.versions import Group
 from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import coverage_text
 
-Release = Mapping[str, Any]
 SECONDS = 5.0
 TONES: dict[str, Tone] = {
     Phase.EXPORTING: "busy",
@@ -69,87 +78,83 @@ VEHICLE_TONES: dict[str, Tone] = {
 }
 
 
-def state_cell(release: Release) -> dict[str, str]:
+def state_cell(release: ReleaseShown) -> dict[str, str]:
     """Return a release's state in a word."""
-    state = release["state"]
-    if state == Phase.COMPLETE and release["field"]["state"] == "decayed":
+    state = release.state
+    if state == Phase.COMPLETE and release.field.state == "decayed":
         return {"text": "decayed", "tone": "warning"}
-    if (
-        state == Phase.COMPLETE
-        and release.get("unchecked")
-        and not release_text.num_passed(release)
-    ):
-        return {"text": "complete, unchecked", "tone": "warning" if release["watch"] else "quiet"}
+    if state == Phase.COMPLETE and release.unchecked and not release_text.num_passed(release):
+        return {"text": "complete, unchecked", "tone": "warning" if release.watch else "quiet"}
     return {"text": words.plain(state), "tone": TONES.get(state, "quiet")}
 
 
-def show_state(release: Release) -> None:
+def show_state(release: ReleaseShown) -> None:
     """Show a release's state in a word."""
     cell = state_cell(release)
     pill(cell["text"], cast(Tone, cell["tone"]))
 
 
-def recent_text(vehicle: Mapping[str, Any]) -> str:
+def recent_text(vehicle: VehicleShown) -> str:
     """Write a vehicle's recent value; empty if it has reported none."""
-    return field_text.value_text(vehicle["recent"]["value"]) if vehicle["recent"] else ""
+    return field_text.value_text(vehicle.recent.value) if vehicle.recent else ""
 
 
-def stage_text(release: Release) -> str:
+def stage_text(release: ReleaseShown) -> str:
     """Say how much of the vehicles a release is offered to."""
-    if release["state"] not in (Phase.SHADOW, *OFFERED):
+    if release.state not in (Phase.SHADOW, *OFFERED):
         return ""
-    num = words.many(release["num_vehicles"], "vehicle")
-    return f"{release['shares'][release['stage']]:.0%}: {num}"
+    num = words.many(release.num_vehicles, "vehicle")
+    return f"{release.shares[release.stage]:.0%}: {num}"
 
 
-def verdict_cell(vehicle: Mapping[str, Any]) -> dict[str, str] | None:
+def verdict_cell(vehicle: VehicleShown) -> dict[str, str] | None:
     """Return a vehicle's verdict, if it has one."""
     text = release_text.verdict(vehicle)
     return {"text": text, "tone": VERDICT_TONES[text]} if text else None
 
 
 VERDICT_TONES = {"passed": "good", "unchecked": "warning", "failed": "bad"}
-VERDICTS = (
+VERDICTS: Columns[ReleaseShown | StageEnded] = (
     Column("Passed", release_text.num_passed, "number"),
-    Column("Unchecked", "unchecked", "number"),
-    Column("Regressed", "worse", "number"),
+    Column("Unchecked", lambda each: each.unchecked, "number"),
+    Column("Regressed", lambda each: each.worse, "number"),
 )
-COLUMNS = (
-    Column("Release", lambda each: link_cell("releases", each["name"]), "link"),
+COLUMNS: Columns[ReleaseShown] = (
+    Column("Release", lambda each: link_cell("releases", each.name), "link"),
     Column("State", state_cell, "pill"),
-    Column("In the field", lambda each: field_text.brief(each["field"]) or "none reported"),
-    Column("Job", lambda each: link_cell("jobs", each["job"]), "link"),
-    Column("Version", "version", "number"),
+    Column("In the field", lambda each: field_text.brief(each.field) or "none reported"),
+    Column("Job", lambda each: link_cell("jobs", each.job), "link"),
+    Column("Version", lambda each: each.version, "number"),
     Column("Offered to", stage_text),
     *VERDICTS,
-    Column("Created", "created_at", "ago"),
+    Column("Created", lambda each: each.created_at, "ago"),
 )
-VEHICLES = (
-    Column("Vehicle", lambda each: node_cell(each["name"]), "link"),
+VEHICLES: Columns[VehicleShown] = (
+    Column("Vehicle", lambda each: node_cell(each.name), "link"),
     Column("Recent value", recent_text),
     Column(
         "State",
         lambda each: {
-            "text": words.plain(each["state"]),
-            "tone": VEHICLE_TONES.get(each["state"], "quiet"),
+            "text": words.plain(each.state),
+            "tone": VEHICLE_TONES.get(each.state, "quiet"),
         },
         "pill",
     ),
     Column("Verdict", verdict_cell, "pill"),
     Column("Ratio", release_text.vehicle_ratio),
-    Column("Reason", "why"),
-    Column("Reports", "reports", "number"),
-    Column("Means of all reports", lambda each: figure_text.listed(each["metrics"])),
+    Column("Reason", lambda each: each.why),
+    Column("Reports", lambda each: each.reports, "number"),
+    Column("Means of all reports", lambda each: figure_text.listed(each.metrics)),
 )
-STAGES = (
-    Column("Share", lambda stage: f"{stage['share']:.0%}"),
-    Column("Vehicles", "num_vehicles", "number"),
+STAGES: Columns[StageEnded] = (
+    Column("Share", lambda stage: f"{stage.share:.0%}"),
+    Column("Vehicles", lambda each: each.num_vehicles, "number"),
     *VERDICTS,
-    Column("Ended", "ended_at", "date"),
+    Column("Ended", lambda each: each.ended_at, "date"),
 )
-CONTRIBUTORS = (
-    Column("Node", lambda each: node_cell(each["name"]), "link"),
-    Column("Share of the work", "share", "bar"),
+CONTRIBUTORS: Columns[tuple[str, float]] = (
+    Column("Node", lambda row: node_cell(row[0]), "link"),
+    Column("Share of the work", lambda row: share_cell(row[1]), "bar"),
 )
 NOTHING = (
     "No release yet",
@@ -158,9 +163,9 @@ NOTHING = (
 )
 
 
-def current(releases: Sequence[Release]) -> list[Release]:
+def current(releases: Sequence[ReleaseShown]) -> list[ReleaseShown]:
     """Return a job's newest release, and its newest complete one if that is another."""
-    complete = next((each for each in releases if each["state"] == Phase.COMPLETE), None)
+    complete = next((each for each in releases if each.state == Phase.COMPLETE), None)
     return [each for index, each in enumerate(releases) if not index or each is complete]
 
 
@@ -172,24 +177,24 @@ class JobLinks:
         with tag("div", "", "row"):
             self._best = Region(self._show_best, "row")
             self._releases = Region(self._show_releases, "row")
-            self._candidate = Region(
+            self._candidate = Region[str](
                 lambda text: text and tag("span", text, "muted"), "row row-end"
             )
 
-    def show(self, job: Mapping[str, Any]) -> None:
+    def show(self, job: JobShown) -> None:
         """Show the job as it is now."""
-        self._best.show(job["best"])
+        self._best.show(job.best)
         self._candidate.show(evaluations.candidate_text(job))
 
     async def read_releases(self) -> None:
         """Read the job's releases, if the viewer may."""
         if not self._view.may("releases:read"):
             return
-        found: list[Release] = []
+        found: list[ReleaseShown] = []
         cursor: str | None = ""
-        while cursor is not None and not any(each["state"] == Phase.COMPLETE for each in found):
-            page = await self._view.api.get("/releases", job=self._job, cursor=cursor)
-            found, cursor = found + page["items"], page["next_cursor"]
+        while cursor is not None and not any(each.state == Phase.COMPLETE for each in found):
+            page = await self._view.api.send(routes.list_releases(job=self._job, cursor=cursor))
+            found, cursor = found + page.items, page.next_cursor
         self._releases.show(current(found))
 
     def _show_best(self, version: int | None) -> None:
@@ -197,16 +202,16 @@ class JobLinks:
             tag("span", "Best:", "muted")
             link(f"version {version:,}", to(url_path("jobs", self._job, "versions", version)))
 
-    def _show_releases(self, releases: Sequence[Release]) -> None:
+    def _show_releases(self, releases: Sequence[ReleaseShown]) -> None:
         tag("span", "Release:" if releases else "No release yet", "muted")
         for each in releases:
             link(
-                f"{each['name']} (version {each['version']:,})",
-                to(url_path("releases", each["name"])),
+                f"{each.name} (version {each.version:,})",
+                to(url_path("releases", each.name)),
             )
             show_state(each)
-            if figure := field_text.brief(each["field"]):
-                tone: Tone = "bad" if each["field"].get("shortfall") else "quiet"
+            if figure := field_text.brief(each.field):
+                tone: Tone = "bad" if each.field.shortfall else "quiet"
                 pill(f"{figure} in production", tone)
 
 
@@ -215,55 +220,55 @@ async def build(view: View) -> None:
     with view.head():
         pass
     with card("", "card-flush"):
-        read = partial(view.api.get, "/releases")
-        listed = List(view, "Releases", read, COLUMNS, nothing=NOTHING)
+        read = view.api.reader(routes.list_releases())
+        listed = List(view, "Releases", read, COLUMNS, key=lambda each: each.name, nothing=NOTHING)
     await view.live(listed.refresh, SECONDS)
 
 
 SCREEN = Screen("/releases", "Releases", build, "releases:read", "Releases", "Releases")
 
 
-async def take_back(view: View, changed: Callable[[], Awaitable[object]], release: Release) -> None:
+async def take_back(view: View, changed: Callable[[], Awaitable[object]], name: str) -> None:
     """Ask for a reason, and take a release back."""
-    fallback = (await view.api.get(url_path("releases", release["name"])))["fallback"]
-    with Dialog(view, f"Take {release['name']} back?") as dialog:
+    fallback = (await view.api.send(routes.show_release(name))).fallback
+    with Dialog(view, f"Take {name} back?") as dialog:
         tag("p", "Vehicles that use it give it up as soon as their rules allow.")
         if fallback:
             tag("p", words.sentence(fallback))
         reason = Field("Reason", required=True)
 
     async def do() -> None:
-        path = url_path("releases", release["name"], "take-back")
-        if await view.attempt(view.api.send("POST", path, {"reason": str(reason.value)})):
+        if await view.succeeds(routes.take_back_release(name, body={"reason": str(reason.value)})):
             dialog.close()
             await changed()
 
     dialog.buttons("Take back", do, "button-bad")
 
 
-def release_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action]:
+def release_actions(
+    view: View, changed: Callable[[], Awaitable[object]]
+) -> list[Action[ReleaseShown]]:
     """Return what the viewer may do to a release."""
 
-    async def approve(release: Release) -> None:
-        request = "POST", url_path("releases", release["name"], "approve")
-        await view.order(request, f"{release['name']} is rolling out.", changed)
+    async def approve(release: ReleaseShown) -> None:
+        request = routes.approve_release(release.name)
+        await view.order(request, f"{release.name} is rolling out.", changed)
 
     if not view.may("releases:write"):
         return []
     return [
-        Action("Approve", approve, lambda release: release["state"] == Phase.WAITING_FOR_APPROVAL),
+        Action("Approve", approve, lambda release: release.state == Phase.WAITING_FOR_APPROVAL),
         Action(
             "Take back",
-            partial(take_back, view, changed),
-            lambda release: release["state"] not in ENDED,
+            lambda release: take_back(view, changed, release.name),
+            lambda release: release.state not in ENDED,
             rare=True,
         ),
     ]
 
 
-def show_vehicles(release: Release) -> None:
+def show_vehicles(vehicles: Mapping[str, int]) -> None:
     """Show how a release stands in the vehicles."""
-    vehicles = release["vehicles"]
     parts = [(words.plain(s), vehicles.get(s, 0), tone) for s, tone in VEHICLE_TONES.items()]
     if any(count for _, count, _ in parts):
         shares(parts, "Vehicles by state")
@@ -271,64 +276,73 @@ def show_vehicles(release: Release) -> None:
         empty("No vehicle yet", "Vehicles appear here when the release is offered to them.")
 
 
-def show_news(view: View, release: Release) -> None:
+def show_news(view: View, release: ReleaseStory) -> None:
     """Say what matters now."""
-    state, reason = release["state"], release["reason"]
+    state, reason = release.state, release.reason
     if state in ENDED:
-        now = release["aftermath"] and words.sentence(f"now {release['aftermath']}")
+        now = release.aftermath and words.sentence(f"now {release.aftermath}")
         callout(words.sentence(f"{words.plain(state)}: {reason}"), now, "bad")
-        if state == Phase.TAKEN_BACK and (release["worse"] or release.get("is_compared")):
+        if state == Phase.TAKEN_BACK and (release.worse or (release.canary and release.stages)):
             tag("p", CATALOGUE["release_taken_back"].advice, "note")
     elif state == Phase.UNSIGNED:
-        advice = f"Run `hetertrain release sign {release['name']}` where the publisher's key is."
+        advice = f"Run `hetertrain release sign {release.name}` where the publisher's key is."
         _alert(view, "Release waiting", "The release awaits a publisher's signature.", advice)
     elif state == Phase.WAITING_FOR_APPROVAL:
-        by = release.get("promoted_by") and f"{release['promoted_by']} promoted it"
-        text = f"{by or release['created_by'] + ' created it'}. Another user must approve it."
+        promotion = release.origin.promotion
+        by = f"{promotion.by} promoted" if promotion else f"{release.created_by} created"
+        text = f"{by} it. Another user must approve it."
         callout("Awaiting approval.", text, "warning")
     elif state == Phase.SHADOW:
-        command = f"`hetertrain release promote {release['name']}`"
+        command = f"`hetertrain release promote {release.name}`"
         with_code(
             "p", f"It runs beside the active model, until a publisher runs {command}.", "note"
         )
-    elif release["is_stalled"]:
+    elif release.is_stalled:
         advice = "The table of vehicles has each one's reason. Remove it, or take the release back."
-        _alert(
-            view, "Release stalled", f"The rollout is stalled: {release['waiting_for']}.", advice
-        )
-    elif release["waiting_for"]:
-        tag("p", words.sentence(release["waiting_for"]), "note")
-    if (num := release.get("unchecked")) and release["watch"] and release.get("is_used"):
+        _alert(view, "Release stalled", f"The rollout is stalled: {release.waiting_for}.", advice)
+    elif release.waiting_for:
+        tag("p", words.sentence(release.waiting_for), "note")
+    if (num := release.unchecked) and release.watch and Standing.IN_USE in release.vehicles:
         who = words.many(num, "vehicle keeps", "vehicles keep")
         text = "The rule needs current, but they measured no earlier release, before or beside it."
         callout(f"{who} it unchecked.", text, "warning")
     show_field_news(view, release)
 
 
+def _news_key(release: ReleaseStory) -> object:
+    """Return what ``show_news`` reads and can change."""
+    return (
+        (release.state, release.reason, release.waiting_for, release.is_stalled, release.aftermath),
+        (release.field, release.worse, release.unchecked, Standing.IN_USE in release.vehicles),
+        (release.labels, release.shares, release.watch, release.origin.promotion),
+        bool(release.canary and release.stages),
+    )
+
+
 def _alert(view: View, subject: str, text: str, advice: str, remedy: Remedy | None = None) -> None:
     alert_box(view, first_sentence(text), Details(subject, text, advice), remedy)
 
 
-def show_field_news(view: View, release: Release) -> None:
+def show_field_news(view: View, release: ReleaseShown) -> None:
     """Say if a release has decayed, has outliers, or stays although vehicles have failed it."""
-    field = release["field"]
-    terms = release["job"], release["labels"], release["shares"][0], release["watch"]
+    field = release.field
+    terms = release.job, release.labels, release.shares[0], release.watch
     replace = f"Then release a better version: `{field_text.successor_command(*terms)}`."
-    if field["state"] == "decayed":
+    if field.state == "decayed":
         text = "The release has decayed: it breaks its rule in the field. Vehicles keep it."
         advice = f"Let its job train on the new data. {replace} {field_text.IF_RETRAINING_FAILS}"
         _alert(view, "Release decayed", text, advice)
     elif text := field_text.shortfall(field):
-        advice = CATALOGUE["release_underperforms"].advice.replace("NAME", release["name"])
+        advice = CATALOGUE["release_underperforms"].advice.replace("NAME", release.name)
         _alert(view, "Release underperforms", f"In production, {text}.", advice)
-    if field["outliers"]:
-        text = f"Recent {field['metric']} is far from the fleet's on {field_text.outliers(field)}."
-        node = next(iter(field["outliers"]))
+    if field.outliers:
+        text = f"Recent {field.metric} is far from the fleet's on {field_text.outliers(field)}."
+        node = next(iter(field.outliers))
         check = Remedy(f"Check {node}", to(url_path("nodes", node)))
         _alert(view, "Release outlier", text, CATALOGUE["release_outlier"].advice, check)
-    if field["kept"]:
+    if field.kept:
         advice = f"Find the cause of the failures in the table of vehicles. {replace}"
-        _alert(view, "Release kept", words.sentence(field["kept"]), advice)
+        _alert(view, "Release kept", words.sentence(field.kept), advice)
 
 
 def show_warnings(warnings: Sequence[str]) -> None:
@@ -337,16 +351,16 @@ def show_warnings(warnings: Sequence[str]) -> None:
         callout(words.sentence(warning), tone="warning")
 
 
-def stage_rows(stages: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+def stage_rows(stages: Sequence[StageEnded]) -> list[StageEnded]:
     """Return each stage once. The last ends a second time if a complete release is taken back."""
-    return list({stage["share"]: stage for stage in stages}.values())
+    return list({stage.share: stage for stage in stages}.values())
 
 
 def show_held_out(origin: Origin) -> None:
     """Show the metrics from a release's creation, in smaller type than its field error."""
-    evaluation = json_of(origin.evaluation)
+    evaluation = origin.evaluation
     tag("h2", f"{evaluations.quality_title(evaluation)}, before the release")
-    if found := evaluations.metric_stats(origin.metrics, evaluation, json_of(origin.headline)):
+    if found := evaluations.metric_stats(origin.metrics, evaluation, origin.headline):
         facts({name: f"{value} ({basis})" for name, value, basis in found})
     else:
         tag("p", "No metrics.", "muted")
@@ -356,26 +370,26 @@ def show_held_out(origin: Origin) -> None:
         callout(words.sentence(origin.caveat), tone="warning")
 
 
-def show_facts(release: Release) -> None:
+def show_facts(release: ReleaseStory) -> None:
     """Show what a release is, and who answers for it."""
-    job, version = release["job"], release["version"]
-    origin, address = origin_of(release), to(url_path("jobs", job, "versions", version))
-    labels = ", ".join(words.label_texts(release["labels"])) or "all vehicles"
+    job, version = release.job, release.version
+    origin, address = release.origin, to(url_path("jobs", job, "versions", version))
+    labels = ", ".join(words.label_texts(release.labels)) or "all vehicles"
     parent, package = origin.parent, origin.package
     facts(
         {
             "Model": lambda: link(f"{job}, version {version:,}", address),
-            "Name in vehicles": release["model"],
+            "Name in vehicles": release.model,
             "Began from": parent and (lambda: link(parent, to(url_path("releases", parent)))),
-            **input_facts(release.get("input")),
+            **input_facts(release.input),
             "For": labels,
             "Download": "; ".join(map(figure_text.download, origin.downloads)),
-            "Rule": release["watch"] or "none: vehicles keep it",
-            "Created": lambda: moment(release["created_at"], ago=False),
-            "By": release["created_by"],
-            "Signed by": release["publisher"] or "nobody yet",
+            "Rule": release.watch or "none: vehicles keep it",
+            "Created": lambda: moment(release.created_at, ago=False),
+            "By": release.created_by,
+            "Signed by": release.publisher or "nobody yet",
             "Promoted by": origin.promotion.by if origin.promotion else "",
-            "Approved by": release["approved_by"] or "",
+            "Approved by": release.approved_by or "",
             **privacy_facts(origin.privacy),
             "Parameters": ", ".join(words.label_texts(origin.parameters)),
             "Package": package and (lambda: tag("code", package)),
@@ -384,54 +398,45 @@ def show_facts(release: Release) -> None:
     )
 
 
-def contributor_rows(origin: Origin) -> Sequence[Mapping[str, Any]]:
-    """Return the greatest contributors, as rows of a table."""
-    return [
-        {"name": node, "share": {"share": share, "text": f"{100 * share:.1f} %"}}
-        for node, share in origin.contributors.items()
-    ]
+def groups_of(stored: Mapping[str, Mapping[str, object]]) -> list[Group]:
+    """Return the results by label that an origin has as free-form JSON."""
+    return [parse(Group, {"label": label, **each}) for label, each in stored.items()]
 
 
 async def build_one(view: View) -> None:
     """Make the screen of one release."""
     name = view.path["name"]
-    path = url_path("releases", name)
-    release = await view.api.get(path)
-    origin = origin_of(release)
+    release = await view.api.send(routes.show_release(name))
+    origin = release.origin
     crumbs(("Releases", "/releases"), here=name)
 
     async def refresh() -> None:
-        now = await view.api.get(path)
-        head.show({key: now[key] for key in HEAD} | {"field": {"state": now["field"]["state"]}})
-        promotion = origin_of(now).promotion
-        promoted_by = promotion.by if promotion else None
-        more = {"promoted_by": promoted_by, "is_used": Standing.IN_USE in now["vehicles"]}
-        more["is_compared"] = bool(now["canary"] and now["stages"])
-        news.show({key: now[key] for key in NEWS} | more)
-        compared.show(
-            {key: now[key] for key in release_text.PERIODS} | {"is_promoted": bool(promoted_by)}
-        )
-        standing.show({"vehicles": now["vehicles"]})
-        warnings.show(now["warnings"])
-        stages.show(stage_rows(now["stages"]))
-        ended.set_visibility(bool(now["stages"]))
-        about.show({key: now[key] for key in FACTS})
+        now = await view.api.send(routes.show_release(name))
+        head.show(now, key=(now.state, state_cell(now)))
+        news.show(now, key=_news_key(now))
+        compared.show(now, key=(now.shadow, now.canary, now.origin.promotion))
+        standing.show(now.vehicles)
+        warnings.show(now.warnings)
+        stages.show(stage_rows(now.stages))
+        ended.set_visibility(bool(now.stages))
+        terms = now.origin, now.labels, now.watch, now.input, now.model
+        about.show(now, key=(terms, now.publisher, now.approved_by))
         await field.refresh(now)
         await vehicles.refresh()
 
     actions = release_actions(view, refresh)
 
-    def show_head(shown: Release) -> None:
+    def show_head(shown: ReleaseShown) -> None:
         show_state(shown)
         buttons(actions, shown, name)
 
     with view.head(name):
         head = Region(show_head, "row")
-    news = Region(partial(show_news, view), "stack")
-    if release["state"] == Phase.COMPLETE:  # What is live comes first.
-        field, compared = FieldCard(view, path), Region(show_comparisons, "stack")
+    news = Region[ReleaseStory](partial(show_news, view), "stack")
+    if release.state == Phase.COMPLETE:  # What is live comes first.
+        field, compared = FieldCard(view), Region(show_comparisons, "stack")
     else:
-        compared, field = Region(show_comparisons, "stack"), FieldCard(view, path)
+        compared, field = Region(show_comparisons, "stack"), FieldCard(view)
     warnings = Region(show_warnings, "stack")
     with card("Vehicles"):
         standing = Region(show_vehicles)
@@ -439,38 +444,29 @@ async def build_one(view: View) -> None:
         vehicles = List(
             view,
             "Vehicles that have the release",
-            partial(view.api.get, f"{path}/vehicles"),
+            view.api.reader(routes.list_vehicles(name)),
             VEHICLES,
+            key=lambda each: each.name,
             nothing=("No reports yet", "Vehicles report the release's status here."),
         )
     with card():
         show_held_out(origin)
-    if groups := origin.groups:
+    if groups := groups_of(origin.groups):
         other = origin.current
         beside = f", beside {other.release}" if other and other.groups else ""
         with card(f"On the nodes' own data, by label{beside}", "card-flush"):
-            worse = release["worse_groups"]
-            show_groups(
-                groups, other.groups if other else None, worse, headline=json_of(origin.headline)
-            )
+            earlier = groups_of(other.groups) if other else []
+            show_groups(groups, earlier, release.worse_groups, headline=origin.headline)
     with card("Stages", "card-flush") as ended:
-        stages = Table("Completed stages", STAGES, key="ended_at")
+        stages = Table("Completed stages", STAGES, key=lambda each: each.ended_at)
     with card("Details"):
         about = Region(show_facts)
     with card("Contributors", "card-flush"):
-        Table("Contributors by share", CONTRIBUTORS).show(contributor_rows(origin))
+        contributors = Table("Contributors by share", CONTRIBUTORS, key=lambda row: row[0])
+        contributors.show(list(origin.contributors.items()))
         if more := origin.num_contributors - len(origin.contributors):
             tag("p", f"Not listed: {words.many(more, 'more contributor')}.", "card-foot muted")
     await view.live(refresh, SECONDS)
 
 
-HEAD = ("name", "state", "watch", "good", "unchecked")
-NEWS = (
-    *("name", "job", "state", "reason", "created_by", "waiting_for", "is_stalled"),
-    *("field", "aftermath", "labels", "shares", "watch", "worse", "unchecked"),
-)
-FACTS = (
-    *("job", "version", "origin", "labels", "watch", "created_at", "created_by"),
-    *("publisher", "approved_by", "input", "model"),
-)
 ONE = Screen("/releases/{name}", "Release", build_one, "releases:read", "Releases")

@@ -5,19 +5,19 @@ An alert that has neither, such as a full disk, gets a button that shows the ste
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console.alert_box import Remedy
-from hetertrain_cloud.console.screens.jobs import job_actions
+from hetertrain_cloud.console.screens.jobs import order_job
 from hetertrain_cloud.console.screens.releases import take_back
 from hetertrain_cloud.console.screens.versions import VersionActions
 from hetertrain_cloud.console.view import View, to
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
+from hetertrain_cloud.schemas.system import AlertShown
 
-Alert = Mapping[str, Any]
 Changed = Callable[[], Awaitable[None]]
 PAGES = {
     "job_stalled": ("Check its nodes", "nodes:read"),
@@ -52,10 +52,10 @@ RIGHTS = {
 """The pages of ``place`` that some roles cannot see."""
 
 
-def place(alert: Alert) -> tuple[str, str]:
+def place(alert: AlertShown) -> tuple[str, str]:
     """Return the address where something can be done about an alert, and what it is called."""
-    kind, name, code = alert["kind"], alert["name"], alert["code"]
-    if node := alert.get("node"):
+    kind, name, code = alert.kind, alert.name, alert.code
+    if node := alert.node:
         return to(url_path("nodes", node)), f"Show {node}"
     special = {
         "updates_refused": (to(url_path("jobs", name, "refusals")), "Show refusals"),
@@ -76,35 +76,34 @@ def place(alert: Alert) -> tuple[str, str]:
     return to("/settings"), "Show settings"
 
 
-def visible_place(view: View, alert: Alert) -> tuple[str, str] | None:
+def visible_place(view: View, alert: AlertShown) -> tuple[str, str] | None:
     """Return an alert's ``place``; None: the viewer may not see that page."""
     href, label = place(alert)
     return (href, label) if view.may(RIGHTS.get(href.removeprefix(to("")), "")) else None
 
 
-def remedy_of(view: View, alert: Alert, changed: Changed) -> Remedy | None:
+def remedy_of(view: View, alert: AlertShown, changed: Changed) -> Remedy | None:
     """Return what this viewer can do about an alert; ``changed`` is called after an action."""
-    code, name = alert["code"], alert["name"]
-    if (version := alert.get("rollback_version")) is not None and view.may("versions:write"):
+    code, name = alert.code, alert.name
+    if (version := alert.rollback_version) is not None and view.may("versions:write"):
         caution = "Remove the cause first, or the job may diverge again: see the alert's details."
-        ask = partial(VersionActions(view, name, changed).roll_back, {"version": version}, caution)
+        ask = partial(VersionActions(view, name, changed).roll_back, version, caution)
         return Remedy(f"Roll back to version {version:,}", ask)
-    if code == "node_differs" and (node := alert.get("node")) and view.may("jobs:write"):
+    if code == "node_differs" and (node := alert.node) and view.may("jobs:write"):
         return Remedy(f"Exclude {node}", partial(_exclude, view, name, node, changed))
     if code == "job_failed" and view.may("jobs:write"):
-        start = next(each for each in job_actions(view, changed) if each.label == "Start")
-        return Remedy("Start again", partial(start.do, {"name": name}))
+        return Remedy("Start again", partial(order_job, view, "start", name, changed))
     if code == "release_returned" and view.may("releases:write"):
-        return Remedy("Take back", partial(take_back, view, changed, {"name": name}))
+        return Remedy("Take back", partial(take_back, view, changed, name))
     if code in PAGES and view.may(PAGES[code][1]):
         return Remedy(PAGES[code][0], place(alert)[0])
     return None
 
 
 def _exclude(view: View, job: str, node: str, changed: Changed) -> None:
-    request = "POST", url_path("jobs", job, "exclude")
+    request = routes.exclude_nodes(job, body={"nodes": [node]})
     done = f"{node} will be excluded within seconds."
-    do = partial(view.order, request, done, changed, {"nodes": [node]})
+    do = partial(view.order, request, done, changed)
     text = (
         "Training and evaluation ignore an excluded vehicle. An unusual but healthy vehicle looks "
         "the same as a faulty one. You can include it again on the job's page."

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Any
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import (
     Copy,
@@ -18,10 +18,10 @@ from hetertrain_cloud.console.elements import (
     tag,
 )
 from hetertrain_cloud.console.forms import Field
-from hetertrain_cloud.console.list_screen import Column, Table
+from hetertrain_cloud.console.list_screen import Column, Columns, Table
 from hetertrain_cloud.console.view import Screen, View
+from hetertrain_cloud.schemas.system import ConnectedBroker, SettingShown, SettingsShown
 
-Setting = Mapping[str, Any]
 SECONDS = 15.0
 DATABASES = {"sqlite": "SQLite", "postgresql": "PostgreSQL"}
 BROKERS = {
@@ -39,47 +39,46 @@ CERTIFICATES = {
 """What the cloud's own certificates are for, by the API's names."""
 
 
-def origin(setting: Setting) -> dict[str, str]:
+def origin(setting: SettingShown) -> dict[str, str]:
     """Say whether a setting was given."""
-    is_given = setting["is_given"]
+    is_given = setting.is_given
     return {"text": "given", "tone": "busy"} if is_given else {"text": "default", "tone": "quiet"}
 
 
-COLUMNS = (
-    Column("Setting", "name", "code"),
+COLUMNS: Columns[SettingShown] = (
+    Column("Setting", lambda each: each.name, "code"),
     Column("Origin", origin, "pill"),
-    Column("Value", "value", "code"),
-    Column("Description", "description"),
+    Column("Value", lambda each: each.value, "code"),
+    Column("Description", lambda each: each.description),
 )
 
 
-def matching(settings: Sequence[Setting], text: str) -> list[Setting]:
+def matching(settings: Sequence[SettingShown], text: str) -> list[SettingShown]:
     """Return the settings that have all words of a text somewhere in them."""
-    names = ("name", "description", "value", "variable")
     wanted = text.lower().split()
-    texts = [" ".join(str(setting[name]) for name in names).lower() for setting in settings]
+    texts = [f"{s.name} {s.description} {s.value} {s.variable}".lower() for s in settings]
     return [s for s, has in zip(settings, texts, strict=True) if all(w in has for w in wanted)]
 
 
-def replica_facts(found: Mapping[str, Any]) -> dict[str, str]:
+def replica_facts(found: SettingsShown) -> dict[str, str]:
     """Name the leader and the followers, and mark the one that serves this page."""
     names: dict[bool, list[str]] = {True: [], False: []}
-    for each in found["replicas"]:
-        is_marked = each["name"] == found["replica"] and len(found["replicas"]) > 1
-        names[each["is_leader"]].append(each["name"] + " (this one)" * is_marked)
+    for each in found.replicas:
+        is_marked = each.name == found.replica and len(found.replicas) > 1
+        names[each.is_leader].append(each.name + " (this one)" * is_marked)
     followers = {"Followers": ", ".join(names[False])} if names[False] else {}
     return {"Leader": ", ".join(names[True]) or "none"} | followers
 
 
-def show_machine(found: Mapping[str, Any]) -> None:
+def show_machine(found: SettingsShown) -> None:
     """Show what the control plane runs on."""
-    free, size = found["disk_free_share"], words.size(found["disk_free_bytes"])
+    free, size = found.disk_free_share, words.size(found.disk_free_bytes)
     facts(
         {
-            "Heter-Train": found["version"],
-            "Python": found["python"],
-            "Machine": found["machine"],
-            "Database": DATABASES.get(found["database"], found["database"]),
+            "Heter-Train": found.version,
+            "Python": found.python,
+            "Machine": found.machine,
+            "Database": DATABASES.get(found.database, found.database),
             "Disk": free is not None and f"{size} free, {free:.0%}",
             **replica_facts(found),
         }
@@ -88,36 +87,34 @@ def show_machine(found: Mapping[str, Any]) -> None:
         callout("The disk is almost full.", "Free some space, or keep fewer versions.", "warning")
 
 
-def show_broker(found: Mapping[str, Any]) -> None:
+def show_broker(found: ConnectedBroker) -> None:
     """Show where nodes find the broker, and whether it works."""
     facts(
         {
-            "Kind": BROKERS.get(found["kind"], found["kind"]),
-            "Address": f"{found['host']}:{found['port']}",
-            "Protocol": "MQTT 5 over TLS" if found["is_tls"] else "MQTT 5, not encrypted",
-            "WebSocket path": found["websocket_path"],
+            "Kind": BROKERS.get(found.kind, found.kind),
+            "Address": f"{found.host}:{found.port}",
+            "Protocol": "MQTT 5 over TLS" if found.is_tls else "MQTT 5, not encrypted",
+            "WebSocket path": found.websocket_path,
         }
     )
-    if found["error"]:
-        callout("The control plane cannot reach it.", words.sentence(found["error"]), "bad")
-    if found["access_error"]:
-        callout("Its access rules are outdated.", words.sentence(found["access_error"]), "bad")
+    if found.error:
+        callout("The control plane cannot reach it.", words.sentence(found.error), "bad")
+    if found.access_error:
+        callout("Its access rules are outdated.", words.sentence(found.access_error), "bad")
 
 
-def show_certificates(found: Mapping[str, Any]) -> None:
+def show_certificates(found: SettingsShown) -> None:
     """Show when the fleet's authority and the cloud's own certificates expire."""
     tag("p", "Valid until", "muted")
-    expiry = {"Fleet CA": found["authority"]["expires_at"]}
-    expiry |= {
-        CERTIFICATES.get(c["name"], c["name"]): c["expires_at"] for c in found["certificates"]
-    }
+    expiry = {"Fleet CA": found.authority.expires_at}
+    expiry |= {CERTIFICATES.get(c.name, c.name): c.expires_at for c in found.certificates}
     facts({name: partial(moment, at, ago=False) for name, at in expiry.items()})
-    Copy("CA fingerprint (SHA-256)", found["authority"]["fingerprint"])
+    Copy("CA fingerprint (SHA-256)", found.authority.fingerprint)
 
 
 async def build(view: View) -> None:
     """Make the screen."""
-    settings: list[Setting] = []
+    settings: list[SettingShown] = []
 
     def show(_: str = "") -> None:
         found = matching(settings, str(search.value))
@@ -126,11 +123,11 @@ async def build(view: View) -> None:
         nothing.show(not found)
 
     async def refresh() -> None:
-        found = await view.api.get("/settings")
-        settings[:] = found.pop("settings")
+        found = await view.api.send(routes.show_settings())
+        settings[:] = found.settings
         machine.show(found)
-        broker.show(found["broker"])
-        certificates.show({name: found[name] for name in ("authority", "certificates")})
+        broker.show(found.broker)
+        certificates.show(found, key=(found.authority, found.certificates))
         show()
 
     view.head()
@@ -147,8 +144,8 @@ async def build(view: View) -> None:
             search = Field(name, kind="search", quiet=True, placeholder=name, on_value=show)
             text = "Settings are read at startup. Secrets are not shown."
             tag("p", text, "note")
-        table = Table("Settings", COLUMNS)
-        nothing = Region(
+        table = Table("Settings", COLUMNS, key=lambda each: each.name)
+        nothing = Region[bool](
             lambda is_empty: is_empty and empty("Nothing matches", "Try another word.")
         )
     await view.live(refresh, SECONDS)

@@ -2,62 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
 
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import forms
 from hetertrain_cloud.console.elements import Copy, Region, button, callout, card, tag
 from hetertrain_cloud.console.forms import Dialog, Field
-from hetertrain_cloud.console.list_screen import Action, Column, List
+from hetertrain_cloud.console.list_screen import Action, Column, Columns, List
 from hetertrain_cloud.console.view import Screen, View
+from hetertrain_cloud.schemas.users import TokenShown
 
-Token = Mapping[str, Any]
 SECONDS = 10.0
 DURATIONS = {"1": "1 day", "7": "7 days", "30": "30 days", "90": "90 days", "365": "1 year"}
 
 
-def token_state(token: Token, now: datetime) -> dict[str, str]:
+def token_state(token: TokenShown, now: datetime) -> dict[str, str]:
     """Say whether a token can be used, and if not, why."""
-    if token["revoked_at"] is not None:
+    if token.revoked_at is not None:
         return {"text": "revoked", "tone": "bad"}
-    if datetime.fromisoformat(token["expires_at"]) <= now:
+    if token.expires_at <= now:
         return {"text": "expired", "tone": "quiet"}
     return {"text": "valid", "tone": "good"}
 
 
-COLUMNS = (
-    Column("Purpose", "label"),
+COLUMNS: Columns[TokenShown] = (
+    Column("Purpose", lambda each: each.label),
     Column("State", lambda token: token_state(token, datetime.now(UTC)), "pill"),
-    Column("User", "user"),
-    Column("Rights", "scopes", "labels"),
-    Column("Created", "created_at", "date", phone=False),
-    Column("Expires", "expires_at", "date"),
+    Column("User", lambda each: each.user),
+    Column("Rights", lambda each: each.scopes, "labels"),
+    Column("Created", lambda each: each.created_at, "date", phone=False),
+    Column("Expires", lambda each: each.expires_at, "date"),
 )
 
 
-def token_list(view: View, user: str = "", *, may_revoke: bool) -> List:
+def token_list(view: View, user: str = "", *, may_revoke: bool) -> List[TokenShown]:
     """Show the tokens of a user, or of all."""
 
-    def revoke(token: Token) -> None:
-        request = "DELETE", url_path("tokens", token["id"])
+    def revoke(token: TokenShown) -> None:
+        request = routes.revoke_token(token.id)
         do = partial(view.order, request, "The token is revoked.", tokens.refresh)
         text = "Programs that use it stop working at once. Tokens created with it are revoked, too."
         view.confirm("Revoke this token?", text, "Revoke", do)
 
-    def is_valid(token: Token) -> bool:
+    def is_valid(token: TokenShown) -> bool:
         return token_state(token, datetime.now(UTC))["text"] == "valid"
 
     with card("API tokens" if user else "", "card-flush"):
         tokens = List(
             view,
             "API tokens",
-            partial(view.api.get, "/tokens", user=user),
-            [column for column in COLUMNS if column.of != "user" or not user],
+            view.api.reader(routes.list_tokens(user=user)),
+            [column for column in COLUMNS if column.label != "User" or not user],
             [Action("Revoke", revoke, is_valid, rare=True)] if may_revoke else [],
-            key="id",
+            key=lambda each: each.id,
             nothing=("No token yet", "A program that calls the API needs one."),
         )
     return tokens
@@ -74,7 +73,7 @@ def new_token(view: View, rights: Sequence[str], made: Callable[[], Awaitable[No
             tag("legend", "Rights", "note")
             with tag("div", "", "form"):
                 scopes = {right: Field(right, False, kind="checkbox") for right in rights}
-        error = Region(lambda text: text and tag("p", text, "error", role="alert"))
+        error = Region[str](lambda text: text and tag("p", text, "error", role="alert"))
 
     async def send() -> None:
         chosen = [right for right, field in scopes.items() if field.value]
@@ -82,10 +81,10 @@ def new_token(view: View, rights: Sequence[str], made: Callable[[], Awaitable[No
         if not chosen:
             return
         body = {"label": str(label.value).strip(), "scopes": chosen, "days": int(days.value)}
-        answer = await forms.send(view, {"label": label}, ("POST", "/tokens"), body)
+        answer = await forms.send(view, {"label": label}, routes.create_token(body=body))
         if answer is not None:
             dialog.close()
-            show_secret(view, answer["secret"])
+            show_secret(view, answer.secret)
             await made()
 
     dialog.buttons("Create the token", send)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import Plot, bars
 from hetertrain_cloud.console.client import ProblemAnswer
@@ -22,50 +23,66 @@ from hetertrain_cloud.console.elements import (
     switch,
     tag,
 )
-from hetertrain_cloud.console.group_table import Groups, metric_columns, show_groups
-from hetertrain_cloud.console.list_screen import ROWS, Action, Column, List, buttons
+from hetertrain_cloud.console.group_table import metric_columns, show_groups
+from hetertrain_cloud.console.list_screen import (
+    ROWS,
+    Action,
+    Column,
+    Columns,
+    List,
+    buttons,
+)
 from hetertrain_cloud.console.screens.jobs import job_tabs, rollback_of, state_pill
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.questions import new_evaluation
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
+from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown
+from hetertrain_cloud.schemas.jobs import PrivacyShown
+from hetertrain_cloud.schemas.pages import CountedPage, Page
+from hetertrain_cloud.schemas.versions import (
+    Contribution,
+    Group,
+    ResultShown,
+    VersionShown,
+    VersionWithContributions,
+)
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.job_text import coverage_text, state_word
 
-Version = Mapping[str, Any]
 SECONDS = 5.0
 KEPT, ALL = "Kept", "All versions"
-PLAIN = (
-    Column("Updates", "num_updates", "number"),
-    Column("Contributors", "num_nodes", "number"),
-    Column("Synchronisation", "sync", "number", phone=False),
+PLAIN: Columns[VersionShown] = (
+    Column("Updates", lambda each: each.num_updates, "number"),
+    Column("Contributors", lambda each: each.num_nodes, "number"),
+    Column("Synchronisation", lambda each: each.sync, "number", phone=False),
 )
-PRIVATE = (
-    Column("Vehicles", "num_nodes", "number"),
-    Column("Epsilon spent", lambda version: figure_text.epsilon(version["privacy"])),
-    Column("Key holder", lambda version: figure_text.key_holder(version["privacy"])),
+PRIVATE: Columns[VersionShown] = (
+    Column("Vehicles", lambda each: each.num_nodes, "number"),
+    Column("Epsilon spent", lambda version: figure_text.epsilon(version.privacy)),
+    Column("Key holder", lambda version: figure_text.key_holder(version.privacy)),
 )
 
 
-def kept(version: Version) -> dict[str, str] | None:
+def kept(version: VersionShown) -> dict[str, str] | None:
     """Say how long a version's model is kept, and whether it is an older one again."""
-    back = version["rolled_back_to"]
+    back = version.rolled_back_to
     note = "" if back is None else f"rolled back to {back:,}"
-    if version["is_best"]:
+    if version.is_best:
         return {"text": "best", "tone": "good", "note": note}
-    if version["is_promoted"]:
+    if version.is_promoted:
         return {"text": "forever", "tone": "good", "note": note}
-    if version["is_kept"]:
+    if version.is_kept:
         return {"text": "for now", "tone": "quiet", "note": note}
     return {"text": note, "tone": "warning"} if note else None
 
 
 def columns(
-    job: str, headline: figure_text.Headline, *, is_private: bool = False
-) -> tuple[Column, ...]:
+    job: str, headline: HeadlineShown | None, *, is_private: bool = False
+) -> Columns[VersionShown]:
     """Return the columns of a job's versions."""
 
-    def number(version: Version) -> dict[str, str]:
-        value = version["version"]
+    def number(version: VersionShown) -> dict[str, str]:
+        value = version.version
         return {"text": f"{value:,}", "href": to(url_path("jobs", job, "versions", value))}
 
     return (
@@ -73,23 +90,23 @@ def columns(
         Column("Kept", kept, "pill"),
         Column(
             "Metrics",
-            lambda v: evaluations.metrics_cell(v["metrics"], v["evaluation"], headline),
+            lambda v: evaluations.metrics_cell(v.metrics, v.evaluation, headline),
             "link",
         ),
         *(PRIVATE if is_private else PLAIN),
-        Column("Created", "at", "ago"),
+        Column("Created", lambda each: each.at, "ago"),
     )
 
 
-def privacy_facts(privacy: Mapping[str, Any] | None) -> dict[str, Any]:
+def privacy_facts(privacy: PrivacyShown | None) -> dict[str, Any]:
     """Return what a version has spent, and under which plan; nothing for a plain job's."""
     if privacy is None:
         return {}
     return {
         "Epsilon spent": figure_text.epsilon(privacy),
         "Key holder": figure_text.key_holder(privacy),
-        "Key holder's fingerprint": lambda: tag("code", privacy["fingerprint"]),
-        "Privacy plan": lambda: tag("code", privacy["plan"]),
+        "Key holder's fingerprint": lambda: tag("code", privacy.fingerprint),
+        "Privacy plan": lambda: tag("code", privacy.plan),
     }
 
 
@@ -104,57 +121,53 @@ class VersionActions:
         self.can_continue = True
         """False: the job's privacy plan has ended, so a rollback would never take effect."""
 
-    def all(self) -> list[Action]:
+    def all(self) -> list[Action[VersionShown]]:
         """Return the actions."""
-        found = [Action("Download", self._download, lambda version: version["is_kept"])]
+        found = [Action("Download", self._download, lambda version: version.is_kept)]
         if self._view.may("jobs:write"):
             found.append(
-                Action(
-                    "Evaluate", self._evaluate, lambda v: v["is_kept"] and bool(v.get("privacy"))
-                )
+                Action("Evaluate", self._evaluate, lambda v: v.is_kept and bool(v.privacy))
             )
         if self._view.may("versions:write"):
             found += [
+                Action("Keep permanently", self._keep, lambda v: v.is_kept and not v.is_promoted),
                 Action(
-                    "Keep permanently", self._keep, lambda v: v["is_kept"] and not v["is_promoted"]
+                    "Roll back", lambda v: self.roll_back(v.version), self._can_roll_back, rare=True
                 ),
-                Action("Roll back", self.roll_back, self._can_roll_back, rare=True),
             ]
         return found
 
-    def _can_roll_back(self, version: Version) -> bool:
-        return bool(self.can_continue and version["is_kept"] and version["version"] != self.newest)
+    def _can_roll_back(self, version: VersionShown) -> bool:
+        return bool(self.can_continue and version.is_kept and version.version != self.newest)
 
-    def _path(self, version: Version, more: str) -> str:
-        return url_path("jobs", self._job, "versions", version["version"], more)
-
-    async def _has_model(self, version: Version) -> bool:
+    async def _has_model(self, number: int) -> bool:
         """Tell whether its model is kept, and if so, have it made ready."""
-        has_it = await self._view.attempt(self._view.api.has(self._path(version, "model")))
+        has_it = await self._view.attempt(self._view.api.has(routes.ready_model(self._job, number)))
         if has_it is False:
-            text = f"The model of version {version['version']:,} is no longer kept."
+            text = f"The model of version {number:,} is no longer kept."
             self._view.say(text, is_bad=True)
         return bool(has_it)
 
-    async def _download(self, version: Version) -> None:
-        if await self._has_model(version):
-            self._view.download(self._path(version, "model"))
+    async def _download(self, version: VersionShown) -> None:
+        if await self._has_model(version.version):
+            self._view.download(routes.download_model(self._job, version.version))
 
-    def _evaluate(self, version: Version) -> None:
-        new_evaluation(self._view, self._job, version["version"])
+    def _evaluate(self, version: VersionShown) -> None:
+        new_evaluation(self._view, self._job, version.version)
 
-    async def _keep(self, version: Version) -> None:
-        done = f"The model of version {version['version']:,} is kept permanently."
-        await self._view.order(("POST", self._path(version, "promote")), done, self._changed)
+    async def _keep(self, version: VersionShown) -> None:
+        done = f"The model of version {version.version:,} is kept permanently."
+        await self._view.order(
+            routes.promote_version(self._job, version.version), done, self._changed
+        )
 
-    async def roll_back(self, version: Version, caution: str = "") -> None:
+    async def roll_back(self, number: int, caution: str = "") -> None:
         """Ask whether to roll back to a version, with a ``caution`` in the question, and do so."""
-        number = version["version"]
-        if not await self._has_model(version):
+        if not await self._has_model(number):
             return
 
         async def do() -> None:
-            request = self._view.api.send("POST", self._path(version, "rollback"))
+            request = self._view.api.send(routes.roll_back(self._job, number))
             if job := await self._view.attempt(request):
                 self._view.say(f"{self._job} {rollback_of(job)}.")
                 await self._changed()
@@ -177,8 +190,8 @@ async def build(view: View) -> None:
     """Make the screen."""
     name = view.path["name"]
     path, asked = url_path("jobs", name), {"is_kept": True}
-    first = await view.api.get(path)
-    is_private = first["specification"]["privacy"] is not None
+    first = await view.api.send(routes.show_job(name))
+    is_private = first.specification.privacy is not None
     crumbs(("Jobs", "/jobs"), (name, path), here="versions")
     with view.head(name):
         state = Region(state_pill, name="span")
@@ -186,8 +199,8 @@ async def build(view: View) -> None:
     rollback = Region(show_rollback)
 
     async def refresh() -> None:
-        job = await view.api.get(path)
-        actions.newest, actions.can_continue = job["version"], job["can_continue"]
+        job = await view.api.send(routes.show_job(name))
+        actions.newest, actions.can_continue = job.version, job.can_continue
         state.show(state_word(job))
         rollback.show(rollback_of(job))
         await versions.refresh()
@@ -196,8 +209,8 @@ async def build(view: View) -> None:
         asked["is_kept"] = which == KEPT
         await versions.restart()
 
-    async def read(**query: object) -> Any:
-        return await view.api.get(f"{path}/versions", **asked, **query)
+    async def read(**query: object) -> Page[VersionShown]:
+        return await view.api.send(routes.list_versions(name, **asked, **query))
 
     actions = VersionActions(view, name, refresh)
     with card("", "card-flush"):
@@ -206,9 +219,9 @@ async def build(view: View) -> None:
             view,
             f"Versions of {name}",
             read,
-            columns(name, first["headline"], is_private=is_private),
+            columns(name, first.headline, is_private=is_private),
             actions.all(),
-            key="version",
+            key=lambda each: each.version,
             nothing=("No version yet", "The first appears when the job has started."),
         )
     await view.live(refresh)
@@ -217,61 +230,64 @@ async def build(view: View) -> None:
 SCREEN = Screen("/jobs/{name}/versions", "Versions", build, "versions:read", "Jobs")
 
 
-def by_weight(contributions: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+def by_weight(contributions: Sequence[Contribution]) -> list[Contribution]:
     """Return contributions, those that counted for most first."""
-    return sorted(contributions, key=lambda c: (-(c["share"] or 0), c["lag"], c["node"], c["seq"]))
+    return sorted(contributions, key=lambda c: (-(c.share or 0), c.lag, c.node, c.seq))
 
 
-def share_by_lag(contributions: Sequence[Mapping[str, Any]]) -> dict[str, float]:
+def share_by_lag(contributions: Sequence[Contribution]) -> dict[str, float]:
     """Return how much of a version came with which lag, in percent; empty: that is not known."""
-    shares: Counter[int] = Counter()
+    shares: dict[int, float] = defaultdict(int)
     for each in contributions:
-        if each["share"] is None:
+        if each.share is None:
             return {}
-        shares[each["lag"]] += each["share"]
+        shares[each.lag] += each.share
     return {str(lag): round(100 * shares[lag], 2) for lag in range(max(shares, default=-1) + 1)}
 
 
-def share(contribution: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Say how much of a version a contribution is."""
-    value = contribution["share"]
-    return value if value is None else {"share": value, "text": f"{100 * value:.1f} %"}
+def share_cell(value: float) -> dict[str, object]:
+    """Return a cell with a bar for a share between 0 and 1."""
+    return {"share": value, "text": f"{100 * value:.1f} %"}
 
 
-RESULTS = (
-    Column("Node", lambda each: node_cell(each["node"]), "link"),
-    Column("Examples", "examples", "number"),
-    Column("Agreement", lambda each: figure_text.number(each["agreement"])),
-    Column("Problem", lambda each: each["problem"] or (each["outlier"] or {}).get("text", "")),
+RESULTS: Columns[ResultShown] = (
+    Column("Node", lambda each: node_cell(each.node), "link"),
+    Column("Examples", lambda each: each.examples, "number"),
+    Column("Agreement", lambda each: figure_text.number(each.agreement)),
+    Column("Problem", lambda each: each.problem or (each.outlier.text if each.outlier else "")),
 )
-PRIVATE_RESULTS = (
-    Column("Question", lambda each: link_cell("questions", each["question"]), "link"),
-    Column("Asked of", "node"),
+PRIVATE_RESULTS: Columns[ResultShown] = (
+    Column("Question", lambda each: link_cell("questions", each.question or ""), "link"),
+    Column("Asked of", lambda each: each.node),
     Column(
         "Metric",
-        lambda each: {"text": figure_text.listed(each["metrics"]), "note": each["basis"] or ""},
+        lambda each: {"text": figure_text.listed(each.metrics), "note": each.basis or ""},
         "link",
     ),
-    Column("Problem", "problem"),
+    Column("Problem", lambda each: each.problem),
 )
-CONTRIBUTIONS = (
-    Column("Node", lambda each: node_cell(each["node"]), "link"),
-    Column("Share of the version", share, "bar"),
-    Column("Staleness", "lag", "number"),
-    Column("Base version", "base_version", "number"),
+CONTRIBUTIONS: Columns[Contribution] = (
+    Column("Node", lambda each: node_cell(each.node), "link"),
+    Column("Share of the version", lambda each: share_cell(each.share), "bar"),
+    Column("Staleness", lambda each: each.lag, "number"),
+    Column("Base version", lambda each: each.base_version, "number"),
 )
-WORK = (Column("Examples", "examples", "number"), Column("Steps", "steps", "number"))
+WORK: Columns[Contribution] = (
+    Column("Examples", lambda each: each.examples, "number"),
+    Column("Steps", lambda each: each.steps, "number"),
+)
 """A private job's reports do not include these."""
 
 
-def show_quality(shown: Mapping[str, Any]) -> None:
-    """Show a version's ``metrics``, given its ``evaluation``, ``headline`` and ``is_carried``."""
-    evaluation = shown["evaluation"]
+def show_quality(shown: tuple[VersionShown, HeadlineShown | None, bool]) -> None:
+    """Show a version's metrics, given the headline and whether a change of code has made it."""
+    version, headline, is_carried = shown
+    evaluation = version.evaluation
     tag("h2", evaluations.quality_title(evaluation))
-    if found := evaluations.metric_stats(shown["metrics"], evaluation, shown["headline"]):
+    if found := evaluations.metric_stats(version.metrics, evaluation, headline):
         stats(found)
     else:
-        why = figure_text.why_no_value(None, is_carried=shown["is_carried"])
+        why = figure_text.why_no_value(None, is_carried=is_carried)
         tag("p", "No metrics." if evaluation else f"No metrics: {why}.", "muted")
     evaluations.show_notices(evaluations.notices(evaluation))
 
@@ -283,23 +299,24 @@ class LabelResults:
         self._view, self._job = view, job
         self._counted: object = None
         with card("", "card-flush") as self._card:
-            self._title = Region(lambda text: tag("span", text), name="h2")
-            self._table = Region(lambda shown: show_groups(shown[0], headline=shown[1]))
+            self._title = Region[str](lambda text: tag("span", text), name="h2")
+            self._table = Region[tuple[list[Group], HeadlineShown | None]](
+                lambda shown: show_groups(shown[0], headline=shown[1])
+            )
         self._card.set_visibility(False)
 
     async def refresh(
         self,
         version: int | None,
-        evaluation: figure_text.Evaluation,
-        headline: figure_text.Headline,
+        evaluation: EvaluationShown | None,
+        headline: HeadlineShown | None,
     ) -> None:
         """Read a version's groups, but only for a new evaluation: it is a pass over the fleet."""
         if (version, evaluation) == self._counted:
             return
-        groups: Groups = {}
+        groups: list[Group] = []
         if version is not None:
-            path = url_path("jobs", self._job, "versions", version, "groups")
-            groups = {each["label"]: each for each in (await self._view.api.get(path))["items"]}
+            groups = (await self._view.api.send(routes.list_groups(self._job, version))).items
             self._title.show(f"Version {version:,} on the nodes' own data, by label")
         self._counted = version, evaluation
         self._card.set_visibility(bool(groups))
@@ -309,47 +326,53 @@ class LabelResults:
 class NodeResults:
     """The card with each node's result for a version, which late answers change."""
 
-    def __init__(self, view: View, path: str, *, is_private: bool = False) -> None:
-        self._view, self._path, self._is_private = view, path, is_private
+    def __init__(self, view: View, job: str, version: int, *, is_private: bool = False) -> None:
+        self._view, self._is_private = view, is_private
+        self._request = routes.list_results(job, version)
         by, shown = ("question", PRIVATE_RESULTS) if is_private else ("node", RESULTS)
         with card(f"On the nodes' own data, by {by}", "card-flush") as self._card:
             self._results = List(
-                view, f"By {by}", self._read, shown, key=by, nothing=("No result",)
+                view,
+                f"By {by}",
+                self._read,
+                shown,
+                key=lambda each: each.question if is_private else each.node,
+                nothing=("No result",),
             )
 
     async def refresh(self) -> None:
         """Read the results again."""
         await self._results.refresh()
 
-    async def _read(self, **query: object) -> Any:
-        page = await self._view.api.get(f"{self._path}/results", **query)
-        self._card.set_visibility(bool(page["items"]))
+    async def _read(self, **query: object) -> Page[ResultShown]:
+        page = await self._view.api.send(self._request.with_query(**query))
+        self._card.set_visibility(bool(page.items))
         if not self._is_private:
             node, *rest = RESULTS
-            self._results.table.set_columns([node, *metric_columns(page["items"]), *rest])
+            self._results.table.set_columns([node, *metric_columns(page.items), *rest])
         return page
 
 
-def origin(job: str, version: Version) -> dict[str, Any]:
+def origin(job: str, version: VersionWithContributions) -> dict[str, Any]:
     """Return where a version comes from."""
-    back, seconds = version["rolled_back_to"], version["elapsed_seconds"]
+    back, seconds = version.rolled_back_to, version.elapsed_seconds
     after = "" if seconds is None else f"{words.duration(seconds)} after the job's first node"
-    address = to(url_path("jobs", job, "versions", back))
+    address = to(url_path("jobs", job, "versions", back or 0))
+    package, evaluation = version.package, version.evaluation
     return {
         "Rolled back to": back is not None and (lambda: link(f"version {back:,}", address)),
-        "Created": lambda: moment(version["at"], ago=False),
+        "Created": lambda: moment(version.at, ago=False),
         "After": after,
-        "Updates": f"{version['num_updates']:,} from {words.many(version['num_nodes'], 'node')}",
-        **privacy_facts(version["privacy"]),
-        "Took": version["seconds"] is not None and words.duration(version["seconds"]),
-        "Synchronisation": version["sync"] is not None and f"number {version['sync']:,}",
-        "Parameters": ", ".join(words.label_texts(version["parameters"])),
-        "Coverage": coverage_text(version.get("coverage")),
-        "Package": version["package"] and (lambda: tag("code", version["package"])),
-        "Run": lambda: tag("code", version["run_id"]),
-        "Digest as merged": lambda: tag("code", version["digest"]),
-        "Digest as evaluated": version["evaluation"]
-        and (lambda: tag("code", version["evaluation"]["digest"])),
+        "Updates": f"{version.num_updates:,} from {words.many(version.num_nodes, 'node')}",
+        **privacy_facts(version.privacy),
+        "Took": version.seconds is not None and words.duration(version.seconds),
+        "Synchronisation": version.sync is not None and f"number {version.sync:,}",
+        "Parameters": ", ".join(words.label_texts(version.parameters)),
+        "Coverage": coverage_text(version.coverage),
+        "Package": package and (lambda: tag("code", package)),
+        "Run": lambda: tag("code", version.run_id),
+        "Digest as merged": lambda: tag("code", version.digest),
+        "Digest as evaluated": evaluation and (lambda: tag("code", evaluation.digest)),
     }
 
 
@@ -357,14 +380,13 @@ async def build_one(view: View) -> None:
     """Make the screen of one version."""
     name, number = view.path["name"], int(view.path["version"])
     job, versions = url_path("jobs", name), url_path("jobs", name, "versions")
-    path = versions + url_path(number)
-    version = await view.api.get(path)
-    contributions = by_weight(version.pop("contributions"))
+    version = await view.api.send(routes.show_version(name, number))
+    contributions = by_weight(version.contributions)
     crumbs(("Jobs", "/jobs"), (name, job), ("versions", versions), here=f"{number:,}")
 
-    def show_actions(shown: tuple[Version, bool]) -> None:
-        is_kept, is_promoted = shown[0]["is_kept"], shown[0]["is_promoted"]
-        if shown[0]["is_best"]:
+    def show_actions(shown: tuple[VersionShown, bool]) -> None:
+        is_kept, is_promoted = shown[0].is_kept, shown[0].is_promoted
+        if shown[0].is_best:
             pill("best", "good")
         how_long = "permanently" if is_promoted else "temporarily"
         pill(f"kept {how_long}" if is_kept else "no longer kept")
@@ -378,20 +400,20 @@ async def build_one(view: View) -> None:
 
     async def refresh() -> None:
         """Show what changes of a version: its evaluation, its model, and what came after it."""
-        now = await view.api.get(job)
-        actions.newest = newest = now["version"]
-        actions.can_continue = now["can_continue"]
+        now = await view.api.send(routes.show_job(name))
+        actions.newest = newest = now.version
+        actions.can_continue = now.can_continue
         # In the list it comes without its contributions, which may be thousands.
-        listed = (await view.api.get(versions, limit=1, cursor=number + 1))["items"]
-        if not listed or listed[0]["version"] != number:
+        listed = (await view.api.send(routes.list_versions(name, limit=1, cursor=number + 1))).items
+        if not listed or listed[0].version != number:
             raise ProblemAnswer(404, "not_found", "this version is no longer in the job's history")
         head.show((listed[0], number == newest or not actions.can_continue))
-        beside.show(number < newest)
+        beside.show(newest is not None and number < newest)
         is_carried = figure_text.is_carried(now, number)
-        quality.show(listed[0] | {"headline": now["headline"], "is_carried": is_carried})
-        records = (now["candidate"], now["node_evaluation"], listed[0]["evaluation"])
-        evaluation = next((e for e in records if e and e["version"] == number), None)
-        await groups.refresh(number, evaluation, now["headline"])
+        quality.show((listed[0], now.headline, is_carried))
+        records = (now.candidate, now.node_evaluation, listed[0].evaluation)
+        evaluation = next((e for e in records if e and e.version == number), None)
+        await groups.refresh(number, evaluation, now.headline)
         await results.refresh()
 
     actions = VersionActions(view, name, refresh)
@@ -401,7 +423,7 @@ async def build_one(view: View) -> None:
     with card():
         quality = Region(show_quality, "stack")
     groups = LabelResults(view, name)
-    results = NodeResults(view, path, is_private=bool(version["privacy"]))
+    results = NodeResults(view, name, number, is_private=bool(version.privacy))
     with tag("div", "", "grid"):
         with card("Provenance"):
             facts(origin(name, version))
@@ -411,11 +433,11 @@ async def build_one(view: View) -> None:
                 shown = bars(by_lag, "versions behind", "percent of the version")
                 plot.draw("share of the version by staleness", shown)
 
-    async def read(cursor: str, **_: object) -> Any:
+    async def read(cursor: str, **_: object) -> Page[Contribution]:
         start = int(cursor or 0)
         end, total = start + ROWS, len(contributions)
         following = str(end) if end < total else None
-        return {"items": contributions[start:end], "next_cursor": following, "total": total}
+        return CountedPage(items=contributions[start:end], next_cursor=following, total=total)
 
     with card("Contributions", "card-flush"):
         nothing = ("No contribution", "No update was merged into this version.")
@@ -423,8 +445,8 @@ async def build_one(view: View) -> None:
             view,
             "Contributions by weight",
             read,
-            CONTRIBUTIONS if version["privacy"] else CONTRIBUTIONS + WORK,
-            key=lambda each: f"{each['node']} {each['seq']}",
+            CONTRIBUTIONS if version.privacy else (*CONTRIBUTIONS, *WORK),
+            key=lambda each: f"{each.node} {each.seq}",
             nothing=nothing,
         )
         await listed.refresh()

@@ -44,21 +44,21 @@ def _retraining(transaction: Transaction, name: str) -> str:
 
 def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
     for name, job, status in field.watched(transaction):
-        plain, row = status.model_dump(), transaction.get_one(Release, name)
+        row = transaction.get_one(Release, name)
         if status.decayed_at is not None:
-            what = field_text.figure(plain) if status.vehicles else "it has no recent reports"
+            what = field_text.figure(status) if status.vehicles else "it has no recent reports"
             command = field_text.successor_command(job, row.labels, row.shares[0], row.watch)
             advice = f"Vehicles keep it. {_retraining(transaction, job)}, then run `{command}`"
             advice += f". {field_text.IF_RETRAINING_FAILS}"
             text = f"{name} has decayed: {what}."
             yield raised("release_decayed", text, name=name, since=status.decayed_at, advice=advice)
         elif status.shortfall is not None:
-            text = f"{name} does badly in production: {field_text.shortfall(plain)}."
+            text = f"{name} does badly in production: {field_text.shortfall(status)}."
             advice = CATALOGUE["release_underperforms"].advice.replace("NAME", name)
             yield raised("release_underperforms", text, name=name, advice=advice)
         if status.outliers:
             usual = f"the fleet's {field_text.value_text(status.value)}"
-            text = f"{name}: {status.metric} is far from {usual} on {field_text.outliers(plain)}."
+            text = f"{name}: {status.metric} is far from {usual} on {field_text.outliers(status)}."
             alert = raised("release_outlier", text, name=name)
             yield replace(alert, node=next(iter(status.outliers)))
         texts = [status.kept] * bool(status.kept)

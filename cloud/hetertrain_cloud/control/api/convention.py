@@ -21,6 +21,7 @@ from starlette.datastructures import Headers
 from hetertrain.core.messages import NAME_PATTERN
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.users import Principal, by_session, by_token, csrf_token_of
 
 SESSION_COOKIE = "hetertrain_session"
@@ -161,3 +162,15 @@ def problem_response(error: ProblemError, errors: Sequence[Invalid] = ()) -> JSO
         errors=list(errors),
     )
     return JSONResponse(body.model_dump(), error.status, headers, media_type=PROBLEM_TYPE)
+
+
+def party_of(plane: ControlPlane) -> RelyingParty:
+    """Return a control plane's relying party.
+
+    Raises:
+        ProblemError: 404, single sign-on is not configured.
+    """
+    if plane.sso is None:
+        text = "this control plane has no single sign-on: log in with a name and a password"
+        raise ProblemError(404, "sso_not_configured", text)
+    return plane.sso

@@ -2,12 +2,11 @@
 
 It is stored as one JSON document, whose fields the API's schema describes. A field that an earlier
 version did not write reads as its default, and stays absent when the document is written back.
-Keys that are not declared here are kept, so commands can also read a newer cloud's answer.
+Keys that are not declared here are kept.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict
@@ -128,11 +127,6 @@ class Origin(Document):
     """The comparison at the promotion, which ``control.ota.shadows.ShadowStatus`` parses."""
     canary: dict[str, Any] | None = None
     """That of the canary period, once the release is retired."""
-
-
-def origin_of(release: Mapping[str, Any]) -> Origin:
-    """Return the origin in the API's description of a release."""
-    return Origin.model_validate(release["origin"])
 
 
 def json_of(document: Document | None) -> dict[str, Any] | None:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from hetertrain.core.results.outliers import Probed
+from hetertrain.privacy.estimates import MetricFigures
 from hetertrain_cloud.control.coverage.result import coverage_of
 from hetertrain_cloud.control.db.pages import page_of
 from hetertrain_cloud.control.db.problems import not_found
@@ -147,11 +148,11 @@ def node_results(
 
 
 def _private_result(question: Question) -> ResultShown:
-    figures = question.result[0] if question.result else None
+    figures = MetricFigures.model_validate(question.result[0]) if question.result else None
     problems = [question.problem or f"it is {question.state}"]
     return ResultShown(
         node=", ".join(map("=".join, question.labels.items())) or "all vehicles",
-        metrics={} if figures is None else {figures["name"]: figures["mean"]["value"]},
+        metrics={} if figures is None else {figures.name: figures.mean.value},
         examples=0,
         problem="; ".join(problems if figures is None else evaluation_text.warnings(figures)),
         question=question.name,

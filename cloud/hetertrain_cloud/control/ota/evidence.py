@@ -84,7 +84,7 @@ def check_carried(evidence: Evidence, version: int, wanted: Iterable[str]) -> No
 def _weakness(record: Record) -> str:
     summary = record.summary
     if isinstance(record, PrivateRecord):
-        figures = (each.model_dump() for each in record.estimates.values())
+        figures = record.estimates.values()
         return "; ".join(note for each in figures for note in evaluation_text.warnings(each))
     if summary.approximate:
         return f"approximate metrics: {summary.approximate} older agents evaluated their own copies"

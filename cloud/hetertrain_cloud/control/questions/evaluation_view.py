@@ -25,7 +25,7 @@ def evaluation_shown(record: Record | None) -> EvaluationShown | None:
         basis = summary.basis(name) if record.source == "nodes" else f"the cloud's data{counted}"
         private = record.estimates[name] if isinstance(record, PrivateRecord) else None
         if private is not None:
-            basis = evaluation_text.basis(private.model_dump())
+            basis = evaluation_text.basis(private)
         figures[name] = FigureShown.of(
             figure, basis=basis, private=private, is_pooled=bool(figure.pooled)
         )

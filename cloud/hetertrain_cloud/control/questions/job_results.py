@@ -207,7 +207,8 @@ class JobResults(JobHistory):
             )
         if self._whole and (last := self._whole[-1]).state in ("done", "failed"):
             about = f"evaluation {last.name} of version {last.asked['version']}"
-            notes = evaluation_text.warnings(last.result[0]) if last.result else [last.problem]
+            figures = MetricFigures.model_validate(last.result[0]) if last.result else None
+            notes = evaluation_text.warnings(figures) if figures else [last.problem]
             found += [f"{about}: {note}" for note in notes]
         return found
 

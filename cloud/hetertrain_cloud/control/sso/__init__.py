@@ -1,8 +1,8 @@
 """Single sign-on with OpenID Connect.
 
-``provider`` speaks the protocol, and is the only module that needs the extra ``sso``.
-``accounts`` maps an identity to a user, and ``rechecks`` keeps asking the provider whether that
-user still has access. ``operations.sign_in`` takes a browser through the code flow.
+``provider`` speaks the protocol, and is the only module that needs the extra ``sso``. ``sign_in``
+takes a browser through the code flow, ``accounts`` maps the resulting identity to a user, and
+``rechecks`` keeps asking the provider whether that user still has access.
 
 No process keeps state between requests, so any replica can serve any step.
 """

@@ -18,8 +18,10 @@ from hetertrain.ota import stages
 from hetertrain.ota.rehearsal import Rehearsal, Stage, rehearse
 from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.task import Node
+from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator import job_requests, publishers
 from hetertrain_lab.trial.rehearsal import rehearsal_warnings
+from tests.support.cloud.clients import stub_client
 from tests.support.kernels import at_python_start, needs_sandbox
 
 pytestmark = needs_sandbox
@@ -95,7 +97,7 @@ class Cloud:
         return "digest"
 
     def post(self, _path, body):
-        return body
+        return body | {"nodes_eligible": 0}
 
 
 @pytest.fixture
@@ -106,7 +108,8 @@ def create(tmp_path, monkeypatch):
     def create(cloud, made, **flags):
         unset = dict.fromkeys(("file", "priority", "initial_model", "publisher", "sample", "start"))
         given = {"name": "job", "parameters": {}, "task": f"{made.code / 'mine.py'}:Mine"}
-        return job_requests.create_job(cloud, argparse.Namespace(**unset | given | flags))
+        arguments = argparse.Namespace(**unset | given | flags)
+        return as_sent(job_requests.create_job(stub_client(cloud), arguments))
 
     return create
 

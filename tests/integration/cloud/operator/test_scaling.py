@@ -16,6 +16,7 @@ from hetertrain.privacy.estimates import estimate
 from hetertrain.privacy.statistics import Column, Definition, answer_vector
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.operator.scaling import scaling_parameters
+from tests.support.cloud.clients import stub_client
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "docs/how-to/statistics.md").read_text(encoding="utf-8")
@@ -74,14 +75,14 @@ def test_a_figure_that_is_swamped_or_missing_is_refused_unless_it_is_given(tmp_p
 
 
 def test_job_create_takes_its_parameters_from_a_question(tmp_path, monkeypatch, capsys):
-    class Client:
+    class Cloud:
         def get(self, path):
             return {"/questions/q": result()}[path]
 
         def post(self, _path, body):
-            return body
+            return body | {"nodes_eligible": 0}
 
-    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(Client()))
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(stub_client(Cloud())))
     job = saved(tmp_path, {"task": "fleet.task:Range"})
     assert main(["job", "create", "range", job, "--scaling", "q", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["specification"]["parameters"] == SCALED

@@ -14,7 +14,9 @@ from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import facts
 from hetertrain_cloud.control.upkeep.release_files import export_next
 from hetertrain_cloud.operator.login import AUTHORITY_VARIABLE
-from hetertrain_cloud.operator.publishers import Keys, create_at_login
+from hetertrain_cloud.operator.publisher_commands import create_at_login
+from hetertrain_cloud.operator.publishers import Keys
+from hetertrain_cloud.operator.transport import Client
 from hetertrain_lab.sim.hostile.keys import AUTHORITY, certificate_pem
 from tests.support.cloud.releases import client, create, run, sign, weights_only
 
@@ -118,9 +120,19 @@ def test_a_required_fact_can_be_neither_erased_nor_sealed_twice():
             facts.read(texts)
 
 
+@pytest.mark.parametrize("unclear", [None, "false", [], 2])
+def test_nothing_is_signed_unless_the_cloud_says_whether_it_is_a_shadow(
+    unclear, client, run, monkeypatch
+):
+    answer = create(client) | {"state": "unsigned"}
+    answer["origin"]["is_shadow"] = unclear
+    monkeypatch.setattr(Client, "send", lambda _, request: request.parse(answer))
+    assert "is_shadow is neither true nor false" in run("release sign fleet-1").err
+
+
 def test_an_error_prints_none_of_the_clouds_control_characters(client, run, monkeypatch):
     answer = create(client) | {"state": "\x1b[8m"}
-    monkeypatch.setattr("hetertrain.identity.control.ControlClient.get", lambda *_: answer)
+    monkeypatch.setattr(Client, "send", lambda _, request: request.parse(answer))
     assert r"fleet-1 is \x1b[8m" in run("release sign fleet-1").err
 
 
@@ -156,7 +168,7 @@ def test_the_clouds_parameters_do_not_choose_the_hub_files_to_sign(run, tmp_path
         raise SettingsError(json.dumps(plan.parameters))
 
     job = {"specification": {"parameters": {"backbone": "evil/net", "width": 3}, "package": "a"}}
-    monkeypatch.setattr("hetertrain.identity.control.ControlClient.get", lambda *_: job)
+    monkeypatch.setattr(Client, "send", lambda _, request: request.parse(job))
     monkeypatch.setattr("hetertrain_cloud.operator.task_package.fetch_hub_files", fetch)
     (task := tmp_path / "task.py").write_text("RATE = 1\n")
     said = run(f"job change fleet --task {task} --hub-files --set head=mine").err

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import mlflow
 import pytest
-from fastapi.testclient import TestClient
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from hetertrain_cloud.operator.tracking import MlflowTracker, TensorBoardTracker, follow
+from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.store.checkpoints import metadata_of
 from tests.support.builders import note_metrics, note_version
+from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import JOB, Bench
 from tests.support.cloud.releases import keep_versions
 
@@ -21,26 +21,13 @@ pytestmark = pytest.mark.slow
 CREATED = "2026-01-01T00:00:00Z"
 
 
-class Client:
-    """Speaks to the API as the operator's commands do."""
-
-    def __init__(self, http: TestClient) -> None:
-        self._http = http
-
-    def get(self, path: str, **query: Any) -> Any:
-        return self._http.get(f"/api/v1{path}", params=query).json()
-
-    def download(self, path: str, target: Path) -> None:
-        target.write_bytes(self._http.get(f"/api/v1{path}").content)
-
-
 @pytest.fixture
 def client(bench: Bench) -> Client:
     made = bench.client()
     assert made.post("/api/v1/jobs", json=JOB).is_success
     keep_versions(bench, 3, 7)
     assert made.post("/api/v1/jobs/fleet/versions/7/promote").is_success
-    return Client(made)
+    return api_client(made)
 
 
 def test_mlflow_has_the_metrics_and_a_registered_model_with_its_lineage(

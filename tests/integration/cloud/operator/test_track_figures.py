@@ -35,7 +35,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def restart(api: Api, store: Any, created_at: str = AT) -> int:
-    return follow(api, "job", MlflowTracker("job", created_at, store.tracking_uri))
+    return follow(api.client, "job", MlflowTracker("job", created_at, store.tracking_uri))
 
 
 def run_of(store: Any) -> Any:
@@ -67,9 +67,9 @@ def test_mlflow_shows_a_figure_that_late_answers_lowered(store: Any) -> None:
 def test_tensorboard_replaces_a_figure_and_keeps_later_ones(tmp_path: Path) -> None:
     api = Api([row(0), row(1, 9.0, is_open=True, nodes=2), row(2)], {"promoted": [7]})
     tracker = TensorBoardTracker("job", AT, str(tmp_path))
-    assert [follow(api, "job", tracker), follow(api, "job", tracker)] == [3, 0]
+    assert [follow(api.client, "job", tracker), follow(api.client, "job", tracker)] == [3, 0]
     api.rows[1] = row(1, 4.0, nodes=3)
-    assert follow(api, "job", tracker) == 1
+    assert follow(api.client, "job", tracker) == 1
     assert curve(tmp_path) == [(0, 1.0), (1, 4.0), (2, 1.0)]
     assert curve(tmp_path, "hetertrain/nodes") == [(1, 3)]
 
@@ -79,7 +79,9 @@ def test_all_rows_that_the_cloud_offers_are_read(
     has_paging: bool, first: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tracking, "METRICS_MAX", 5)
-    run_track(Api([row(v) for v in range(12)], has_paging=has_paging), options(tmp_path, once=True))
+    run_track(
+        Api([row(v) for v in range(12)], has_paging=has_paging).client, options(tmp_path, once=True)
+    )
     assert [step for step, _ in curve(tmp_path)] == list(range(first, 12))
 
 
@@ -88,7 +90,9 @@ def test_an_outage_is_reported_once_and_retried(
 ) -> None:
     monkeypatch.setattr(tracking, "LOOK_SECONDS", 0)
     outage = ControlError("control_unreachable", "connection refused")
-    run_track(Api([row(1)], errors=[outage, outage, None, KeyboardInterrupt()]), options(tmp_path))
+    run_track(
+        Api([row(1)], errors=[outage, outage, None, KeyboardInterrupt()]).client, options(tmp_path)
+    )
     assert curve(tmp_path) == [(1, 1.0)]
     assert capsys.readouterr().err.count("retrying") == 1
 
@@ -97,7 +101,7 @@ def test_an_outage_is_reported_once_and_retried(
 def test_a_refusal_or_a_single_run_is_not_retried(problem: str, once: bool, tmp_path: Path) -> None:
     api = Api([], errors=[ControlError(problem, ""), KeyboardInterrupt()])
     with pytest.raises(ControlError):
-        run_track(api, options(tmp_path, once=once))
+        run_track(api.client, options(tmp_path, once=once))
 
 
 def test_a_job_created_again_registers_its_own_versions(store: Any) -> None:
@@ -110,7 +114,7 @@ def test_a_deleted_experiment_is_explained(store: Any) -> None:
     running = MlflowTracker("job", AT, store.tracking_uri)
     store.delete_experiment(run_of(store).info.experiment_id)
     with pytest.raises(SettingsError, match="deleted"):
-        follow(Api([row(1)]), "job", running)
+        follow(Api([row(1)]).client, "job", running)
     with pytest.raises(SettingsError, match="mlflow experiments restore"):
         restart(Api([]), store)
 
@@ -118,4 +122,4 @@ def test_a_deleted_experiment_is_explained(store: Any) -> None:
 def test_the_install_hint_names_a_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tensorboard.summary.writer.event_file_writer", None)
     with pytest.raises(SettingsError, match=r"pip install .*'\.\[tensorboard\]'"):
-        run_track(Api([]), options(tmp_path))
+        run_track(Api([]).client, options(tmp_path))

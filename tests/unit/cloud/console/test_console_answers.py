@@ -7,6 +7,7 @@ from dataclasses import asdict
 import pytest
 
 from hetertrain.core.results.evaluation import Result
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import field_card, group_table, quality
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.list_screen import Table
@@ -23,6 +24,11 @@ from hetertrain_cloud.console.screens import (
 from hetertrain_cloud.console.view import Screen
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence, raised
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
+from hetertrain_cloud.schemas.jobs import JobShown, Measurement
+from hetertrain_cloud.schemas.nodes import Happening
+from hetertrain_cloud.schemas.releases import ReleaseShown, StageEnded
+from hetertrain_cloud.schemas.system import AlertShown
+from hetertrain_cloud.schemas.versions import Group
 from hetertrain_cloud.store.code_record import CODES_NOTE
 from hetertrain_cloud.text.figure_text import number
 from tests.support.builders import note_metrics, note_results, note_text, note_version
@@ -42,9 +48,14 @@ def bench(tmp_path):
         yield made
 
 
+def mae_chart(rows, shown):
+    measured = parse(list[Measurement], rows)
+    return quality.quality_chart(measured, "mae", "version", parse(JobShown, shown))
+
+
 def chart_of(values, marks=MARKED, **more):
     rows = [{"version": v, "metrics": {"mae": mae} | more} for v, mae in values.items()]
-    chart, legend = quality.quality_chart(rows, "mae", "version", marks)
+    chart, legend = mae_chart(rows, marks)
     return {each["name"]: each["data"] for each in chart["series"]}, dict(legend)
 
 
@@ -64,7 +75,7 @@ def test_a_distant_baseline_is_only_in_the_legend(baseline, where):
         for v, mae in enumerate((0.348, 0.345, 0.343))
     ]
     shown = MARKED | {"headline": {"name": "mae", "direction": "min"}}
-    chart, legend = quality.quality_chart(rows, "mae", "version", shown)
+    chart, legend = mae_chart(rows, shown)
     assert all(0.34 < y < 0.35 for each in chart["series"] for _, y in each["data"])
     assert chart["yAxis"]["type"] == "value"
     assert dict(legend)["baseline"].endswith(f"({number(baseline)}, far {where} the chart)")
@@ -86,7 +97,7 @@ def test_a_chart_invents_neither_a_baseline_nor_a_value_for_a_mark():
 def test_only_a_positive_error_that_falls_far_gets_a_logarithmic_axis(last, axis):
     rows = [{"version": v, "metrics": {"mae": mae}} for v, mae in enumerate((16, last))]
     shown = MARKED | {"headline": {"name": "mae", "direction": "min"}}
-    assert quality.quality_chart(rows, "mae", "version", shown)[0]["yAxis"]["type"] == axis
+    assert mae_chart(rows, shown)[0]["yAxis"]["type"] == axis
 
 
 def test_a_baseline_gets_no_chart_of_its_own():
@@ -98,16 +109,19 @@ def test_a_baseline_gets_no_chart_of_its_own():
 )
 def test_the_verdict_follows_the_headlines_direction(direction, own, beats):
     shown = {"headline": {"name": "x", "direction": direction}}
-    assert ("beats" in quality.verdict(shown | {"best_metrics": {"x": own, "naive_x": 2}})) is beats
-    assert not quality.verdict(shown | {"best_metrics": {"naive_x": 2}})
+    assert (
+        "beats"
+        in quality.verdict(parse(JobShown, shown | {"best_metrics": {"x": own, "naive_x": 2}}))
+    ) is beats
+    assert not quality.verdict(parse(JobShown, shown | {"best_metrics": {"naive_x": 2}}))
 
 
 def test_a_thinned_curve_keeps_its_marked_versions(bench):
     for version in range(6):
         note_metrics(bench.plane.jobs_directory / "fleet", version)
     api = ApiClient(bench.app, bench.log_in("viewer").cookies[SESSION_COOKIE], "192.0.2.1")
-    rows = asyncio.run(quality.read_curve(api, MARKED, 2))
-    assert [row["version"] for row in rows] == [0, 1, 2, 5]
+    rows = asyncio.run(quality.read_curve(api, parse(JobShown, MARKED), 2))
+    assert [row.version for row in rows] == [0, 1, 2, 5]
 
 
 def test_a_sentence_ends_neither_in_a_number_nor_in_parentheses():
@@ -117,7 +131,7 @@ def test_a_sentence_ends_neither_in_a_number_nor_in_parentheses():
 def screen_of(*found):
     async def build(view):
         for alert in found:
-            alerts.alert_item(view, alert, lambda: asyncio.sleep(0))
+            alerts.alert_item(view, parse(AlertShown, alert), lambda: asyncio.sleep(0))
 
     return Screen("/", "Alerts", build)
 
@@ -202,12 +216,12 @@ def test_results_have_a_column_for_each_metric_under_its_own_name(bench):
 
 
 def test_groups_show_an_earlier_models_values_and_mark_those_that_got_worse(bench):
-    def group(**metrics):
-        return {"nodes": len(metrics), "metrics": metrics, "basis": {}, "problems": {}}
+    def group(label, **metrics):
+        return Group(label=label, nodes=len(metrics), metrics=metrics)
 
     async def build(_):
-        now = {"a=1": group(mae=3), "a=2": group(mae=1), "a=3": group()}
-        group_table.show_groups(now, {"a=1": group(mae=2), "a=3": group(mae=4)}, ["a=1"])
+        now = [group("a=1", mae=3), group("a=2", mae=1), group("a=3")]
+        group_table.show_groups(now, [group("a=1", mae=2), group("a=3", mae=4)], ["a=1"])
 
     async def look(page):
         assert [(row["Change"], *row["mae"].values()) for row in cells_of(page, "By label")] == [
@@ -246,8 +260,9 @@ def test_a_filter_keeps_the_spelling_of_a_name_and_rewords_a_code(bench):
 
 def test_changes_of_tier_share_one_row():
     kinds = ("tier_changed", "online", "tier_changed")
-    rows = node.fold_tiers([{"kind": kind, "count": 2, "text": ""} for kind in kinds])
-    assert [(row["kind"], row["count"]) for row in rows] == [("tier_changed", 4), ("online", 2)]
+    event = {"at": "2026-01-01T00:00:00Z", "count": 2, "text": "", "actor": None}
+    rows = node.fold_tiers(parse(list[Happening], [event | {"kind": kind} for kind in kinds]))
+    assert [(row.kind, row.count) for row in rows] == [("tier_changed", 4), ("online", 2)]
 
 
 @pytest.mark.parametrize("order", ["pause", "stop"])
@@ -269,9 +284,12 @@ def test_a_job_that_was_stopped_on_purpose_is_no_error(bench, order):
 @pytest.mark.parametrize("state", releases.TONES)
 def test_a_release_without_a_field_error_says_so_in_every_state(state):
     release = {"state": state, "field": {"vehicles": 0, "state": "unknown"}}
-    assert field_card.absence(release, has_history=False)[0].startswith("No measurement")
+    assert field_card.absence(parse(ReleaseShown, release), has_history=False)[0].startswith(
+        "No measurement"
+    )
 
 
 def test_a_stage_that_ended_twice_is_listed_once():
     stages = [{"share": 0.1, "worse": 0}, {"share": 1, "worse": 0}, {"share": 1, "worse": 1}]
+    stages = parse(list[StageEnded], stages)
     assert releases.stage_rows(stages) == stages[::2]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ from fastapi import FastAPI
 from nicegui import Client, ui
 from starlette.requests import Request
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import bulk
 from hetertrain_cloud.console.bulk import ChosenNodes
 from hetertrain_cloud.console.client import ApiClient
@@ -41,9 +41,10 @@ class Noting(ApiClient):
         super().__init__(app, session, "192.0.2.1")
         self.sizes: list[int] = []
 
-    async def send(self, method: str, path: str, body: Any = None, **more: Any) -> Any:
-        self.sizes.append(len(body["nodes"]))
-        return await super().send(method, path, body, **more)
+    async def send(self, request: Any, **more: Any) -> Any:
+        if request.route.method != "GET":
+            self.sizes.append(len(request.body["nodes"]))
+        return await super().send(request, **more)
 
 
 async def label_all(api: ApiClient) -> int:
@@ -51,9 +52,11 @@ async def label_all(api: ApiClient) -> int:
     with Client(ui.page("/bulk")):
         view = View(SCREEN, api, Request(REQUEST))
         await view.open()
-        read = partial(api.get, "/nodes")
+        read = api.reader(routes.list_nodes())
         chosen = ChosenNodes(view, read, lambda: None)
-        nodes = List(view, "Nodes", read, COLUMNS, nothing=(), filters=FILTERS)
+        nodes = List(
+            view, "Nodes", read, COLUMNS, key=lambda n: n.name, nothing=(), filters=FILTERS
+        )
         chosen.follow(nodes)
         asked = nodes.filters.asked
         asked["label"] = "region=north"
@@ -106,7 +109,7 @@ def test_a_revocation_that_no_broker_enforces_is_not_shown_as_a_success(
         with Client(ui.page("/bulk")):
             view = View(SCREEN, api, Request(REQUEST))
             await view.open()
-            chosen = ChosenNodes(view, partial(api.get, "/nodes"), lambda: None)
+            chosen = ChosenNodes(view, api.reader(routes.list_nodes()), lambda: None)
             await chosen.carry_out("revoke", ["car-1"], None)
 
     with control_plane(tmp_path) as bench:

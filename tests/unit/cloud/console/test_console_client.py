@@ -10,7 +10,8 @@ import pytest
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
-from hetertrain.url_paths import url_path
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 
 
@@ -26,25 +27,25 @@ def asked(call: Callable[[ApiClient], Awaitable[Any]], status: int = 200, **prob
     async def run() -> Any:
         return await call(ApiClient(app, "secret", "192.0.2.1"))
 
-    return asyncio.run(run())
+    return as_sent(asyncio.run(run()))
 
 
 @pytest.mark.parametrize("name", ["north?x", "a b", "50%", "a#b", "ä"])
 def test_a_name_in_a_path_arrives_as_it_is(name: str) -> None:
-    assert asked(lambda api: api.get(url_path("me", "filters", name), limit=1)) == {
-        "path": f"api/v1/me/filters/{name}",
+    assert asked(lambda api: api.send(routes.show_job(name, limit=1, cursor=""))) == {
+        "path": f"api/v1/jobs/{name}",
         "query": {"limit": "1"},
     }
-    answer = asked(lambda api: api.send("PUT", url_path("me", "filters", name), {}))
+    answer = asked(lambda api: api.send(routes.save_filter(name, body={})))
     assert answer["path"] == f"api/v1/me/filters/{name}"
 
 
 def test_a_refusal_is_said_for_people() -> None:
     for_programs = {"code": "credential_invalid", "detail": "log in at /api/v1/sessions"}
     with pytest.raises(ProblemAnswer, match="your session has expired"):
-        asked(lambda api: api.get("/nodes"), 401, **for_programs)
+        asked(lambda api: api.send(routes.list_nodes()), 401, **for_programs)
     errors = [{"where": "query.contains", "message": "up to 128 characters"}]
     malformed = {"code": "request_invalid", "detail": "query.contains: …", "errors": errors}
     with pytest.raises(ProblemAnswer, match="Contains: up to 128 characters") as found:
-        asked(lambda api: api.get("/nodes"), 422, **malformed)
+        asked(lambda api: api.send(routes.list_nodes()), 422, **malformed)
     assert found.value.errors == (("query.contains", "up to 128 characters"),)

@@ -5,10 +5,14 @@ import json
 import pytest
 
 from hetertrain.core.results.evaluation import Result, summarise
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import charts, evaluations
 from hetertrain_cloud.console.screens import compare, job, jobs, releases
 from hetertrain_cloud.control.findings.diagnosis import explain
 from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
+from hetertrain_cloud.schemas.evaluations import EvaluationShown
+from hetertrain_cloud.schemas.jobs import JobShown, Measurement
+from hetertrain_cloud.schemas.releases import ReleaseShown
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.text import figure_text
 from tests.support.cloud.diagnosis import says
@@ -61,7 +65,7 @@ def test_values_have_four_significant_digits():
 
 
 def test_a_job_shows_the_headline_of_its_best_and_latest_versions():
-    assert jobs.figures(JOB)[1:3] == [
+    assert jobs.figures(parse(JobShown, JOB))[1:3] == [
         ("Best wh, version\xa04", "10.10", BASIS),
         ("Latest wh, version\xa09", "11", figure_text.NOT_RECORDED),
     ]
@@ -69,17 +73,19 @@ def test_a_job_shows_the_headline_of_its_best_and_latest_versions():
 
 def test_an_empty_metrics_row_has_no_value():
     empty = JOB | {"newest": {"version": 9, "metrics": {}}}
-    assert jobs.figures(empty)[2][1] == "no value"
-    assert jobs.latest_cell(empty) is None
+    assert jobs.figures(parse(JobShown, empty))[2][1] == "no value"
+    assert jobs.latest_cell(parse(JobShown, empty)) is None
 
 
 def test_a_best_version_without_a_value_names_the_change_of_code(printed):
     changed = JOB | {"best": 10, "code_since": 10, "best_metrics": {}, "best_evaluation": None}
-    best, latest = jobs.figures(changed)[1:3]
+    best, latest = jobs.figures(parse(JobShown, changed))[1:3]
     assert best[1:] == ("no value", "not evaluated since the code changed")
     assert latest[2].endswith("measured with the earlier code")
     assert f"version 10: {best[2]}" in printed("job status", "energy", changed)
-    assert jobs.figures(changed | {"best_evaluation": evaluation()})[1][1] == "10.10"
+    assert (
+        jobs.figures(parse(JobShown, changed | {"best_evaluation": evaluation()}))[1][1] == "10.10"
+    )
 
 
 @pytest.mark.parametrize(
@@ -87,29 +93,42 @@ def test_a_best_version_without_a_value_names_the_change_of_code(printed):
     [("min", "energy", "8.200 to 12 (worst)"), ("max", "high", "8.200 (worst) to 12")],
 )
 def test_the_direction_decides_the_best_job_and_the_worst_node(direction, first, spread):
-    low = JOB | {"headline": {"name": "wh", "direction": direction}, "reached": {}}
+    low = JOB | {"headline": {"name": "wh", "direction": direction}}
     high = low | {"name": "high", "best_metrics": {"wh": 20.0}, "best_evaluation": None}
-    assert compare.best_rows([high, low, low | {"headline": None}])[0]["key"] == first
-    assert job.node_rows(low)[0]["range"] == spread
+    assert (
+        compare.best_rows(parse(list[JobShown], [high, low, low | {"headline": None}]), {})[0][
+            "key"
+        ]
+        == first
+    )
+    assert job.node_rows(parse(JobShown, low))[0]["range"] == spread
 
 
 def test_warnings_problems_and_absent_nodes_are_named():
-    assert [text for _, text, _ in evaluations.job_notices(JOB)] == [MARKUP, "c: wh is nan"]
-    assert "4 needed; waiting for d, and 2 more" in evaluations.candidate_text(JOB)
+    assert [text for _, text, _ in evaluations.job_notices(parse(JobShown, JOB))] == [
+        MARKUP,
+        "c: wh is nan",
+    ]
+    assert "4 needed; waiting for d, and 2 more" in evaluations.candidate_text(parse(JobShown, JOB))
 
 
 def test_the_clouds_figures_are_labelled():
-    assert evaluations.quality_title(evaluation("cloud")) == "Quality on the cloud's data"
+    assert (
+        evaluations.quality_title(parse(EvaluationShown, evaluation("cloud")))
+        == "Quality on the cloud's data"
+    )
 
 
 def test_version_0_is_not_cut_off_as_an_outlier():
     rows = [{"version": n, "metrics": {"wh": 10 - n / 100 if n else 90}} for n in range(50)]
+    rows = parse(list[Measurement], rows)
     chart = charts.lines(charts.by_metric(rows), visible=charts.initial(rows, "wh"))
     assert chart["yAxis"]["max"] is None
 
 
 def test_a_failed_release_does_not_hide_the_complete_one():
     found = [{"state": state} for state in ("failed", "taken_back", "complete", "complete")]
+    found = parse(list[ReleaseShown], found)
     assert releases.current(found) == [found[0], found[2]]
 
 

@@ -11,6 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hetertrain_cloud.client.parsing import parse
+from hetertrain_cloud.client.request import Request
 from hetertrain_cloud.console import specification as spec
 from hetertrain_cloud.console.charts import (
     TIME,
@@ -23,6 +25,8 @@ from hetertrain_cloud.console.charts import (
 from hetertrain_cloud.console.screens import job, job_form, jobs, versions
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.control.training.jobs import JobSpecification
+from hetertrain_cloud.schemas.jobs import JobForm, JobShown, Measurement
+from hetertrain_cloud.schemas.versions import Contribution, VersionShown
 from hetertrain_lab.driving import DrivingParameters
 
 OPTIONS = spec.options_of(JobSpecification.model_json_schema())
@@ -56,13 +60,13 @@ def test_each_option_has_its_place_in_the_form_with_what_it_does_and_its_bounds(
 
 def test_a_tasks_parameters_are_fields_of_their_own_with_its_bounds() -> None:
     class Api:
-        async def get(self, _path: str, job: str | None = None) -> dict[str, Any]:
-            schema = DrivingParameters.model_json_schema() if job == "driving" else None
-            return {
-                "specification": JobSpecification.model_json_schema(),
-                "parameters": schema,
-                "presets": {},
-            }
+        async def send(self, request: Request[JobForm]) -> JobForm:
+            is_driving = request.query["job"] == "driving"
+            return JobForm(
+                specification=JobSpecification.model_json_schema(),
+                parameters=DrivingParameters.model_json_schema() if is_driving else None,
+                presets={},
+            )
 
     rate = "parameters.learning_rate"
     form = asyncio.run(spec.form_of(Api(), "driving"))  # type: ignore[arg-type]
@@ -158,7 +162,7 @@ def test_a_refusal_of_the_api_is_said_at_the_option_and_its_line() -> None:
 def test_a_job_is_offered_the_actions_that_make_sense(
     wanted: str, state: str, actions: tuple[str, ...]
 ) -> None:
-    assert jobs.actions_of({"wanted": wanted, "state": state}) == actions
+    assert jobs.actions_of(parse(JobShown, {"wanted": wanted, "state": state})) == actions
 
 
 @pytest.mark.parametrize(
@@ -172,8 +176,8 @@ def test_a_job_is_offered_the_actions_that_make_sense(
 )
 def test_a_rollback_is_said_to_come_when_it_does(wanted: str, state: str, when: str) -> None:
     ordered = {"wanted": wanted, "state": state, "rollback_to": 1200}
-    assert jobs.rollback_of(ordered) == f"continues from version 1,200 {when}"
-    assert jobs.rollback_of(ordered | {"rollback_to": None}) == ""
+    assert jobs.rollback_of(parse(JobShown, ordered)) == f"continues from version 1,200 {when}"
+    assert jobs.rollback_of(parse(JobShown, ordered | {"rollback_to": None})) == ""
 
 
 @pytest.mark.parametrize(
@@ -191,18 +195,26 @@ def test_a_job_that_makes_versions_is_said_to_merge_and_any_other_to_wait(
     text = "updates of 2 nodes, 1 present (3 may take part)"
     waiting = {"code": code, "text": text, "summary": "updates of 2 nodes, 1 present"}
     shown = {"state": "running", "waiting_for": waiting}
-    assert jobs.status(shown | {"versions_per_hour": per_hour}) == (said, is_waiting)
+    assert jobs.status(parse(JobShown, shown | {"versions_per_hour": per_hour})) == (
+        said,
+        is_waiting,
+    )
 
 
 def test_a_failed_jobs_reason_is_shown_whole_although_it_has_brackets() -> None:
     text = "the job failed: shape (3, 4) does not fit"
-    said, _ = jobs.status({"state": "failed", "waiting_for": {"code": "job_failed", "text": text}})
+    said, _ = jobs.status(
+        parse(JobShown, {"state": "failed", "waiting_for": {"code": "job_failed", "text": text}})
+    )
     assert said == "The job failed: shape (3, 4) does not fit."
 
 
 def test_the_nodes_of_a_job_are_counted_as_its_bar_shows_them() -> None:
     by_doing = {"training": 5, "collecting": 2, "not_eligible": 1, "offline": 2}
-    assert jobs.online({"nodes_by_doing": by_doing, "nodes_eligible": 10}) == (8, 10)
+    assert jobs.online(parse(JobShown, {"nodes_by_doing": by_doing, "nodes_eligible": 10})) == (
+        8,
+        10,
+    )
 
 
 @pytest.mark.parametrize(
@@ -231,12 +243,12 @@ def test_a_running_job_says_of_each_option_when_a_change_takes_effect() -> None:
 
 
 def test_updates_by_lag_show_each_lag_and_the_tail_together() -> None:
-    def drawn(counts: dict[str, int]) -> dict[str, float]:
+    def drawn(counts: dict[int, int]) -> dict[str, float]:
         chart = job.by_lag(counts)
         return dict(zip(chart["xAxis"]["data"], chart["series"][0]["data"], strict=True))
 
-    assert drawn({"0": 5, "2": 1}) == {"0": 5, "1": 0, "2": 1}
-    shown = drawn({"1": 2, "40": 3, "99": 4})
+    assert drawn({0: 5, 2: 1}) == {"0": 5, "1": 0, "2": 1}
+    shown = drawn({1: 2, 40: 3, 99: 4})
     assert shown[f"over {job.LAGS_SHOWN}"] == 7
     assert len(shown) == job.LAGS_SHOWN + 2
 
@@ -252,7 +264,7 @@ def measurement(number: int, **metrics: float) -> dict[str, Any]:
 
 def test_a_curve_skips_rows_without_its_metric_or_its_axis() -> None:
     rows = [measurement(1, loss=0.5), measurement(2, loss=0.6), measurement(3)]
-    assert by_metric(rows, "uplink_bytes") == {"loss": [(200, 0.6)]}
+    assert by_metric(parse(list[Measurement], rows), "uplink_bytes") == {"loss": [(200, 0.6)]}
 
 
 @pytest.mark.parametrize(
@@ -305,12 +317,13 @@ def test_a_version_is_offered_what_its_model_is_there_for(
     is_kept: bool, is_promoted: bool, number: int, actions: list[str]
 ) -> None:
     shown = {"version": number, "is_kept": is_kept, "is_promoted": is_promoted, "is_best": False}
+    version = parse(VersionShown, shown)
     offered = versions.VersionActions(Operator(), "driving", refresh)
     offered.newest = 9
-    assert [action.label for action in offered.all() if action.fits(shown)] == actions
+    assert [action.label for action in offered.all() if action.fits(version)] == actions
     offered.can_continue = False
-    assert "Roll back" not in [action.label for action in offered.all() if action.fits(shown)]
-    again = versions.kept(shown | {"rolled_back_to": 2})
+    assert "Roll back" not in [action.label for action in offered.all() if action.fits(version)]
+    again = versions.kept(parse(VersionShown, shown | {"rolled_back_to": 2}))
     assert again is not None
     assert "rolled back to 2" in (again["text"], again.get("note"))
 
@@ -336,10 +349,12 @@ def test_contributions_are_shown_by_weight_and_their_share_by_lag() -> None:
         {"node": "c", "seq": 1, "base_version": 8, "lag": 0, "examples": 9, "steps": 1},
     ]
     weighed = [each | {"share": share} for each, share in zip(found, (0.2, 0.5, 0.3), strict=True)]
-    assert [each["node"] for each in versions.by_weight(weighed)] == ["b", "c", "a"]
+    weighed = parse(list[Contribution], weighed)
+    unweighed = parse(list[Contribution], [each | {"share": None} for each in found])
+    assert [each.node for each in versions.by_weight(weighed)] == ["b", "c", "a"]
     assert versions.share_by_lag(weighed) == {"0": 50.0, "1": 0.0, "2": 50.0}
-    assert versions.share_by_lag([each | {"share": None} for each in found]) == {}
-    assert versions.share(weighed[0]) == {"share": 0.2, "text": "20.0 %"}, "of the whole bar"
+    assert versions.share_by_lag(unweighed) == {}
+    assert versions.share_cell(0.2) == {"share": 0.2, "text": "20.0 %"}, "of the whole bar"
 
 
 def test_parameters_keep_their_types_through_the_form() -> None:
@@ -352,4 +367,4 @@ def test_parameters_keep_their_types_through_the_form() -> None:
 
 
 def test_a_job_that_is_still_stopping_cannot_be_deleted() -> None:
-    assert jobs.actions_of({"wanted": "stopped", "state": "running"}) == ("start",)
+    assert jobs.actions_of(parse(JobShown, {"wanted": "stopped", "state": "running"})) == ("start",)

@@ -12,11 +12,14 @@ from nicegui import Client, ui
 from nicegui.element import Element
 from nicegui.events import GenericEventArguments
 
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.elements import Region, button, tag
 from hetertrain_cloud.console.list_screen import Column, List, Table
 from hetertrain_cloud.console.screens import me
 from hetertrain_cloud.console.view import View
+from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.system import Entry
 
 pytestmark = pytest.mark.usefixtures("client")
 SCOPE = {"type": "http", "method": "GET", "path": "/", "headers": [], "query_string": b""}
@@ -84,12 +87,12 @@ def test_two_quick_clicks_on_next_turn_one_page(client: Client) -> None:
     async def read(cursor: str, **_: object) -> Any:
         asked.append(cursor)
         await asyncio.sleep(0)  # The API takes a moment.
-        return {"items": [{"name": cursor}], "next_cursor": f"{cursor}+"}
+        return Page(items=[cursor], next_cursor=f"{cursor}+")
 
     async def turn() -> None:
         with client:
             view = View(me.SCREEN, ApiClient(FastAPI(), "", ""), Request(SCOPE))
-            pages = List(view, "Pages", read, [Column("Name", "name")], nothing=())
+            pages = List(view, "Pages", read, [Column("Name", str)], key=str, nothing=())
         await pages.refresh()
         await asyncio.gather(pages._turn_on(), pages._turn_on())
         await pages._turn_on()
@@ -100,8 +103,8 @@ def test_two_quick_clicks_on_next_turn_one_page(client: Client) -> None:
 
 
 def test_rows_stay_chosen_from_page_to_page() -> None:
-    table = Table("Nodes", [Column("Node", "name")], on_choose=lambda: None)
-    a, b, c = ({"name": name} for name in "abc")
+    table = Table("Nodes", [Column("Node", str)], key=str, on_choose=lambda: None)
+    a, b, c = "abc"
     table.show([a, b])
     tick(table, "a")
     tick(table, "b")
@@ -130,6 +133,19 @@ def test_an_element_that_is_built_again_keeps_its_name_by_what_it_leads_to() -> 
     region.show([("9", "/pending"), ("6", "/offline"), ("4", "/resting")])
     assert names().items() >= before.items()
     assert len(set(names().values())) == 3
+
+
+def test_a_region_with_a_key_is_only_rebuilt_when_the_key_changes() -> None:
+    built: list[int] = []
+    region = Region(built.append)
+    for value, key in enumerate(("open", "open", "done")):
+        region.show(value, key=key)
+    assert built == [0, 2]
+
+
+@pytest.mark.parametrize("at", ["2026-01-01T00:00:00Z", "2026-01-01T00:00:00.500000Z"])
+def test_a_time_reaches_the_browser_as_the_api_wrote_it(at: str) -> None:
+    assert Column("When", lambda entry: entry.at).cell(parse(Entry, {"at": at})) == at
 
 
 def test_a_button_is_known_by_what_it_says() -> None:

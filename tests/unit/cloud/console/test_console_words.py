@@ -8,10 +8,16 @@ from typing import Any
 
 import pytest
 
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.screens import audit, claims, gateways, overview, remedies, settings
 from hetertrain_cloud.console.screens.users import Users
 from hetertrain_cloud.console.view import View, to
+from hetertrain_cloud.schemas.claims import ClaimShown
+from hetertrain_cloud.schemas.fleet import Fleet, GatewayShown
+from hetertrain_cloud.schemas.nodes import NodeShown
+from hetertrain_cloud.schemas.system import AlertShown, SettingShown
+from hetertrain_cloud.schemas.users import UserShown
 
 NOW = datetime.now(UTC)
 GATEWAY: dict[str, Any] = {
@@ -72,7 +78,7 @@ def test_why_nodes_do_not_train_is_said_of_one_and_of_many() -> None:
         "by_doing": {"offline": 1, "resting": 2, "training": 5},
         "by_state": {"active": 8, "pending": 1},
     }
-    assert [(num, text) for num, text, _ in overview.reasons(counts)] == [
+    assert [(num, text) for num, text, _ in overview.reasons(parse(Fleet, counts))] == [
         (2, "are idle: their job is not running"),
         (1, "is offline"),
         (1, "is awaiting approval"),
@@ -116,8 +122,8 @@ def test_a_claim_says_whether_it_can_be_used(changes: dict[str, Any], state: str
         "revoked_at": None,
     } | changes
 
-    assert claims.claim_state(claim)["text"] == state
-    assert claims.is_usable(claim) is (state == "usable")
+    assert claims.claim_state(parse(ClaimShown, claim))["text"] == state
+    assert claims.is_usable(parse(ClaimShown, claim)) is (state == "usable")
 
 
 @pytest.mark.parametrize(
@@ -128,7 +134,7 @@ def test_a_certificate_that_expires_soon_comes_with_what_to_do(
     days: int, is_online: bool, advice: str
 ) -> None:
     expires_at = (NOW + timedelta(days=days)).isoformat()
-    node = {"expires_at": expires_at, "live": {"is_online": is_online}}
+    node = parse(NodeShown, {"expires_at": expires_at, "live": {"is_online": is_online}})
 
     assert advice in claims.renewal_advice(node)
     assert claims.is_expired(node) is (days < 0)
@@ -159,7 +165,7 @@ def test_a_claim_is_no_argument_of_a_program_and_a_name_cannot_end_a_command() -
     ],
 )
 def test_an_alert_leads_to_where_something_can_be_done(changes: dict[str, Any], href: str) -> None:
-    assert remedies.place({"kind": "job", "name": ""} | changes)[0] == href
+    assert remedies.place(parse(AlertShown, {"kind": "job", "name": ""} | changes))[0] == href
 
 
 def test_nobody_is_offered_to_deactivate_themselves() -> None:
@@ -168,42 +174,49 @@ def test_nobody_is_offered_to_deactivate_themselves() -> None:
             self.name = "anna"
 
     (deactivate,) = (a for a in Users(Anna()).actions() if a.label == "Deactivate")
-    assert not deactivate.fits({"name": "anna", "is_active": True})
-    assert deactivate.fits({"name": "otto", "is_active": True})
+    assert not deactivate.fits(parse(UserShown, {"name": "anna", "is_active": True}))
+    assert deactivate.fits(parse(UserShown, {"name": "otto", "is_active": True}))
 
 
 def test_a_setting_is_found_by_words_of_its_name_value_or_description() -> None:
-    setting = {
-        "name": "listen_port",
-        "description": "its port",
-        "value": "8443",
-        "variable": "HETERTRAIN_CLOUD_LISTEN_PORT",
-    }
+    setting = SettingShown(
+        name="listen_port",
+        description="its port",
+        value="8443",
+        is_given=True,
+        variable="HETERTRAIN_CLOUD_LISTEN_PORT",
+    )
 
     assert settings.matching([setting], "PORT 84") == [setting]
     assert settings.matching([setting], "port host") == []
 
 
+def gateway(**changes: object) -> GatewayShown:
+    return parse(GatewayShown, GATEWAY | changes)
+
+
 def test_a_gateway_at_work_is_shown_with_its_cell_and_what_it_waits_for() -> None:
-    assert gateways.members(GATEWAY) == {
+    assert gateways.members(gateway()) == {
         "text": "6 nodes",
         "href": "/console/nodes?cell=rsu-1&state=active",
         "note": "5 training, 1 not eligible",
     }
-    assert gateways.status(GATEWAY) == {
+    assert gateways.status(gateway()) == {
         "text": "collecting",
         "tone": "good",
         "note": "trains too; waiting for the cloud, out of reach for 40 s",
     }
-    assert gateways.status(GATEWAY | {"waiting_for": "updates of 2 nodes"})["note"] == "trains too"
-    assert gateways.backlog(GATEWAY) == "1 update, 52 kB"
-    assert gateways.uplink(GATEWAY) == "t3, 48 Mbit/s"
-    assert gateways.version(GATEWAY) == "17, and 3 models of its own"
+    assert gateways.status(gateway(waiting_for="updates of 2 nodes"))["note"] == "trains too"
+    assert gateways.backlog(gateway()) == "1 update, 52 kB"
+    assert gateways.uplink(gateway()) == "t3, 48 Mbit/s"
+    assert gateways.version(gateway()) == "17, and 3 models of its own"
 
 
 def test_a_gateway_that_was_never_heard_is_offline_and_has_no_figures() -> None:
-    unheard = dict.fromkeys(GATEWAY) | {"state": "active", "members": {}, "name": "rsu-1"}
+    unheard = gateway(
+        **dict.fromkeys(GATEWAY) | {"state": "active", "members": {}, "name": "rsu-1"}
+    )
     assert gateways.status(unheard)["text"] == "offline"
     shown = (gateways.backlog(unheard), gateways.uplink(unheard), gateways.version(unheard))
     assert shown == (None, None, None)
-    assert gateways.status(GATEWAY | {"state": "revoked"})["text"] == "revoked"
+    assert gateways.status(gateway(state="revoked"))["text"] == "revoked"

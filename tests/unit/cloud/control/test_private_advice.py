@@ -12,6 +12,7 @@ from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.operator import publishing
 from tests.support.builders import make_status
 from tests.support.cloud.alerts import LONG_AGO, ago, of_job
+from tests.support.cloud.clients import stub_client
 from tests.support.cloud.job_arguments import job
 
 WEEK = 7 * 86_400
@@ -50,7 +51,7 @@ def test_a_release_can_wait_for_the_end_of_a_budget(monkeypatch):
     monkeypatch.setattr(publishing, "POLL_SECONDS", 0)
     answers = [job("running", privacy={"epsilon": 4}), job("completed")]
     client = MagicMock(**{"get.side_effect": answers})
-    publishing._wait_for_end(client, "co2", 1e6)
+    publishing._wait_for_end(stub_client(client), "co2", 1e6)
     assert client.get.call_count == 2
 
 

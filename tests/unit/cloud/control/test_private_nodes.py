@@ -5,9 +5,11 @@ from unittest.mock import MagicMock
 import pytest
 
 from hetertrain.core.messages import NOT_ELIGIBLE, STANDBY
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import node
 from hetertrain_cloud.control.alerts import refusal_alerts
 from hetertrain_cloud.control.findings.diagnosis import explain
+from hetertrain_cloud.schemas.nodes import LiveState
 from tests.support.builders import make_state
 from tests.support.cloud.diagnosis import NOW, case, job
 from tests.support.cloud.events import Fleet
@@ -90,7 +92,7 @@ def test_a_budget_is_remembered_over_a_last_will_and_a_plain_job():
 )
 def test_a_nodes_page_shows_its_epsilon(spent, left, shown):
     live = {"epsilon_spent": spent, "epsilon_left": left}
-    assert list(node.privacy_budget(live).values()) == shown
+    assert list(node.privacy_budget(parse(LiveState, live)).values()) == shown
 
 
 def test_an_alert_that_accuses_a_node_quotes_the_evidence():

@@ -8,8 +8,11 @@ from hetertrain.ota.canary import WEATHER
 from hetertrain.ota.detections import COUNTS, Detections
 from hetertrain.ota.field_error import NO_WINDOW
 from hetertrain.ota.shadow import Paired, Reference
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens.releases import ONE
 from hetertrain_cloud.control.db.tables import Node, Release
+from hetertrain_cloud.schemas.releases import VehicleShown
+from hetertrain_cloud.schemas.shadows import ShadowStatus
 from hetertrain_cloud.text import release_text
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import control_plane
@@ -42,7 +45,7 @@ def compare(cloud, values, noise=0.005, **said):
 
 
 def text(cloud):
-    return "\n".join(release_text.comparison(cloud.show(2)["canary"]))
+    return "\n".join(release_text.comparison(parse(ShadowStatus, cloud.show(2)["canary"])))
 
 
 def forget(cloud, node):
@@ -61,7 +64,7 @@ def test_the_figure_is_the_one_that_decided(fleet):
     compare(cloud := fleet(10), [1.2, 1.22, 1.24, 1.26, 1.28, 1.3], is_good=True)
     shown = cloud.show(2)
     assert shown["state"] == "taken_back"
-    assert release_text.change(shown["canary"]) in shown["reason"]
+    assert release_text.change(parse(ShadowStatus, shown["canary"])) in shown["reason"]
     assert shown["canary"]["groups"]["region=north"]["interval"] == shown["canary"]["interval"]
 
 
@@ -125,9 +128,10 @@ def test_a_comparison_of_0_6_0_still_shows(fleet):
         release = change.find(Release, "slope-2")
         release.origin = release.origin.changed(shadow=old)
     lines = ["mae -10.0% ± 1.1%: it is better", "9 vehicles, 10 min in all"]
-    assert release_text.comparison(old) == release_text.comparison(cloud.show(2)["shadow"]) == lines
-    assert release_text.is_convincing(old)
-    assert release_text.vehicle_ratio({"change": -0.1}) == "0.900"
+    sent, shown = parse(ShadowStatus, old), parse(ShadowStatus, cloud.show(2)["shadow"])
+    assert release_text.comparison(sent) == release_text.comparison(shown) == lines
+    assert release_text.is_convincing(sent)
+    assert release_text.vehicle_ratio(parse(VehicleShown, {"change": -0.1})) == "0.900"
     assert "-10.0% ± 1.1%" in visit(cloud.bench, ONE, name="slope-2")
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 from argparse import Namespace
-from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -13,9 +12,12 @@ import pytest
 from hetertrain import cli, read_table
 from hetertrain.errors import ControlError, SettingsError, TableError, TaskError
 from hetertrain.identity.enrolment import Enrolled
+from hetertrain_cloud.client.parsing import as_sent, parse
 from hetertrain_cloud.operator import job_requests, publishing
 from hetertrain_cloud.operator.publishers import Keys
 from hetertrain_cloud.schemas.job_specification import JobSpecification
+from hetertrain_cloud.schemas.jobs import JobShown
+from tests.support.cloud.clients import stub_client
 from tests.support.cloud.job_arguments import job
 
 
@@ -105,8 +107,9 @@ def test_enrolment_links_the_data_once_and_replaces_nothing(monkeypatch, capsys)
 
 
 def test_login_bootstraps_and_makes_a_publisher_only_once(monkeypatch, capsys) -> None:
-    client = MagicMock(**{"post.return_value": {"secret": "s"}})
-    trusted = MagicMock(return_value=nullcontext(client))
+    client = MagicMock(**{"post.return_value": {"secret": "s"}, "get.return_value": {"rights": []}})
+    client.delete.return_value = None
+    trusted = MagicMock(return_value=stub_client(client).http)
     monkeypatch.setattr("hetertrain.identity.control.ControlClient", trusted)
     monkeypatch.setattr("sys.stdin", MagicMock(isatty=lambda: True))
     typed = iter(["one", "typo", "one", "one", "one"])
@@ -155,7 +158,7 @@ def test_a_release_waits_for_the_jobs_end(answers, seconds, error, said, monkeyp
     )
     client = MagicMock(**{"get.side_effect": answers, "post.side_effect": LookupError("released")})
     with pytest.raises(error, match=said):
-        publishing.create_release(client, arguments)
+        publishing.create_release(stub_client(client), arguments)
     assert client.get.call_count == len(answers)
 
 
@@ -167,7 +170,7 @@ def test_a_release_shows_that_it_waits_for_the_job_and_for_the_export(monkeypatc
     answers = [job("completed"), release | {"state": "failed", "reason": "no memory"}]
     client = MagicMock(**{"get.side_effect": answers, "post.return_value": release})
     with pytest.raises(TaskError, match="no memory"):
-        publishing.create_release(client, arguments)
+        publishing.create_release(stub_client(client), arguments)
     said = capsys.readouterr().err
     assert said.index("waits for the job's result …") < said.index("waits for the export …")
 
@@ -175,5 +178,6 @@ def test_a_release_shows_that_it_waits_for_the_job_and_for_the_export(monkeypatc
 def test_a_change_shows_that_it_waits_for_the_new_code(monkeypatch, capsys) -> None:
     monkeypatch.setattr(job_requests, "POLL_SECONDS", 0)
     changing, done = ({"name": "j", "waiting_for": {"code": c}} for c in ("code_changing", "nodes"))
-    assert job_requests._wait_for_code(MagicMock(**{"get.return_value": done}), changing) == done
+    client = stub_client(MagicMock(**{"get.return_value": done}))
+    assert as_sent(job_requests._wait_for_code(client, parse(JobShown, changing))) == done
     assert "waits for the job to take the new code …" in capsys.readouterr().err

@@ -22,8 +22,13 @@ blocked, modules = json.loads(sys.argv[1])
 sys.modules.update(dict.fromkeys(blocked))
 from hetertrain import cli
 from hetertrain_cloud.operator import calls, commands
+cli.installed_commands()
+assert not {"hetertrain.ota.packages", "hetertrain_cloud.schemas.fields"} & sys.modules.keys()
 for module in modules:
     importlib.import_module(module)
+# Only the server would resolve a model that is used above its definition.
+from hetertrain_cloud.schemas.fields import Body
+assert all(each.__pydantic_complete__ for each in Body.__subclasses__())
 assert {each.name for each in commands.COMMANDS} <= cli.installed_commands().keys()
 assert cli.main(["new", "fuel"]) == cli.main(["publisher", "create", "admin"]) == 0
 calls.connect = lambda _: __import__("contextlib").nullcontext()

@@ -16,6 +16,7 @@ from hetertrain.cli.parser import build_parser
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain_cloud.control.users import ROLES
 from hetertrain_cloud.operator import calls
+from tests.support.cloud.clients import stub_client
 
 COMMANDS = cli.installed_commands()
 GROUPS = sorted({name.split()[0] for name in COMMANDS if " " in name})
@@ -111,10 +112,13 @@ def test_limit_acts_where_it_is_shown_and_warns_elsewhere(run, monkeypatch) -> N
     def get(_path, cursor=None, limit=0, **_):
         begin = cursor or 0
         end = min(begin + limit, 3)
-        items = [{"name": f"user-{number}"} for number in range(begin, end)]
+        user = {"role": "viewer", "is_active": True, "created_at": "2026-01-31T08:00:00Z"}
+        items = [user | {"name": f"user-{number}"} for number in range(begin, end)]
         return {"items": items, "next_cursor": end if end < 3 else None}
 
-    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(SimpleNamespace(get=get)))
+    monkeypatch.setattr(
+        calls, "connect", lambda _: nullcontext(stub_client(SimpleNamespace(get=get)))
+    )
     assert "--limit" in run("user list --help").out
     assert len(json.loads(run("user list --limit 2 --json").out)) == 2
     assert "more than 2" in run("user list --limit 2").err

@@ -30,7 +30,7 @@ def evaluation_terms(options, instance=""):
 
 def figures(values, deviation, noise=(0.0, 0.0)):
     total = np.sum([answer_vector(MAE, each) for each in values], axis=0) + noise
-    return estimate_metric(MAE, total, len(values), deviation).model_dump()
+    return estimate_metric(MAE, total, len(values), deviation)
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_an_epsilon_too_small_for_a_reserve_is_still_accepted():
 
 def test_vehicles_without_a_value_are_counted_and_leave_the_mean_alone():
     found = figures([1.0] * 600 + [None] * 400, 10.0)
-    assert found["mean"]["value"] == pytest.approx(1.0)
+    assert found.mean.value == pytest.approx(1.0)
     (warning,) = evaluation_text.warnings(found)
     assert warning.startswith("only 580 to 620 of 1,000 vehicles had a value of mae")
     assert evaluation_text.warnings(figures([1.0] * 1000, 10.0)) == []
@@ -79,14 +79,14 @@ def test_vehicles_without_a_value_are_counted_and_leave_the_mean_alone():
 @pytest.mark.parametrize("deviation", [0.0, 10.0])
 def test_a_fleet_without_any_value_has_no_metric(deviation):
     found = figures([None] * 1000, deviation, (deviation, -deviation))
-    assert found["mean"]["value"] is None
+    assert found.mean.value is None
     assert "had a value of mae" in evaluation_text.warnings(found)[0]
 
 
 def test_a_mean_at_its_bound_and_a_swamped_one_are_called_so():
     assert "is at its bound 4" in evaluation_text.warnings(figures([9.0] * 1000, 10.0))[0]
     small = figures([1.0] * 3, 17.0, (-40.0, 2.0))
-    assert (small["mean"]["low"], small["mean"]["high"]) == (0, 4)
+    assert (small.mean.low, small.mean.high) == (0, 4)
     assert (
         evaluation_text.basis(small)
         == "95 %: 0.0 to 4.0, noise exceeds signal; mean over 0 to 3 of 3 vehicles"

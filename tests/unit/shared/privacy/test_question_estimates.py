@@ -9,6 +9,8 @@ from hetertrain.privacy.estimates import estimate, expected_errors
 from hetertrain.privacy.masking import quantise
 from hetertrain.privacy.plan import LEVELS, Scope, make_terms
 from hetertrain.privacy.statistics import Definition, answer_vector
+from hetertrain_cloud.client.parsing import parse
+from hetertrain_cloud.schemas.questions import QuestionPreview
 from hetertrain_cloud.text import question_text
 from tests.support.cloud.questions import METRES
 
@@ -62,7 +64,7 @@ def test_a_column_that_nobody_has_gives_no_number():
     (column,) = estimate(DEFINITION, [3.0, -2, 8, 1, 0, 0, 0, 0], 1000, deviation(1))
     assert [figure.value for figure in figures(column)[2:]] == [None] * 6
     assert all(figure.is_swamped for figure in figures(column))
-    (warning,) = question_text.warnings({}, column.model_dump())
+    (warning,) = question_text.warnings(parse(QuestionPreview, {}), column)
     assert "Check the names" in warning
 
 

@@ -41,7 +41,8 @@ from hetertrain_cloud.server import erasing
 from hetertrain_cloud.store import erasure, suspects
 from hetertrain_cloud.store.history import JobHistory, add_row
 from tests.support.builders import make_state, make_update, note_results, refusal
-from tests.support.cloud.asked_fleet import Client, Fleet
+from tests.support.cloud.asked_fleet import Fleet
+from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import JOB, code, enrol, say
 from tests.support.cloud.job_driver import LAYOUT, make_versions, start
 from tests.support.cloud.rollouts import Cloud
@@ -444,7 +445,7 @@ def test_the_command_wants_the_name_typed_and_says_what_is_pending(
         stdin.isatty = lambda: True
         return main(["node", "forget", CAR])
 
-    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(Client(sold)))
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api_client(sold)))
     assert run("y\n") != 0
     assert sold.get(f"/api/v1/nodes/{CAR}").is_success
     with monkeypatch.context() as patch:

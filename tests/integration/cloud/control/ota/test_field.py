@@ -4,13 +4,13 @@ import math
 from argparse import ArgumentParser
 from contextlib import nullcontext
 from itertools import count
-from types import SimpleNamespace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import func, select, update
 
 from hetertrain.ota.field_error import Window
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import field_card
 from hetertrain_cloud.console.screens import job
 from hetertrain_cloud.console.screens.releases import ONE
@@ -20,9 +20,11 @@ from hetertrain_cloud.control.ota import field, releases
 from hetertrain_cloud.control.upkeep.yielding import Yielding
 from hetertrain_cloud.operator import calls, field_command
 from hetertrain_cloud.operator.commands import COMMANDS
+from hetertrain_cloud.schemas.field import FieldStatus
 from hetertrain_cloud.server import exclusions
 from hetertrain_cloud.store.released_file import released_reader
 from hetertrain_cloud.text import field_text
+from tests.support.cloud.clients import api_client
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, enrol
 from tests.support.cloud.rollouts import Cloud
@@ -147,7 +149,7 @@ def test_labels_are_shown_by_the_api_prometheus_and_the_command(cloud, monkeypat
 
 
 def run_command(cloud, monkeypatch, capsys, name, *arguments):
-    client = SimpleNamespace(get=lambda path, **_: cloud.client.get(f"/api/v1{path}").json())
+    client = api_client(cloud.client)
     monkeypatch.setattr(calls, "connect", lambda _: nullcontext(client))
     command, parser = next(c for c in COMMANDS if c.name == name), ArgumentParser()
     command.add_arguments(parser)
@@ -311,7 +313,7 @@ def test_a_new_window_is_stored_however_soon_it_follows_other_figures(cloud):
 
 
 def test_a_median_above_the_limit_is_not_said_to_meet_it(cloud):
-    assert field_text.summary(report(cloud, 1, 0.19, 0.19, 0.25, 0.25)) == (
+    assert field_text.summary(parse(FieldStatus, report(cloud, 1, 0.19, 0.19, 0.25, 0.25))) == (
         "error is 0.2200 on the median of 4 vehicles, and the rule asks for <= 0.2000: "
         "the rule holds on 2 of them"
     )

@@ -7,11 +7,13 @@ import pytest
 
 from hetertrain.errors import CredentialError
 from hetertrain.ota.packages import archive, digest_of, publish
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.operations.forgetting import erase_mentions
 from hetertrain_cloud.control.ota.provenance import facts_of
 from hetertrain_cloud.control.ota.releases import files_in_use
 from hetertrain_cloud.operator.card_command import card_of
+from hetertrain_cloud.schemas.releases import Proof, ReleaseStory
 from tests.support.builders import note_version
 from tests.support.cloud.releases import PATH, client, keep_versions, run, weights_only
 from tests.support.nodes.publishers import ANNA, FINGERPRINT, LIST
@@ -65,14 +67,14 @@ def test_a_forgotten_vehicle_leaves_a_card_that_still_verifies(bench, card):
 
 
 def test_a_changed_fact_or_manifest_and_another_fleets_key_are_refused(client, card):
-    proof, release = card()["proof"], client.get(f"{PATH}/fleet-1").json()
+    proof, release = card()["proof"], parse(ReleaseStory, client.get(f"{PATH}/fleet-1").json())
     forged = [each.replace("car-0", "car-1") for each in proof["facts"]]
     manifest = proof["manifest"].replace("900", "901")
     for change in ({"facts": forged}, {"facts": []}, {"manifest": manifest}, {"is_shadow": True}):
         with pytest.raises(CredentialError):
-            card_of(release, proof | change)
+            card_of("fleet-1", release, parse(Proof, proof | change))
     with pytest.raises(CredentialError, match="another fleet"):
-        card_of(release, proof, FINGERPRINT)
+        card_of("fleet-1", release, parse(Proof, proof), FINGERPRINT)
 
 
 def test_a_card_overwrites_none_of_the_users_files(card, run, tmp_path):

@@ -20,15 +20,19 @@ from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.metrics import check_metrics
 from hetertrain.errors import SettingsError, TaskError
 from hetertrain.ota.released import Released
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota import releases
 from hetertrain_cloud.control.upkeep.release_files import export_next
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.operator import publishing
+from hetertrain_cloud.schemas.evaluations import EvaluationShown
+from hetertrain_cloud.schemas.releases import DownloadShown
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path, metadata_of
 from hetertrain_cloud.store.history import HEADLINE_NOTE
 from hetertrain_cloud.text import figure_text
 from tests.support.builders import note_results, note_row, note_text, note_version
+from tests.support.cloud.clients import stub_client
 from tests.support.cloud.control import JOB, TASK, Bench, code, enrol, say
 from tests.support.cloud.releases import PATH, client, create, keep_versions, sign, weights_only
 from tests.support.nodes.publishers import LIST
@@ -240,7 +244,7 @@ def test_operators_learn_which_node_dominates_a_mean_and_vehicles_do_not(bench, 
     evaluation = client.get("/api/v1/jobs/fleet").json()["best_evaluation"]
     release = create(client)
 
-    assert figure_text.figures(None, evaluation) == (
+    assert figure_text.figures(None, parse(EvaluationShown, evaluation)) == (
         "r2 -124.3 (4 nodes, 40 examples; car-4 dominates: 0.9000 without it)"
     )
     assert release["warnings"][0].startswith("car-4 dominates the mean r2 of version 7")
@@ -343,7 +347,9 @@ def test_a_release_says_what_a_vehicle_downloads(bench: Bench, client: TestClien
     new, upgraded = sign(client, "fleet-2")["origin"]["downloads"]
     assert (whole["having"], new["having"], upgraded["having"]) == ("nothing", "nothing", "fleet-1")
     assert upgraded["bytes"] < new["bytes"] == new["formats"]["safetensors"]
-    assert figure_text.download(new).endswith(" kB for a vehicle that has nothing")
+    assert figure_text.download(parse(DownloadShown, new)).endswith(
+        " kB for a vehicle that has nothing"
+    )
 
 
 def evaluate_scores(bench, scores_by_node, **more):
@@ -414,11 +420,10 @@ def test_release_sign_warns_before_it_signs(bench, client, tmp_path, monkeypatch
     name, said = create(client)["name"], []
     assert export_next(bench.plane)
 
-    def ask(*_request, **_body):
+    def put(_path, _body):
         said.append(capsys.readouterr().err)
-        return SimpleNamespace(json=dict)
 
-    api = SimpleNamespace(get=lambda path: client.get(f"/api/v1{path}").json(), ask=ask)
-    publishing.sign_release(api, SimpleNamespace(name=name, publisher="anna"))
+    api = SimpleNamespace(get=lambda path: client.get(f"/api/v1{path}").json(), put=put)
+    publishing.sign_release(stub_client(api), SimpleNamespace(name=name, publisher="anna"))
 
     assert "warning: car-7 dominates the pooled threshold of version 7" in said[0]

@@ -8,6 +8,7 @@ import pytest
 from hetertrain.cli import main
 from hetertrain.ota.release import Manifest
 from hetertrain.task.private import Suitability
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import evaluations
 from hetertrain_cloud.console.charts import metric_curve
 from hetertrain_cloud.control.db.tables import Job
@@ -16,7 +17,9 @@ from hetertrain_cloud.control.questions import evaluations as drafting
 from hetertrain_cloud.control.upkeep import release_files
 from hetertrain_cloud.operator import calls, question_commands, tracking
 from hetertrain_cloud.operator.job_requests import _check_private_metric
-from tests.support.cloud.asked_fleet import NUM_VEHICLES, Client, Fleet
+from hetertrain_cloud.schemas.jobs import JobShown, Measurement
+from tests.support.cloud.asked_fleet import NUM_VEHICLES, Fleet
+from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import code, control_plane
 from tests.support.cloud.questions import light_agent
 from tests.support.nodes.evaluating import Evaluator
@@ -86,7 +89,7 @@ def fleet(tmp_path, monkeypatch):
 @pytest.fixture
 def run(fleet, monkeypatch, capsys):
     """Run a command, and return what it prints."""
-    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(Client(fleet.client)))
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api_client(fleet.client)))
     # Noise decides how long a cell is, and so whether the usual width would wrap it.
     monkeypatch.setattr(calls, "PIPED_COLUMNS", 1000)
     monkeypatch.setattr(question_commands, "sleep", lambda _: fleet.run(1))
@@ -141,11 +144,11 @@ def test_the_metric_and_its_interval_are_shown_wherever_metrics_are(fleet, run):
         f"version results {JOB} 3",
     ):
         assert basis in run(words)
-    assert evaluations.headline_stats(job)[0][2] == basis
+    assert evaluations.headline_stats(parse(JobShown, job))[0][2] == basis
     (row,) = get(f"{PATH}/metrics", params={"points": 10}).json()
     assert get(f"{PATH}/metrics", params={"after": 2}).json() == [row]
-    assert len(metric_curve([row], "mae", "version")["series"]) == 2
-    assert tracking._figures(row)["mae/high"] == mean["high"]
+    assert len(metric_curve(parse(list[Measurement], [row]), "mae", "version")["series"]) == 2
+    assert tracking._figures(parse(Measurement, row))["mae/high"] == mean["high"]
     gauges = get("/metrics").text
     assert f'hetertrain_job_metric{{job="{JOB}",metric="mae"}} {mean["value"]}' in gauges
     assert f'metric_interval{{end="low",job="{JOB}",metric="mae"}} {mean["low"]}' in gauges

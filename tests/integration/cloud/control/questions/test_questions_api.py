@@ -24,13 +24,16 @@ from hetertrain.wire.events import Outgoing
 from hetertrain.wire.questions import Question
 from hetertrain.wire.reports import CellMembers, Member
 from hetertrain.wire.signing import signed
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.question_tables import Addressee
 from hetertrain_cloud.control.questions import opening, rules
 from hetertrain_cloud.key_holders import KeyHolders, NamedKeyHolder
 from hetertrain_cloud.operator import calls, question_commands
+from hetertrain_cloud.schemas.questions import QuestionShown
 from hetertrain_cloud.server.asker import REPEAT_SECONDS
 from hetertrain_cloud.text import question_text
-from tests.support.cloud.asked_fleet import ASKED, NUM_VEHICLES, PATH, Client, Fleet, is_near
+from tests.support.cloud.asked_fleet import ASKED, NUM_VEHICLES, PATH, Fleet, is_near
+from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import code, control_plane
 from tests.support.cloud.questions import light_agent
 from tests.support.compat.releases import extract
@@ -270,7 +273,7 @@ def test_three_vehicles_answer_about_a_file_for_each_trip(fleet):
 
     assert (shown["state"], shown["answered"]) == ("done", 3)
     assert shown["result"][0]["vehicles"]["value"] > 1.5
-    assert "only the noise" in question_text.caveats(shown)
+    assert "only the noise" in question_text.caveats(parse(QuestionShown, shown))
 
 
 @pytest.mark.slow
@@ -358,7 +361,7 @@ def test_an_agent_of_2f97f46_answers_for_a_table_and_refuses_others_for_free(fle
 def test_the_commands_show_errors_first_and_then_progress_a_result_and_a_plot(
     fleet, monkeypatch, capsys, tmp_path
 ):
-    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(Client(fleet.client)))
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api_client(fleet.client)))
     monkeypatch.setattr(question_commands, "sleep", lambda _: fleet.run(1))
     words, plot = ["stats", "trips.csv", "--column", "metres=0:2000"], tmp_path / "plot.svg"
     assert main([*words, "--epsilon", "0.5", "--dry-run"]) == 0

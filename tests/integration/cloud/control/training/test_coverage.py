@@ -8,12 +8,14 @@ from sqlalchemy import select
 from hetertrain.core.frames import normal
 from hetertrain.core.messages import WantedJob
 from hetertrain.wire.reports import CellMembers
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import compare
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of
 from hetertrain_cloud.control.db.tables import Job, Participation, Release
 from hetertrain_cloud.control.nodes.job_news import JobNews, Part, Report
 from hetertrain_cloud.control.ota.provenance import facts_of
 from hetertrain_cloud.control.upkeep.ledger import Ledger
+from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.store.survivors import block_reader
 from hetertrain_edge.relay.cell_report import member_of
@@ -223,12 +225,13 @@ def test_a_release_carries_its_coverage_and_keeps_the_alerts_until_it_is_replace
 
 def test_a_failed_evaluation_counts_and_ranks_its_job_last(fleet):
     fleet.rounds.play(8, {8: [0.6] * 3})
-    whole = fleet.hear(TRAINS, TRAINS, TRAINS) | {"name": "whole", "reached": {}}
+    whole = fleet.hear(TRAINS, TRAINS, TRAINS) | {"name": "whole"}
     fleet.rounds.play(9, {9: [0.1, 0.1, nan]})
-    broken = fleet.job() | {"reached": {}}
+    broken = fleet.job()
     assert broken["coverage"]["text"] == "2 of 3 eligible vehicles; 1 failed"
     assert "mae is not finite" in alerts(fleet.bench)["trainers_failing"]["text"]
-    assert [row["key"] for row in compare.best_rows([broken, whole])] == ["whole", "fleet"]
+    rows = compare.best_rows(parse(list[JobShown], [broken, whole]), {})
+    assert [row["key"] for row in rows] == ["whole", "fleet"]
 
 
 def test_vehicles_behind_a_cell_count(fleet):

@@ -19,12 +19,14 @@ from hetertrain.ota.release import DECLINED, INPUT_BYTES_MAX, Manifest, pack_inp
 from hetertrain.ota.task_bases import is_signal_task
 from hetertrain.ota.task_process import Built
 from hetertrain.signals.declaration import SignalInput
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.training.jobs import record_frames, wanted_jobs
 from hetertrain_cloud.control.upkeep import release_files
 from hetertrain_cloud.operator.summaries import show_release
 from hetertrain_cloud.record_options import RecordOptions
+from hetertrain_cloud.schemas.releases import ReleaseStory
 from tests.support.cloud import releases
 from tests.support.cloud.control import TASK, enrol
 
@@ -124,7 +126,7 @@ def test_recording_follows_the_job_and_a_manifest_its_version(bench, create, mon
         verdicts.write(transaction, records)
     release = client.get("/api/v1/releases/fleet-1").json()
     assert json.loads(release["manifest"])["input"] == release["input"]
-    show_release(Namespace(json=False, url=""), release)
+    show_release(Namespace(json=False, url=""), parse(ReleaseStory, release))
     shown = capsys.readouterr().out
     assert f"it does not run on cab: {said['cab'][1]}" in release["warnings"]
     texts = ["Speed (km/h)", "Heat, 2 s after", "reports only mae and mse", "on 2 more vehicles"]

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -26,6 +25,7 @@ from hetertrain.logging import silent_logger
 from hetertrain.storage.store import FILE
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import alerts
 from hetertrain_cloud.console.screens.alerts import job_findings
 from hetertrain_cloud.control.db.tables import Job
@@ -35,10 +35,12 @@ from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory, add_evaluation
 from tests.support.builders import SilentLink, note_metrics, note_results, note_row, note_version
+from tests.support.cloud.clients import api_client
 from tests.support.cloud.console import Visit, visit
 from tests.support.cloud.control import TASK, Bench, control_plane, say
 from tests.support.cloud.job_driver import LAYOUT, TENSORS, make_versions
@@ -112,8 +114,7 @@ def test_status_and_alert_give_the_evidence_the_causes_and_the_way_back(
     say(bench, "car-new", agent="0.4.0.dev0")
     say(bench, "car-elsewhere", agent="0.1.0", job="other")
     client = bench.client("viewer")
-    api = SimpleNamespace(get=lambda path, **_: client.get(f"/api/v1{path}").json())
-    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api))
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api_client(client)))
 
     assert main(["job", "status", "fleet"]) == 0
     printed = capsys.readouterr().out
@@ -126,9 +127,9 @@ def test_status_and_alert_give_the_evidence_the_causes_and_the_way_back(
     assert found["text"].startswith("r2 is 0.3000 at version 6, and was 0.9800 at version 3")
     assert alert["text"] == f"fleet is diverging: {found['text']}."
     assert found["text"] in printed
-    (finding,) = job_findings(job)
-    assert found["text"] in finding["text"]
-    assert finding["rollback_version"] == alert["rollback_version"] == 3
+    (finding,) = job_findings(parse(JobShown, job))
+    assert found["text"] in finding.text
+    assert finding.rollback_version == alert["rollback_version"] == 3
     assert alert["summary"].endswith("and was 0.9800 at version 3.")
     for advice in ("upgrade car-old, edge-old.", "server_rate=3.0", "version rollback fleet 3"):
         assert advice in printed

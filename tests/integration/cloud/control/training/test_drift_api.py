@@ -7,11 +7,13 @@ from math import nan
 
 import pytest
 
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.evaluations import headline_stats
 from hetertrain_cloud.console.screens.alerts import job_findings
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.doubts import release_doubts
 from hetertrain_cloud.operator.summaries import show_job
+from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.text.comparison_text import released_models
 from tests.support.builders import note_version
@@ -52,13 +54,13 @@ def test_drift_is_reported_until_a_better_model_is_released(rounds, capsys):
 
     rounds.play(40, {40: [1.5] * 3, 8: [3.0] * 3})
     job, (alert,) = status(rounds)
-    show_job(argparse.Namespace(json=False, url=None), job)
+    show_job(argparse.Namespace(json=False, url=None), parse(JobShown, job))
     printed = " ".join(capsys.readouterr().out.split())
     assert (job["divergence"], alert["severity"]) == (None, "warning")
     assert "fleet-1, version 8; version 40 is 50% better than this release in mae, on" in printed
-    for text in (printed, alert["advice"], job_findings(job)[0]["advice"]):
+    for text in (printed, alert["advice"], job_findings(parse(JobShown, job))[0].advice):
         assert "hetertrain release create fleet --if-better 3%" in text
-    assert headline_stats(job)[-1][:2] == ("Released mae, version\xa08", "3")
+    assert headline_stats(parse(JobShown, job))[-1][:2] == ("Released mae, version\xa08", "3")
 
     name = rounds.release("rolling_out")
     _, (alert,) = status(rounds)
@@ -69,7 +71,10 @@ def test_drift_is_reported_until_a_better_model_is_released(rounds, capsys):
 
 
 def printed_status(rounds, capsys):
-    show_job(argparse.Namespace(json=False, url=None), status(rounds)[0] | {"state": "running"})
+    show_job(
+        argparse.Namespace(json=False, url=None),
+        parse(JobShown, status(rounds)[0] | {"state": "running"}),
+    )
     return " ".join(capsys.readouterr().out.split())
 
 
@@ -149,8 +154,10 @@ def test_status_says_when_a_gain_is_that_of_one_node(rounds, errors, text):
     rounds.release()
     rounds.play(20, {20: errors, 8: [0.5] * len(errors)})
     job, _ = status(rounds)
-    assert list(released_models(job)) == [f"fleet-1, version 8; version 20 is {text}"]
-    assert text.split(", ")[1].split(" (")[0] in headline_stats(job)[-1][2]
+    assert list(released_models(parse(JobShown, job))) == [
+        f"fleet-1, version 8; version 20 is {text}"
+    ]
+    assert text.split(", ")[1].split(" (")[0] in headline_stats(parse(JobShown, job))[-1][2]
 
 
 def test_no_rollback_is_advised_to_a_version_that_was_taken_back_or_fails_too(rounds):

@@ -1,7 +1,10 @@
 """ε stands beside each private version and its release, in the API, the CLI and the console."""
 
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import versions
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.schemas.jobs import PrivacyShown
+from hetertrain_cloud.schemas.versions import VersionWithContributions
 from hetertrain_cloud.store.history import open_store
 from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_privacy
 from hetertrain_cloud.text import figure_text
@@ -39,14 +42,14 @@ def test_a_version_and_its_release_say_what_was_spent_and_who_holds_the_key(benc
         printed("version list", "fleet", listed),
         printed("version show", "fleet 7", version),
         printed("release show", "fleet-1", release),
-        str(versions.origin("fleet", version)),
+        str(versions.origin("fleet", parse(VersionWithContributions, version))),
     ):
         assert SPENT in text
         assert TRUSTED in text
 
 
 def test_masks_without_noise_show_no_finite_epsilon():
-    assert figure_text.epsilon({"epsilon": None}).startswith("unbounded")
+    assert figure_text.epsilon(parse(PrivacyShown, {"epsilon": None})).startswith("unbounded")
 
 
 def test_the_owner_sees_epsilon_rounded_up(capsys):

@@ -17,9 +17,11 @@ from sqlalchemy import select
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Assignment, NodeState
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens.nodes import status as node_status
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.jobs import order_to_nodes, wanted_jobs
+from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.store.checkpoints import OLDER, CheckpointStore, kept_versions, read_model
 from tests.support.builders import make_status, note_metrics, note_version
 from tests.support.cloud.control import JOB, TASK, Bench, code, enrol, say
@@ -112,7 +114,10 @@ def test_a_job_says_why_it_does_not_go_on(bench: Bench) -> None:
     second = client.get("/api/v1/jobs/second").json()["waiting_for"]
     assert second["code"] == "nodes_decline"
     assert second["text"].endswith("1 declines it: timm is missing")
-    assert "timm is missing" in node_status(client.get("/api/v1/nodes/car-2").json())["note"]
+    assert (
+        "timm is missing"
+        in node_status(parse(NodeShown, client.get("/api/v1/nodes/car-2").json()))["note"]
+    )
     bench.plane.live.broker_error = "connection refused"
     assert waiting() == "broker_unreachable"
     assert client.post("/api/v1/jobs/fleet/pause").status_code == 200

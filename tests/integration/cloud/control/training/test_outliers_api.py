@@ -3,16 +3,18 @@
 import json
 import re
 from contextlib import nullcontext
-from types import SimpleNamespace
 
 import pytest
 
 from hetertrain.cli import main
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.evaluations import job_notices
 from hetertrain_cloud.console.screens.alerts import job_findings
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.operator import calls
+from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.store.code_record import Code, CodeRecord, note_codes
+from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import TASK, control_plane
 from tests.support.simulation.outlier_fleet import FAULTY, OutlierFleet
 
@@ -27,7 +29,7 @@ def bench(tmp_path, monkeypatch, request):
         with made.plane.database.begin() as transaction:
             transaction.get_one(Job, "fleet").state = "running"
         made.get = lambda path, **_: client.get(f"/api/v1{path}").json()
-        monkeypatch.setattr(calls, "connect", lambda _: nullcontext(SimpleNamespace(get=made.get)))
+        monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api_client(client)))
         fleet = OutlierFleet(tmp_path / "simulated", outliers=getattr(request, "param", "alert"))
         fleet.cloud.directory = made.directory / "jobs" / "fleet"
         fleet.begin()
@@ -50,7 +52,7 @@ def test_alert_page_status_and_results_give_the_evidence_and_the_commands(bench,
     assert (outlier["node"], outlier["value"], outlier["agreement"]) == (FAULTY, 900, 0)
     assert 0 < sound < outlier["version"]
 
-    found = [*job_findings(job), *alerted(bench)]
+    found = [*map(dict, job_findings(parse(JobShown, job))), *alerted(bench)]
     assert [alert["node"] for alert in found] == [FAULTY, FAULTY]
     texts = [f"{alert['text']} {alert['advice']}" for alert in found]
     for command in (["job", "status", "fleet"], ["version", "results", "fleet", str(sound)]):
@@ -112,4 +114,4 @@ def test_status_and_page_count_the_outliers_that_they_do_not_name(bench, capsys,
     monkeypatch.setattr("hetertrain_cloud.control.operations.job_view.NAMED_MAX", 0)
     assert main(["job", "status", "fleet"]) == 0
     assert "1 more node: " in capsys.readouterr().out
-    assert "1 more node: " in str(job_notices(bench.get("/jobs/fleet")))
+    assert "1 more node: " in str(job_notices(parse(JobShown, bench.get("/jobs/fleet"))))

@@ -3,11 +3,14 @@
 import pytest
 
 from hetertrain.text import delta_text
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import evaluations
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.screens import job_form, jobs, questions
 from hetertrain_cloud.console.specification import Form
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.schemas.jobs import JobShown
+from hetertrain_cloud.schemas.questions import QuestionShown
 from tests.support.cloud.control import enrol
 from tests.support.cloud.printing import printed as printed
 from tests.support.cloud.private_jobs import OPTIONS, TASK, create
@@ -29,7 +32,7 @@ def test_a_jobs_status_says_what_it_has_spent(bench, tmp_path, printed, epsilon,
     job = client.get(f"/api/v1/jobs/{JOB}").json()
     assert job["privacy"] == client.get(f"/api/v1/jobs/{JOB}/versions/1").json()["privacy"]
     assert f"ε spent      {spent}" in printed("job status", JOB, job)
-    name, value, note = jobs.figures(job)[1]
+    name, value, note = jobs.figures(parse(JobShown, job))[1]
     assert (name, value.startswith(spent), "trustee" in note) == ("Epsilon spent", True, True)
 
 
@@ -50,11 +53,11 @@ def test_the_form_shows_a_refusal_at_the_field_that_it_is_about(bench, privacy, 
 
 def test_a_private_job_that_has_ended_is_not_offered_a_start(bench, tmp_path, printed):
     client, path = bench.client(), f"/api/v1/jobs/{JOB}"
-    assert "start" in jobs.actions_of(create(client, JOB, epsilon=4).json())
+    assert "start" in jobs.actions_of(parse(JobShown, create(client, JOB, epsilon=4).json()))
     with bench.plane.change("test") as change:
         row = change.find(Job, JOB)
         row.wanted, row.state = "running", "completed"
-    assert jobs.actions_of(client.get(path).json()) == ("delete",)
+    assert jobs.actions_of(parse(JobShown, client.get(path).json())) == ("delete",)
 
     world = World(tmp_path / "world", epsilon=4)
     world.start(bench.plane.jobs_directory / JOB).online(5)
@@ -64,7 +67,7 @@ def test_a_private_job_that_has_ended_is_not_offered_a_start(bench, tmp_path, pr
         row = change.find(Job, JOB)
         row.wanted = row.state = "stopped"
     job = client.get(path).json()
-    assert jobs.actions_of(job) == ("delete",)
+    assert jobs.actions_of(parse(JobShown, job)) == ("delete",)
     assert "needs another job" in (text := printed("job status", JOB, job))
     assert "start" not in text
 
@@ -91,7 +94,7 @@ def test_job_create_counts_the_vehicles_that_cannot_afford_it_also_parked_ones(b
 @pytest.mark.parametrize(("share", "promise"), [(None, "last version"), (0, "only on request")])
 def test_a_job_without_a_curve_promises_only_the_evaluation_that_will_come(bench, share, promise):
     job = create(bench.client(), epsilon=4, evaluation_share=share).json()
-    assert promise in evaluations.unmeasured(job)[1]
+    assert promise in evaluations.unmeasured(parse(JobShown, job))[1]
 
 
 @pytest.mark.parametrize(
@@ -105,4 +108,4 @@ def test_delta_has_no_hyphen_at_which_a_line_could_break(value, text):
 def test_scaling_is_offered_unless_it_would_be_refused(is_swamped):
     figure = {"value": 1.0, "is_swamped": False}
     result = [{"mean": figure, "std": figure | {"is_swamped": is_swamped}}]
-    assert questions.can_scale({"result": result}) is not is_swamped
+    assert questions.can_scale(parse(QuestionShown, {"result": result})) is not is_swamped

@@ -10,12 +10,14 @@ from hetertrain.core.frames import unpack
 from hetertrain.core.private import PrivateState
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.errors import SettingsError
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case
 from hetertrain_cloud.control.training.jobs import record_frames, wanted_jobs
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.operator.job_requests import create_job
 from hetertrain_cloud.operator.summaries import show_job
+from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.server.orders import Orders
 from tests.support.cloud.control import enrol, say
 
@@ -93,9 +95,9 @@ def test_a_job_counts_who_has_enough_data_and_why_others_have_none(bench, capsys
     job = client.get("/api/v1/jobs/fleet").json()
     others = ("not_allowed", "too_old", "undisclosed", "not_heard", "not_told")
     assert job["recording"] == {"enough": 2} | dict.fromkeys(others, 1)
-    show_job(Namespace(json=False, url=""), job)
+    show_job(Namespace(json=False, url=""), parse(JobShown, job))
     assert "Recording    2 enough: ready to train\n" in capsys.readouterr().out
-    show_job(Namespace(json=False, url=""), job | {"recording": {"collecting": 3}})
+    show_job(Namespace(json=False, url=""), parse(JobShown, job | {"recording": {"collecting": 3}}))
     assert "0 enough: no vehicle is ready to train yet\n" in capsys.readouterr().out
 
     private = Job(name="fleet", specification=job["specification"] | {"privacy": {"epsilon": 4}})
@@ -119,7 +121,7 @@ def test_a_nodes_diagnosis_names_the_recordings_that_it_waits_for(bench):
 
 def status_of(client, capsys):
     job = client.get("/api/v1/jobs/fleet").json()
-    show_job(Namespace(json=False, url=""), job)
+    show_job(Namespace(json=False, url=""), parse(JobShown, job))
     return job, " ".join(capsys.readouterr().out.split())
 
 

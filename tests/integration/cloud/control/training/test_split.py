@@ -7,10 +7,12 @@ import pytest
 
 from hetertrain.core.frames import unpack
 from hetertrain.wire.reports import CellMembers, Member
+from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.exclusion import exclusions_of
 from hetertrain_cloud.control.training.jobs import note_change
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
+from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.server.orders import Orders
 from hetertrain_cloud.text.split_text import split_lines
 from tests.support.builders import make_state, make_status
@@ -86,7 +88,7 @@ def fleet(bench):
 
 def test_a_start_shows_the_even_split_that_follows_and_a_restart_keeps_it(fleet):
     assert fleet.shown("a")["split"] == []
-    assert split_lines(fleet.start("b")) == ["a: 2 vehicles", "b: 2 vehicles"]
+    assert split_lines(parse(JobShown, fleet.start("b"))) == ["a: 2 vehicles", "b: 2 vehicles"]
     assert fleet.settle() == {"a": 2, "b": 2}
     before = dict(fleet.lists)
 
@@ -175,7 +177,10 @@ def test_vehicles_that_were_not_heard_for_a_month_count_for_no_job(fleet):
 
 def test_a_job_whose_share_is_parked_does_not_blame_the_other_job(fleet):
     fleet.start("b")
-    assert split_lines(fleet.start("low", priority=-1))[-1] == "low: 0 vehicles (priority -1)"
+    assert (
+        split_lines(parse(JobShown, fleet.start("low", priority=-1)))[-1]
+        == "low: 0 vehicles (priority -1)"
+    )
     fleet.settle()
     for car in fleet.on("b"):
         fleet.plane.live.see(make_state(car, job="b", is_online=False))

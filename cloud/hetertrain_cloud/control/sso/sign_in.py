@@ -14,10 +14,10 @@ from hetertrain.errors import SettingsError
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control import users
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.sso import accounts
 from hetertrain_cloud.control.sso.identity import GRANT_PURPOSE, Identity
 from hetertrain_cloud.control.sso.relying_party import RelyingParty
+from hetertrain_cloud.control.stores import Stores
 
 ATTEMPT_LIFETIME = timedelta(minutes=10)
 WAITING_MAX = 8
@@ -43,19 +43,7 @@ class Attempt(BaseModel):
     verifier: str = Field(default_factory=secrets.token_urlsafe, repr=False)
 
 
-def party_of(plane: ControlPlane) -> RelyingParty:
-    """Return a control plane's relying party.
-
-    Raises:
-        ProblemError: 404, single sign-on is not configured.
-    """
-    if plane.sso is None:
-        text = "this control plane has no single sign-on: log in with a name and a password"
-        raise ProblemError(404, "sso_not_configured", text)
-    return plane.sso
-
-
-def authorization_url(plane: ControlPlane, attempt: Attempt) -> str:
+def authorization_url(party: RelyingParty, attempt: Attempt) -> str:
     """Return the provider's page for an attempt.
 
     Raises:
@@ -68,11 +56,11 @@ def authorization_url(plane: ControlPlane, attempt: Attempt) -> str:
     if attempt.asks_consent:
         parameters["prompt"] = "consent"
     with _calling_provider():
-        return party_of(plane).connect().authorization_url(attempt.redirect_uri, parameters)
+        return party.connect().authorization_url(attempt.redirect_uri, parameters)
 
 
 def finish(
-    plane: ControlPlane, attempt: Attempt, code: str, *, names_issuer: bool
+    stores: Stores, party: RelyingParty, attempt: Attempt, code: str, *, names_issuer: bool
 ) -> str | Attempt:
     """Redeem the provider's authorization code, and let the user in.
 
@@ -85,7 +73,7 @@ def finish(
     Raises:
         ProblemError: the provider's answer is invalid, or the user has no access.
     """
-    party, asked_at = party_of(plane), plane.now()
+    asked_at = stores.now()
     with _calling_provider():
         provider = party.connect()
         if provider.names_issuer and not names_issuer:
@@ -97,7 +85,7 @@ def finish(
             nonce=attempt.nonce,
             now=asked_at,
         )
-    role = _require_role(plane, identity)
+    role = _require_role(stores, party, identity)
     if grant is None:
         return _with_consent(attempt, knows_offline_access="offline_access" in provider.scopes)
     if attempt.reauthenticates and not users.is_recent(identity.authenticated_at, asked_at):
@@ -106,7 +94,7 @@ def finish(
             "claim, or change users as a local admin"
         )
         raise ProblemError(403, "sso_refused", text)
-    with plane.change(accounts.ACTOR) as change:
+    with stores.change(accounts.ACTOR) as change:
         user = accounts.find(change, identity) or accounts.create(change, identity, role)
         if not user.is_active:
             raise ProblemError(403, "user_inactive", f"an admin has deactivated {user.name}")
@@ -117,15 +105,15 @@ def finish(
         return users.begin_session(change, user, identity.authenticated_at)[1]
 
 
-def _require_role(plane: ControlPlane, identity: Identity) -> str:
+def _require_role(stores: Stores, party: RelyingParty, identity: Identity) -> str:
     """Return an identity's role. Without one, end the access that it had, and refuse it."""
-    settings, groups = party_of(plane).settings, identity.groups or frozenset()
+    settings, groups = party.settings, identity.groups or frozenset()
     if (role := settings.role_of(groups)) is not None:
         return role
     get_logger().warning(
         "sso_no_role", subject=identity.subject, groups=sorted(groups)[:GROUPS_LOGGED]
     )
-    with plane.change(accounts.ACTOR) as change:
+    with stores.change(accounts.ACTOR) as change:
         if (user := accounts.find(change, identity)) is not None:
             accounts.deny(change, user, identity)
     name = (identity.nickname or identity.subject)[:100]

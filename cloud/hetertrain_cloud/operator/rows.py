@@ -1,0 +1,253 @@
+"""The columns of the commands that list things. ``calls.print_table`` explains the headings."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from hetertrain_cloud.operator.calls import Row
+from hetertrain_cloud.operator.summaries import evaluation_state, latest_figures
+from hetertrain_cloud.text import field_text, figure_text, release_text
+from hetertrain_cloud.text.job_text import coverage_text, state_word
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.claims import ClaimShown
+    from hetertrain_cloud.schemas.fleet import CellShown, GatewayShown
+    from hetertrain_cloud.schemas.jobs import JobShown, RefusalShown
+    from hetertrain_cloud.schemas.nodes import NodeShown
+    from hetertrain_cloud.schemas.questions import QuestionListed
+    from hetertrain_cloud.schemas.releases import ReleaseShown, VehicleShown
+    from hetertrain_cloud.schemas.system import Entry, SupervisorShown
+    from hetertrain_cloud.schemas.users import TokenShown, UserShown
+    from hetertrain_cloud.schemas.versions import Group, ResultShown, VersionShown
+
+
+def node_row(node: NodeShown) -> Row:
+    """Return a row of ``node list``."""
+    return {
+        "name": node.name,
+        "role": node.role,
+        "state": node.state,
+        "labels": node.labels,
+        "software": node.software,
+        "is online": node.live and node.live.is_online,
+        "doing": node.live and node.live.doing,
+        "version": node.live and node.live.version,
+        "refused jobs?": node.live and node.live.refused_jobs,
+    }
+
+
+def gateway_row(gateway: GatewayShown) -> Row:
+    """Return a row of ``gateway list``."""
+    return {
+        "name": gateway.name,
+        "is online": gateway.is_online,
+        "job": gateway.job,
+        "doing": gateway.doing,
+        "members": gateway.members,
+        "has own broker": gateway.has_own_broker,
+        "version": gateway.version,
+        "local": gateway.local,
+        "backlog updates": gateway.backlog_updates,
+        "waiting for": gateway.waiting_for,
+    }
+
+
+def cell_row(cell: CellShown) -> Row:
+    """Return a row of ``cell list``."""
+    return {
+        "name": cell.name,
+        "host": cell.host,
+        "port": cell.port,
+        "state": cell.state,
+        "is up": cell.is_up,
+        "is to drain": cell.is_to_drain,
+        "sessions": cell.sessions,
+        "backlog updates": cell.backlog_updates,
+        "seen at": cell.seen_at,
+    }
+
+
+def claim_row(claim: ClaimShown) -> Row:
+    """Return a row of ``claim list``."""
+    return {
+        "id": claim.id,
+        "role": claim.role,
+        "node": claim.node,
+        "labels": claim.labels,
+        "uses": claim.uses,
+        "uses max": claim.uses_max,
+        "expires at": claim.expires_at,
+        "revoked at": claim.revoked_at,
+    }
+
+
+def job_row(job: JobShown) -> Row:
+    """Return a row of ``job list``."""
+    return {
+        "name": job.name,
+        "state": state_word(job),
+        "version": job.version,
+        "versions per hour": job.versions_per_hour,
+        "nodes online": job.nodes_online,
+        "metrics": latest_figures(job) or None,
+        "covers?": coverage_text(job.coverage) if job.version else None,
+        "text": job.waiting_for.text,
+    }
+
+
+def supervisor_row(supervisor: SupervisorShown) -> Row:
+    """Return a row of ``supervisor list``."""
+    return {
+        "name": supervisor.name,
+        "is live": supervisor.is_live,
+        "seen at": supervisor.seen_at,
+        "jobs": supervisor.jobs,
+    }
+
+
+def version_row(version: VersionShown) -> Row:
+    """Return a row of ``version list``."""
+    return {
+        "version": version.version,
+        "at": version.at,
+        "seconds": version.seconds,
+        "num updates": version.num_updates,
+        "num nodes": version.num_nodes,
+        "sync": version.sync,
+        "epsilon?": version.privacy and figure_text.epsilon(version.privacy),
+        "key holder?": version.privacy and figure_text.key_holder(version.privacy),
+        "metrics": figure_text.figures(version.metrics, version.evaluation) or None,
+        "evaluation": evaluation_state(version),
+        "is kept": version.is_kept,
+        "is promoted": version.is_promoted,
+        "is best": version.is_best,
+    }
+
+
+def group_row(group: Group) -> Row:
+    """Return a row of ``version groups``."""
+    return {
+        "label": group.label,
+        "nodes": group.nodes,
+        "metrics*": _metric_texts(group),
+        "basis": figure_text.group_basis(group),
+        "problems": figure_text.group_problems(group) or None,
+    }
+
+
+def result_row(result: ResultShown) -> Row:
+    """Return a row of ``version results``."""
+    return {
+        "node": result.node,
+        "metrics*": _metric_texts(result),
+        "basis?": result.basis,
+        "examples": result.examples,
+        "agreement?": result.agreement,
+        "differs?": "yes" if result.outlier else None,
+        "problem": result.problem,
+        "question?": result.question,
+    }
+
+
+def release_row(release: ReleaseShown) -> Row:
+    """Return a row of ``release list``."""
+    field = release.field
+    in_field = f"{field_text.brief(field)}, {field.state}" if field.vehicles else None
+    if field.shortfall and field.state != "decayed":
+        in_field = f"{field_text.brief(field)}, underperforms".removeprefix(", ")
+    return {
+        "name": release.name,
+        "version": release.version,
+        "state": release.state,
+        "stage": release_text.stage(release),
+        "vehicles": release.vehicles,
+        "passed": release_text.num_passed(release),
+        "unchecked?": release.unchecked,
+        "failed": release.worse,
+        "in field?": in_field,
+        "reason": release.reason,
+    }
+
+
+def vehicle_row(vehicle: VehicleShown) -> Row:
+    """Return a row of ``release vehicles``."""
+    return {
+        "name": vehicle.name,
+        "state": vehicle.state,
+        "verdict": release_text.verdict(vehicle) or None,
+        "ratio?": release_text.vehicle_ratio(vehicle) or None,
+        "recent?": vehicle.recent and field_text.value_text(vehicle.recent.value),
+        "reports": vehicle.reports,
+        "metrics*": _metric_texts(vehicle),
+        "why": vehicle.why,
+    }
+
+
+def question_row(question: QuestionListed) -> Row:
+    """Return a row of ``question list``."""
+    asked = question.evaluation
+    return {
+        "name": question.name,
+        "state": question.state,
+        "file": f"version {asked.version} of {asked.job}" if asked else question.file,
+        "columns": [column.name for column in question.columns],
+        "epsilon": "no noise" if asked and not question.epsilon else question.epsilon,
+        "key holder": question.key_holder,
+        "answered": question.answered,
+        "refused": question.refused,
+        "sampled": question.sampled,
+        "closes at": question.closes_at,
+    }
+
+
+def refusal_row(refusal: RefusalShown) -> Row:
+    """Return a row of ``refusal list``."""
+    return {
+        "at": refusal.at,
+        "count": refusal.count,
+        "node": refusal.node,
+        "seq": refusal.seq,
+        "base version": refusal.base_version,
+        "reason": refusal.reason,
+        "detail": refusal.detail,
+    }
+
+
+def audit_row(entry: Entry) -> Row:
+    """Return a row of ``audit list``."""
+    return {
+        "number": entry.number,
+        "at": entry.at,
+        "actor": entry.actor,
+        "action": entry.action,
+        "kind": entry.kind,
+        "object": entry.object,
+    }
+
+
+def user_row(user: UserShown) -> Row:
+    """Return a row of ``user list``."""
+    return {
+        "name": user.name,
+        "role": user.role,
+        "is active": user.is_active,
+        "locked until": user.locked_until,
+        "created at": user.created_at,
+        "subject?": user.subject,
+    }
+
+
+def token_row(token: TokenShown) -> Row:
+    """Return a row of ``token list``."""
+    return {
+        "id": token.id,
+        "user": token.user,
+        "label": token.label,
+        "scopes": token.scopes,
+        "expires at": token.expires_at,
+        "revoked at": token.revoked_at,
+    }
+
+
+def _metric_texts(item: Group | ResultShown | VehicleShown) -> dict[str, str]:
+    return {name: figure_text.number(value) for name, value in figure_text.measured(item).items()}

@@ -1,0 +1,49 @@
+"""What a job's vehicles have recorded, as the commands and the console show it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from hetertrain.core.rules.recording import Status
+from hetertrain_cloud.record_options import MEANINGS, UNDISCLOSED
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.jobs import JobShown
+
+
+NONE_READY = "no vehicle is ready to train yet"
+NONE_RECORDED = "no vehicle has recorded enough yet; those with logs train on their logs"
+
+
+def span_facts(job: JobShown) -> dict[str, str]:
+    """Say which time a job's recordings cover and can cover."""
+    is_thinned = job.record is not None and job.record.thin
+    if (span := job.recording_span) is None:
+        text = "not reported; thinning keeps no trip beyond the owner's record_days, 90 by default"
+        return {"Data span": text} if is_thinned else {}
+    covered = f"{_days(span.days_median)} in the median vehicle"
+    if span.days_min < span.days_max:
+        covered += f" ({span.days_min:,} to {span.days_max:,})"
+    kept = f"{_days(span.kept_days_median)} in the median vehicle"
+    kept += ", with old trips thinned" if is_thinned else ", then the oldest trips are deleted"
+    if (num := span.vehicles_under_a_year) and not is_thinned:
+        kept += f"; {num:,} of {span.vehicles:,} will forget a season"
+    return {"Data span": f"{covered}, of {span.vehicles:,} reporting", "Kept for": kept}
+
+
+def _days(num: int) -> str:
+    return {0: "under a day", 1: "1 day"}.get(num, f"{num:,} days")
+
+
+def recording_rows(job: JobShown) -> list[tuple[int, str, str]]:
+    """Return count, code and meaning of a job's vehicles: those with
+    enough data first, then the most frequent reasons. Empty: the job records nothing.
+    """
+    counts = job.recording
+    if counts is None:
+        return []
+    counts = counts if set(counts) == {UNDISCLOSED} else {Status.ENOUGH.value: 0} | counts
+    codes = sorted(counts, key=lambda code: (code != Status.ENOUGH, -counts[code], code))
+    none = NONE_RECORDED if job.input and not job.specification.record else NONE_READY
+    meanings = MEANINGS | ({} if counts.get(Status.ENOUGH) else {Status.ENOUGH: none})
+    return [(counts[code], code, meanings.get(code, code)) for code in codes]
