@@ -92,6 +92,8 @@ def test_each_command_shows_a_response_and_its_json_is_what_was_sent(cloud, prin
             continue
         wanted = sent["items"] if "next_cursor" in sent else sent
         if name == "node software" and not (wanted := sent.get("by_software")):
+            with pytest.raises(ControlError, match="answer_invalid"):
+                printed(name, "", sent)
             continue
         names = "1 " * len(route.parameters)
         shown = json.loads(printed(name, f"{names} --json", sent))

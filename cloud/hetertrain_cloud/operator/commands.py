@@ -18,6 +18,7 @@ from hetertrain.text import many, printable
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator import rows
+from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.broker_definitions import BROKER_DEFINITIONS
 from hetertrain_cloud.operator.calls import (
     argument,
@@ -120,6 +121,7 @@ def _alert_text(alert: AlertShown) -> str:
     return "\n  ".join(map(printable, filter(None, lines))) + "\n"
 
 
+@reading_answers()
 def _count_software(client: Client, a: argparse.Namespace) -> None:
     fleet = client.send(routes.show_fleet(role=a.role))
     counts = fleet.by_software

@@ -12,7 +12,9 @@ from hetertrain_cloud.control.findings.diagnosis import explain
 from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
 from hetertrain_cloud.schemas.evaluations import EvaluationShown
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
+from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.schemas.releases import ReleaseShown
+from hetertrain_cloud.schemas.versions import Group, ResultShown, VersionShown
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.text import figure_text
 from tests.support.cloud.diagnosis import says
@@ -180,6 +182,12 @@ def test_job_status_ends_with_the_next_step_even_for_an_older_cloud(printed, cha
 
 
 LISTED = {"name": "r-1", "stage": 0, "shares": [0.3, 1], "good": 0, "worse": 0}
+BLANK = dict.fromkeys(
+    field
+    for model in (Group, NodeShown, ReleaseShown, ResultShown, VersionShown)
+    for field, declared in model.model_fields.items()
+    if declared.is_required()
+)
 
 
 @pytest.mark.parametrize(
@@ -206,6 +214,7 @@ LISTED = {"name": "r-1", "stage": 0, "shares": [0.3, 1], "good": 0, "worse": 0}
     ],
 )
 def test_tables_show_a_basis_and_keep_text_as_text(printed, name, arguments, answer, text):
+    answer = [BLANK | row for row in answer] if isinstance(answer, list) else answer
     assert text in printed(name, arguments, answer)
 
 
@@ -214,8 +223,9 @@ def test_tables_show_a_basis_and_keep_text_as_text(printed, name, arguments, ans
     [({}, "wh 10.10"), ({"evaluation": evaluation()}, BASIS), ({"caveat": MARKUP}, AS_TEXT)],
 )
 def test_a_release_prints_its_basis_and_caveat(printed, more, text):
-    texts = "name job state reason watch created_at created_by publisher approved_by"
+    texts = "name job state reason watch created_by publisher approved_by"
     release = dict.fromkeys(texts.split(), "") | {"shares": [1.0], "stages": [], "labels": {}}
     release |= dict.fromkeys(("version", "stage", "good", "worse"), 0) | {"vehicles": {}}
+    release["created_at"] = "2026-01-31T08:00:00Z"
     origin = {"metrics": {"wh": 10.1}, "parameters": {}, "package": None} | more
     assert text in printed("release show", "j-1", release | {"origin": origin})

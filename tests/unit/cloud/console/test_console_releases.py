@@ -2,6 +2,7 @@
 
 from hetertrain.ota.shadow import Paired
 from hetertrain_cloud.console.screens import job, releases
+from hetertrain_cloud.control.db.tables import Job, Release
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, control_plane
 from tests.support.cloud.rollouts import Cloud
@@ -33,5 +34,8 @@ def test_deleting_a_job_on_its_page_warns_of_its_releases_in_use(tmp_path):
         cloud.say(1, 0, 1, is_good=True)
         cloud.show(1)
         assert cloud.client.post("/api/v1/jobs", json=JOB | {"name": "slope"}).is_success
+        with bench.plane.database.begin() as transaction:
+            release, own = transaction.get(Release, "slope-1"), transaction.get(Job, "slope")
+            own.promoted, own.created_at = [release.version], release.created_at
         text = visit(bench, job.SCREEN, lambda page: page.click("Delete"), name="slope")
     assert "Vehicles run slope-1 of this job" in text
