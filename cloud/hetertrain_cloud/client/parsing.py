@@ -29,7 +29,7 @@ Parser = Callable[[Any], Any]
 _SENT = "_sent"
 ADDED: dict[str, dict[str, object]] = {
     "Fleet": {"left_out": {}},
-    "JobPage": {"total": 0},
+    "CountedPage": {"total": 0},
     "JobShown": {
         **dict.fromkeys(("best_evaluation", "newest_evaluation", "node_evaluation", "candidate")),
         "headline": None,
