@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from hetertrain.errors import ControlError, SettingsError, TransportError, install_advice
 from hetertrain.text import printable
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.client.parsing import as_sent, time_as_sent
+from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.text.job_text import coverage_text
 
@@ -356,9 +356,7 @@ def _open_tracker(a: argparse.Namespace, created_at: str) -> Tracker:
 
 
 def _figures(row: Measurement) -> dict[str, float]:
-    """Return what to log of a row: nothing until enough nodes have answered."""
-    if not as_sent(row).get("is_complete", True):
-        return {}
+    """Return what to log of a row. The cloud lists a row only once enough nodes have answered."""
     counts: dict[str, float | None] = {
         "hetertrain/nodes": row.nodes,
         "hetertrain/examples": row.examples,

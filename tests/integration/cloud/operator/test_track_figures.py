@@ -53,13 +53,13 @@ def test_every_metric_name_keeps_a_key_of_its_own(store: Any) -> None:
 
 
 def test_mlflow_shows_a_figure_that_late_answers_lowered(store: Any) -> None:
-    rows = [row(0, is_open=True, is_complete=False), row(1, 9.0, is_open=True, nodes=2)]
+    rows = [row(1, 9.0, is_open=True, nodes=2)]
     api = Api(rows, {"headline": {"name": "mae", "direction": "min"}})
     assert [restart(api, store), restart(api, store)] == [1, 0]
-    api.rows = [row(0, nodes=None), row(1, 4.0, nodes=3, examples=30), row(2, is_complete=False)]
+    api.rows = [row(1, 4.0, nodes=3, examples=30), row(2, nodes=None, metrics={"r2": 0.5})]
     assert [restart(api, store), restart(api, store)] == [2, 0]
     data = run_of(store).data
-    assert data.metrics == {"mae": 4.0, "hetertrain/nodes": 3, "hetertrain/examples": 30}
+    assert data.metrics == {"mae": 4.0, "r2": 0.5, "hetertrain/nodes": 3, "hetertrain/examples": 30}
     assert data.tags["hetertrain.headline.name"] == "mae"
     assert data.tags["hetertrain.headline.direction"] == "min"
 
