@@ -6,7 +6,6 @@ One thread takes events of both connections from one mailbox.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -21,20 +20,19 @@ from hetertrain.core.gateway import BatchPolicy
 from hetertrain.core.messages import GATEWAY_ROLE, NodeState
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError
+from hetertrain.host import REAL_HOST, Host
 from hetertrain.identity.certificate_watch import CertificateWatch
-from hetertrain.local_time import local_now
 from hetertrain.logging import get_logger, last_lines
 from hetertrain.service import (
     BrokerSettings,
     Mailbox,
     Stop,
-    first_number,
     first_state,
     node_claim,
     resident_mib,
 )
 from hetertrain.storage.database import own_directory
-from hetertrain.storage.writer import Done, WriterThreads
+from hetertrain.storage.writer import Done
 from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.upgrade import prepare_gateway
@@ -245,9 +243,10 @@ class EdgeService:
         log_flags: Sequence[str] = (),
         *,
         south_will: Outgoing | None = None,
+        host: Host = REAL_HOST,
     ) -> None:
         """``log_flags``: how this process logs, for the one that trains beside it. ``south_will``
-        is for its connection to the cell's broker.
+        is for its connection to the cell's broker. ``host`` provides its clock and its links.
 
         Raises:
             SettingsError: the settings do not go together.
@@ -257,8 +256,8 @@ class EdgeService:
         state = settings.state()
         self._owner = own_directory(settings.state_directory / settings.node)
         prepare_gateway(settings.state_directory / settings.node, PAGE_BYTES)
-        self._settings = settings
-        self._mailbox: Mailbox[Input] = Mailbox()
+        self._settings, self._host = settings, host
+        self._mailbox: Mailbox[Input] = host.new_mailbox()
         self._log = get_logger(node=settings.node)
         sign, check = settings.signer(), settings.verifier()
         tier, follows_link = TIERS[settings.tier], settings.follow_link
@@ -284,12 +283,12 @@ class EdgeService:
         south = settings.south(north, self._broker)
         own = settings.own_work(south)
         self._local_trainer = LocalTrainer((*log_flags, *own), self._log) if own else None
-        self._north = mqtt.Connection(
+        self._north = host.new_connection(
             north,
             uplink.subscriptions,
             self._hear_north,
-            uplink.will,
-            node_claim(uplink),
+            will=uplink.will,
+            claim=node_claim(uplink),
         )
         self._north.search = settings.broker_search(settings.node)
         files = topics.files(topics.ANY, settings.node)
@@ -298,18 +297,18 @@ class EdgeService:
         relayed: tuple[str, ...] = ()
         if settings.has_own_broker:
             relayed = cell_questions.subscriptions(settings.node, settings.job)
-        self._south = mqtt.Connection(
+        self._south = host.new_connection(
             south,
             (*downlink.subscriptions, files, *outdated, *relayed),
             lambda event: self._mailbox.put(("south", event)),
-            south_will,
+            will=south_will,
         )
         self._files = CellFiles(directory / "files", uplink, self._north, self._south, self._log)
         self._driver = GatewayDriver(
             uplink=uplink,
             downlink=downlink,
             directory=directory,
-            first_seq=first_number(),
+            first_seq=self._host.first_number(),
             north=self._north,
             south=self._south,
             log=self._log,
@@ -329,7 +328,7 @@ class EdgeService:
             self._questions = cell_questions.CellQuestions(
                 settings.node, settings.job, self._north, self._south
             )
-            self._report = CellReport(downlink, first_number=first_number())
+            self._report = CellReport(downlink, first_number=self._host.first_number())
         self._watch = CertificateWatch(south)
         self._has_secured_broker = settings.has_own_broker and south.ca_file is not None
         self._traffic = MonthTraffic(directory, self._log)
@@ -359,7 +358,7 @@ class EdgeService:
             if self._broker is not None:
                 bind, port = self._broker.bind, self._broker.port
                 self._log.info("south_broker_started", bind=bind, port=port)
-            self._driver.recover(time.monotonic(), WriterThreads(self._mailbox.put))
+            self._driver.recover(self._host.monotonic(), self._host.new_writer(self._mailbox.put))
             self._stop_renewer = self._settings.start_renewer()
             if self._has_secured_broker:
                 self._watch.start()
@@ -378,7 +377,7 @@ class EdgeService:
             event = self._mailbox.take(wakes_at)
             if isinstance(event, Stop):
                 return
-            now = time.monotonic()
+            now = self._host.monotonic()
             match event:
                 case Done():
                     self._driver.written(event, now)
@@ -419,7 +418,7 @@ class EdgeService:
 
     def _count(self, now: float) -> None:
         """Have the next heartbeat say what this process uses."""
-        self._traffic.count(self._north.bytes_up + self._north.bytes_down, local_now())
+        self._traffic.count(self._north.bytes_up + self._north.bytes_down, self._host.local_now())
         self._traffic.save(now, self._driver.store)
         uplink = self._driver.uplink
         uplink.report(
@@ -444,8 +443,8 @@ class EdgeService:
         self._north.stop()
         self._south.stop()
         self._traffic.save(math.inf)
-        self._driver.keep(time.monotonic())
-        self._driver.close(time.monotonic())
+        self._driver.keep(self._host.monotonic())
+        self._driver.close(self._host.monotonic())
         if self._orders is not None:
             self._orders.close()
         self._orders_writer.shutdown()

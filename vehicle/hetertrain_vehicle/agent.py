@@ -11,11 +11,9 @@ change a decision.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
-from functools import partial
 from typing import Any, TypeVar
 
 from hetertrain.core.frames import carries
@@ -28,6 +26,7 @@ from hetertrain.core.reasons import Code, Coded
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError, TrainError
+from hetertrain.host import REAL_HOST, Host
 from hetertrain.link.held_orders import Numbered
 from hetertrain.live.sources import source_of
 from hetertrain.live.table import (
@@ -37,17 +36,15 @@ from hetertrain.live.table import (
     coarse_position,
     poll_seconds,
 )
-from hetertrain.local_time import local_now
 from hetertrain.logging import get_logger, last_lines
 from hetertrain.ota.downloads import Downloads
-from hetertrain.service import Mailbox, Stop, first_number, node_claim, report_damage, resident_mib
+from hetertrain.service import Mailbox, Stop, node_claim, report_damage, resident_mib
 from hetertrain.storage.database import own_directory
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
-from hetertrain.storage.writer import Done, WriterThreads
+from hetertrain.storage.writer import Done
 from hetertrain.transport import mqtt
 from hetertrain.transport.endpoint import is_in_tpm
-from hetertrain.transport.rate_limit import LimitedConnection
 from hetertrain.transport.shared_memory import new_memory
 from hetertrain.upgrade import prepare_vehicle
 from hetertrain.wire import topics
@@ -112,11 +109,13 @@ class Agent:
         *,
         is_private: bool | None = None,
         takes_signals: bool = True,
+        host: Host = REAL_HOST,
     ) -> None:
         """``choice``: of the jobs that the control plane names; None: the settings name one.
         ``is_private``: what that job has just turned out to be. Unless it ``takes_signals``, its
-        caller calls ``stop``.
+        caller calls ``stop``. ``host`` provides its clock and its link.
         """
+        self._host = host
         self._takes_signals = takes_signals and choice is None
         self._state = settings.state()
         self.is_private = works_privately(settings, choice) if is_private is None else is_private
@@ -131,9 +130,9 @@ class Agent:
         prepare_vehicle(settings.directory, settings.job, PAGE_BYTES)
         self._settings = settings
         self._has_failed = False
-        self._mailbox: Mailbox[Input] = Mailbox()
+        self._mailbox: Mailbox[Input] = host.new_mailbox()
         self._log = get_logger(node=settings.node)
-        self._trainer = TrainerSupervisor(trainers, self._mailbox.put, self._log)
+        self._trainer = TrainerSupervisor(trainers, self._mailbox.put, self._log, host.monotonic)
         ledger = Ledger(settings.directory, settings.limits, self._log)
         table = SignalTable(settings.signals_seconds_max)
         self._permissions = Permissions(
@@ -141,7 +140,7 @@ class Agent:
             settings.send_when,
             table,
             ledger,
-            LinkType(),
+            LinkType(clock=host.monotonic),
             install_when=settings.install_when,
             job_signals=settings.job_rule_signals if settings.is_pinned else ("*",),
         )
@@ -162,7 +161,7 @@ class Agent:
         self._table = table
         self._job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
         owners = settings if choice is None else choice.owner_settings
-        self._recording = RecordOrders(owners, self._log)
+        self._recording = RecordOrders(owners, self._log, host)
         self._source = source_of(settings, self._hear)
         self._has_news = False
         """Whether signals have changed a decision since the last check."""
@@ -225,7 +224,7 @@ class Agent:
         self._trainer.driver = self._driver
         self._driver.on_order = self._take_order
         self._driver.await_trainer()
-        self._driver.recover(time.monotonic(), WriterThreads(self._mailbox.put))
+        self._driver.recover(self._host.monotonic(), self._host.new_writer(self._mailbox.put))
         self._stop_renewer = settings.start_renewer()
         self._log.info("agent_started", tier=settings.tier, is_private=self.is_private)
         for risk, advice in settings.unsafe_defaults():
@@ -257,7 +256,7 @@ class Agent:
         settings = self._settings
         if settings.plain_refusal:
             raise SettingsError(f"the vehicle refuses {settings.job}: {settings.plain_refusal}")
-        outbox = Outbox(store, first_number())
+        outbox = Outbox(store, self._host.first_number())
         worker = Worker(
             node=settings.node,
             policy=SYNC_PRESETS["sap"],
@@ -289,7 +288,7 @@ class Agent:
             self._link,
             self._trainer,
             self._log,
-            first_seq=first_number(),
+            first_seq=self._host.first_number(),
             plain_refusal=self._settings.plain_refusal,
             hides_timing=self._settings.is_pinned,
             new_memory=new_memory,
@@ -305,22 +304,22 @@ class Agent:
             own, search = self._settings.configured_endpoint(self._settings.node), None
             endpoint = replace(own, host=address.host, port=address.port, ca_pem=None)
         whole = (*uplink.subscriptions, *self._link.more_subscriptions)
-        connect: Callable[..., mqtt.Connection] = mqtt.Connection
-        if self._settings.limit_link:
-            connect = partial(LimitedConnection, TIERS[self._settings.tier].rate_bits_per_second)
-        connection = connect(
+        rate = TIERS[self._settings.tier].rate_bits_per_second
+        connection = self._host.new_connection(
             endpoint,
             uplink.quiet_subscriptions if listens else whole,
             put,
-            None if listens else uplink.will,  # The farewell stands, which says why it is closed.
-            node_claim(uplink),
+            # The farewell stands, which says why the link is closed.
+            will=None if listens else uplink.will,
+            claim=node_claim(uplink),
+            bits_per_second=rate if self._settings.limit_link else None,
         )
         if search is not None:
             connection.search, search.may_ask = search, not listens
         return connection
 
     def _serve(self) -> None:
-        self._check(time.monotonic())
+        self._check(self._host.monotonic())
         has_checked = False
         while True:
             fetches_at = self._downloads.wakes_at(self._driver.uplink)
@@ -329,7 +328,7 @@ class Agent:
             )
             # What a check has decided waits for no event, whose time might then show the data.
             event = None if has_checked else self._mailbox.take(wakes_at)
-            now = time.monotonic()
+            now = self._host.monotonic()
             if isinstance(event, Stop):
                 if self._settings.is_pinned:  # First, or its time would show how the trainer ends.
                     self._link.close(self._driver.uplink.will)
@@ -372,7 +371,7 @@ class Agent:
 
     def _hear(self, heard: SignalsHeard) -> None:
         """Take signals in their source's thread, which never waits for ours."""
-        has_news = self._permissions.hear(heard, time.monotonic())
+        has_news = self._permissions.hear(heard, self._host.monotonic())
         self._releases.signal_check.on_signals(heard)
         self._recording.on_signals(heard)
         if has_news:
@@ -394,7 +393,7 @@ class Agent:
     def _run_on_disk(
         self, do: Callable[[], None], then: Callable[[float], None] | None = None
     ) -> None:
-        self._driver.store.write_file(do, time.monotonic(), then)
+        self._driver.store.write_file(do, self._host.monotonic(), then)
 
     def _fetch(self, now: float) -> None:
         """Fetch the files that are lacking, the task's code first, and install that."""
@@ -471,7 +470,7 @@ class Agent:
         """See what the vehicle may do now, and which cell it is in."""
         self._check_at, self._has_news = now + CHECK_SECONDS, False
         permissions, ledger = self._permissions, self._permissions.ledger
-        wall = local_now()  # months and times of day are the owner's
+        wall = self._host.local_now()  # months and times of day are the owner's
         recording = self._recording.poll()
         self._want_signals(now)
         num_bytes = self._link.bytes_up + self._link.bytes_down
@@ -513,7 +512,7 @@ class Agent:
                 self._choice.pass_over(NOT_RECORDED)
             self._choice.poll(now)
         # On a starved computer a check can outlast its period, and events need their share.
-        self._check_at = max(self._check_at, time.monotonic() + CHECK_SECONDS / 2)
+        self._check_at = max(self._check_at, self._host.monotonic() + CHECK_SECONDS / 2)
 
     def _judge_source(self) -> bool:
         """Tell whether the source of signals is late, and log when it becomes so."""
@@ -649,12 +648,12 @@ class Agent:
         self._hear_out_trainer(now + LAST_REPORT_SECONDS)
         if self._settings.is_pinned:
             self._trainer.stop()
-            time.sleep(max(0.0, now + PINNED_LEAVE_SECONDS - time.monotonic()))
+            self._host.sleep(max(0.0, now + PINNED_LEAVE_SECONDS - self._host.monotonic()))
 
     def _hear_out_trainer(self, until: float) -> None:
         """Have the trainer end, and take what it reports of its last steps."""
         may_report = self._trainer.ask_to_end()
-        while may_report and (now := time.monotonic()) < until:
+        while may_report and (now := self._host.monotonic()) < until:
             match self._mailbox.take(until):
                 case Said() as said:
                     may_report = self._trainer.take_last(said, now)
@@ -667,7 +666,7 @@ class Agent:
             self._close()
         finally:
             self._trainer.stop()
-        self._count_processor(local_now())
+        self._count_processor(self._host.local_now())
         self._permissions.ledger.save(math.inf)
         self._published.close()
         self._owner.close()
@@ -695,7 +694,7 @@ class Agent:
         elif self._has_failed:
             farewell = uplink.farewell("train_failed", uplink.state.failure)
         self._link.close(farewell)
-        self._driver.keep_progress(time.monotonic())
+        self._driver.keep_progress(self._host.monotonic())
         self._releases.close()
-        self._driver.close(time.monotonic())
+        self._driver.close(self._host.monotonic())
         self._trainer.close()

@@ -79,10 +79,14 @@ class CheckIns(threading.Thread):
     """Talks to the control plane, so that the cell never waits for it."""
 
     def __init__(
-        self, settings: CellSettings, put: Callable[[Instructed | Refused], None], log: Logger
+        self,
+        settings: CellSettings,
+        put: Callable[[Instructed | Refused], None],
+        log: Logger,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(name="check-ins", daemon=True)
-        self._settings, self._put, self._log = settings, put, log
+        self._settings, self._put, self._log, self._clock = settings, put, log, clock
         self._boot = secrets.token_hex(8)
         self._rights = AclFolder(settings.broker_directory, settings.directory / AUTHORITY_FILE)
         self._figures: tuple[State, list[GatewayFigures]] = ("starting", [])
@@ -180,7 +184,7 @@ class CheckIns(threading.Thread):
             state=state,
             gateways=gateways,
             broker_certificate=certificate.read_text("ascii") if certificate.exists() else "",
-            rights_digest=self._rights.known(time.monotonic()),
+            rights_digest=self._rights.known(self._clock()),
         ).model_dump_json()
         signer = Signer(directory / KEY_FILE, directory / CERTIFICATE_FILE)
         signature, _ = signer.sign(SIGNED_PREFIX + text.encode())
@@ -196,9 +200,9 @@ class CheckIns(threading.Thread):
         settings = self._settings
         must_reload = False
         locked_out: tuple[str, ...] = ()
-        if told.rights is not None and time.monotonic() >= self._rights.urgent_at:
+        if told.rights is not None and self._clock() >= self._rights.urgent_at:
             locked_out = newly_locked_out(settings.broker_directory, told.rights)
-            self._rights.install(with_plugin_right(told.rights, settings.node), time.monotonic())
+            self._rights.install(with_plugin_right(told.rights, settings.node), self._clock())
             must_reload = True
         try:
             certificate = settings.broker_directory / BROKER_CERTIFICATE_FILE

@@ -14,7 +14,6 @@ running, since whatever started it would only start it again.
 
 from __future__ import annotations
 
-import time
 from functools import partial
 from math import inf
 from typing import Any, Literal
@@ -22,6 +21,7 @@ from typing import Any, Literal
 from hetertrain.core.frames import unpack_as
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import ControlError, FrameError, TransportError
+from hetertrain.host import REAL_HOST, Host
 from hetertrain.identity.acl_folder import ACL_FILE, REVOCATIONS_FILE
 from hetertrain.identity.broker_renewal import CERTIFICATE_FILE
 from hetertrain.identity.check_in import Instructions, State
@@ -70,8 +70,10 @@ Input = tuple[Literal["north", "south"], mqtt.Event] | Instructed | Refused
 class CellService:
     """One cell at work."""
 
-    def __init__(self, settings: CellSettings, log_level: str, *, logs_json: bool) -> None:
-        """Take the volume.
+    def __init__(
+        self, settings: CellSettings, log_level: str, *, logs_json: bool, host: Host = REAL_HOST
+    ) -> None:
+        """Take the volume. ``host`` provides the cell's clock and its links.
 
         Raises:
             SettingsError: Mosquitto is not installed.
@@ -84,8 +86,9 @@ class CellService:
             settings.broker_directory, *address, lambda _: OPTIONS, "--listen-port", credential
         )
         self._owner = own_directory(settings.directory)
-        self._mailbox: Mailbox[Input] = Mailbox()
-        self._check_ins = CheckIns(settings, self._mailbox.put, self._log)
+        self._host = host
+        self._mailbox: Mailbox[Input] = host.new_mailbox()
+        self._check_ins = CheckIns(settings, self._mailbox.put, self._log, host.monotonic)
         run = partial(run_gateway, level=log_level, is_json=logs_json)
         self._gateways = Gateways(settings, self._gateway_settings, run, self._log)
         self._told: Instructions | None = None
@@ -118,7 +121,7 @@ class CellService:
                 raise TransportError(f"no probes on {address} (--probe-port): {error}") from error
         try:
             if (told := saved_instructions(settings)) is not None:
-                self._instruct(Instructed(told, must_reload=False), time.monotonic())
+                self._instruct(Instructed(told, must_reload=False), self._host.monotonic())
             self._check_ins.start()
             self._serve()
         finally:
@@ -134,7 +137,7 @@ class CellService:
     def _serve(self) -> None:
         looks_at = 0.0
         while True:
-            event, now = self._mailbox.take(looks_at), time.monotonic()
+            event, now = self._mailbox.take(looks_at), self._host.monotonic()
             match event:
                 case Stop():  # A second signal ends the wait.
                     is_first = self._ends_at == inf
@@ -192,9 +195,10 @@ class CellService:
         own = GatewaySettings(**self._gateway_settings(topics.NO_JOB))
         north = own.endpoint(f"{own.node}-cell")
         put = self._mailbox.put
+        connect = self._host.new_connection
         self._links = {
-            "north": mqtt.Connection(north, (topics.CELLS,), lambda event: put(("north", event))),
-            "south": mqtt.Connection(own.south(north, None), (), lambda e: put(("south", e))),
+            "north": connect(north, (topics.CELLS,), lambda event: put(("north", event))),
+            "south": connect(own.south(north, None), (), lambda e: put(("south", e))),
         }
         # The gateway with this certificate writes the file beside it.
         file = brokers_file(self._settings.directory / OWN_CERTIFICATE_FILE)
@@ -293,8 +297,8 @@ class CellService:
 
     def _end(self) -> None:
         self._mailbox.close()
-        while not self._gateways.stop(self._presence, time.monotonic()):
-            time.sleep(LOOK_SECONDS / 5)
+        while not self._gateways.stop(self._presence, self._host.monotonic()):
+            self._host.sleep(LOOK_SECONDS / 5)
         for link in self._links.values():
             link.stop()
         self._broker.stop()

@@ -422,29 +422,6 @@ def test_a_paused_trainer_ends_with_its_agent_however_that_ends(
         wait_until(lambda: has_ended(trainer), "the trainer's end")
 
 
-def test_a_link_that_may_not_be_used_is_closed_with_the_reason_and_opened_again(
-    tmp_path: Path, broker: Mosquitto, monitor: Monitor
-) -> None:
-    path = tmp_path / "signals.json"
-    path.write_text('{"network": "wifi"}')
-    vehicle = ["vehicle", "--node", "car-1", *TASK, "--labels", "index=0", "--labels", "of=4"]
-    vehicle += ["--signals", f"file:{path}", "--send-when", "network in wifi, ethernet"]
-    vehicle += ["--megabytes-per-month", "cellular=500"]
-    with running(tmp_path, broker, vehicle, HASTY):
-        wait_until(lambda: "car-1" in monitor.nodes(), "the agent")
-        wait_until(lambda: monitor.nodes()["car-1"].is_online, "the link")
-        assert "of 500 MB over cellular" in monitor.nodes()["car-1"].budgets
-        path.write_text('{"network": "cellular"}')
-        wait_until(lambda: not monitor.nodes()["car-1"].is_online, "the link's end")
-        said = monitor.nodes()["car-1"]
-        assert (said.doing, said.waiting_for) == (
-            "link_closed",
-            "network in wifi, ethernet: it is cellular",
-        )
-        path.write_text('{"network": "wifi"}')
-        wait_until(lambda: monitor.nodes()["car-1"].is_online, "the link again")
-
-
 @pytest.mark.slow
 def test_a_jobs_mistaken_rule_cuts_no_vehicle_off_for_longer_than_until_it_looks_again(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
@@ -557,40 +534,6 @@ def test_what_is_learnt_while_the_link_is_closed_is_sent_after_a_restart(
 
 
 @pytest.mark.slow
-def test_the_jobs_rules_count_unless_the_owner_says_otherwise(
-    tmp_path: Path, broker: Mosquitto, monitor: Monitor
-) -> None:
-    endpoint = mqtt.Endpoint(host=broker.host, port=broker.port, client_id="control")
-    connection = mqtt.Connection(endpoint, (), lambda _: None)
-    connection.start()
-    rules = JobOrder(number=1, state="running", train_when=("Vehicle.Speed < 1",))
-    connection.publish((Outgoing(topics.order("job"), pack(rules), retain=True),))
-    with ExitStack() as stack:
-        for node, flags in (("obeys", []), ("own-way", ["--no-follow-job-rules"])):
-            (tmp_path / node).mkdir()
-            part = [
-                "vehicle",
-                "--node",
-                node,
-                *TASK,
-                "--labels",
-                "index=0",
-                "--labels",
-                "of=4",
-                *flags,
-            ]
-            stack.enter_context(running(tmp_path / node, broker, part))
-
-        def doing(node: str) -> str:
-            state = monitor.nodes().get(node)
-            return "" if state is None else state.doing
-
-        wait_until(lambda: doing("obeys") == "not_eligible", "the job's rule")
-        wait_until(lambda: doing("own-way") == "joining", "the owner's word")
-    connection.stop()
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("budget", "doing", "reason"),
     [
@@ -617,22 +560,6 @@ def test_what_is_used_up_is_used_no_more_and_the_fleet_is_told(
 
 
 @pytest.mark.slow
-def test_a_vehicle_that_reaches_its_reserve_stays_online_and_says_why(
-    tmp_path: Path, broker: Mosquitto, monitor: Monitor
-) -> None:
-    vehicle = ["vehicle", "--node", "car-1", *TASK, "--labels", "index=0", "--labels", "of=4"]
-    vehicle += ["--megabytes-per-month", "any=100", "--reserve-share", "0.999999"]
-
-    def is_paused() -> bool:
-        state = monitor.nodes().get("car-1")
-        return state is not None and state.is_online and "reserved for" in state.waiting_for
-
-    with running(tmp_path, broker, vehicle):
-        wait_until(is_paused, "the pause")
-        assert monitor.nodes()["car-1"].doing == "not_eligible"
-
-
-@pytest.mark.slow
 def test_what_a_trainer_took_that_failed_before_its_first_report_is_counted(
     tmp_path: Path, broker: Mosquitto
 ) -> None:
@@ -642,36 +569,3 @@ def test_what_a_trainer_took_that_failed_before_its_first_report_is_counted(
     (ledger,) = tmp_path.glob("**/ledger.json")
     (seconds,) = json.loads(ledger.read_text())["days"].values()
     assert seconds > 0.5, "to load torch alone takes longer"
-
-
-@pytest.mark.slow
-def test_a_vehicle_goes_to_the_next_cell_where_it_has_no_link_and_to_the_one_that_signals_name(
-    tmp_path: Path, broker: Mosquitto
-) -> None:
-    path, other = tmp_path / "signals.json", Mosquitto(tmp_path / "other")
-    other.start()
-    cells = {"rsu-1": broker, "rsu-2": other}
-    part = ["vehicle", "--node", "car-1", *TASK, "--labels", "index=0", "--labels", "of=4"]
-    # The patience must outlast a connection's set-up on a busy machine.
-    part += ["--cell", "rsu-1", "--cell-patience-seconds", "10", "--signals", f"file:{path}"]
-    for name, each in cells.items():
-        part += ["--cells", f"{name}={each.host}:{each.port}"]
-    with ExitStack() as stack:
-        stack.callback(other.stop)
-        monitors = {name: Monitor(b.host, b.port, "job") for name, b in cells.items()}
-        for monitor in monitors.values():
-            stack.callback(monitor.stop)
-        stack.enter_context(running(tmp_path, broker, part))
-
-        def is_in(cell: str) -> bool:
-            state = monitors[cell].nodes().get("car-1")
-            return state is not None and state.is_online and state.cell == cell
-
-        wait_until(lambda: is_in("rsu-1"), "the first cell")
-        path.write_text('{"cell": "nowhere, and no name"}')
-        broker.stop()
-        wait_until(lambda: is_in("rsu-2"), "the next cell")
-        broker.start()
-        path.write_text('{"cell": "rsu-1"}')
-        wait_until(lambda: is_in("rsu-1"), "the cell that the signals name")
-        wait_until(lambda: not is_in("rsu-2"), "its farewell in the other")

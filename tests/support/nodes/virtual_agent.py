@@ -6,9 +6,8 @@ import heapq
 import itertools
 import math
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,6 +17,7 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment, Begin, Chunk, Outcome, Trained, Verdict, WantedJob
 from hetertrain.core.policy import JobConfig, SyncPolicy, WeightPolicy
 from hetertrain.core.private import INTERRUPTED, PRIVATE, PRIVATE_NEED, Call, PrivateState
+from hetertrain.host import Host
 from hetertrain.key_holder.holder import KeyHolder, Limits
 from hetertrain.key_holder.noise import simulated_noise
 from hetertrain.live.table import SignalsHeard
@@ -30,7 +30,7 @@ from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import DataChanged, ModelBuilt, TrainerReady, TrainFailed
 from hetertrain.wire import topics
 from hetertrain.wire.model_content import head_of, whole_content
-from hetertrain_vehicle import agent as agent_module
+from hetertrain_vehicle.agent import Agent
 from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training import trainer_supervisor
@@ -40,6 +40,7 @@ from tests.support.nodes.publishers import ANNA, FINGERPRINT, LIST
 NODE, JOB, LAYOUT, SIZE, RUN = "car", "fleet", "0123456789abcdef", 4, "000000000001"
 HOLDER = KeyHolder(MemoryLedger(), Limits(batch_min=2), noise=simulated_noise(0))
 IMPORT_SECONDS, DELAY_SECONDS = 3.0, 0.5
+NOON = datetime(2026, 6, 1, 12)
 
 
 def plan(epsilon: float | None = 4.0, instance: str = ""):
@@ -145,8 +146,8 @@ class Trainers:
     pause = resume = kill = stop = close = accept
 
 
-class Run:
-    """One agent's life. It is the agent's clock, mailbox and connection, and its cloud."""
+class Run(Host):
+    """One agent's life. It is the agent's host, mailbox and connection, and its cloud."""
 
     bytes_up = bytes_down = 0
     is_stopping = _is_woken = False
@@ -178,24 +179,31 @@ class Run:
 
     def live(self, seconds: float) -> Run:
         """Run the agent until it leaves its job, or for so long."""
-        clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep)
         self.put(Stop(), seconds)
         with pytest.MonkeyPatch.context() as patch:
-            for module in (agent_module, trainer_supervisor):
-                patch.setattr(module, "time", clock)
-            noon = datetime(2026, 6, 1, 12)
-            patch.setattr(agent_module, "local_now", lambda: noon)
-            patch.setattr(agent_module, "Mailbox", lambda: self)
-            patch.setattr(agent_module, "WriterThreads", lambda _put: None)
-            patch.setattr(agent_module, "first_number", lambda: 0)
-            patch.setattr(agent_module.Agent, "_connect", self._connect)
+            # The trainers put their reports into the mailbox, without a pipe or its thread.
             patch.setattr(trainer_supervisor, "AgentEnd", lambda pipe: pipe)
             patch.setattr(trainer_supervisor.TrainerSupervisor, "_read", lambda *_: None)
-            self.agent = agent_module.Agent(self.settings, self.trainers, self.choice)
+            self.agent = Agent(self.settings, self.trainers, self.choice, host=self)
             self.agent.run()
         return self
 
-    def _sleep(self, seconds: float) -> None:
+    def monotonic(self) -> float:
+        return self.now
+
+    def local_now(self) -> datetime:
+        return NOON + timedelta(seconds=self.now)
+
+    def first_number(self) -> int:
+        return 0
+
+    def new_mailbox(self) -> Run:
+        return self
+
+    def new_writer(self, _put) -> None:
+        return None
+
+    def sleep(self, seconds: float) -> None:
         self.now += seconds
 
     def after(self, seconds: float, do) -> None:
@@ -218,8 +226,8 @@ class Run:
         self.now, self._is_woken = self.now if self._is_woken else max(self.now, until), False
         return None
 
-    def _connect(self, _uplink, put, **_how) -> Run:
-        self._deliver = put
+    def new_connection(self, _endpoint, _subscriptions, on_event, **_options) -> Run:
+        self._deliver = on_event
         return self
 
     def start(self) -> None:

@@ -28,7 +28,7 @@ def run(tmp_path, monkeypatch) -> Run:
     )
     run.source = SimpleNamespace(want=lambda *_: None, stop=lambda: None, late_seconds=0.0)
     monkeypatch.setattr(agent_module, "source_of", lambda *_: run.source)
-    monkeypatch.setattr(agent_module, "resident_mib", lambda: run._sleep(CHECK_SECONDS) or 0)
+    monkeypatch.setattr(agent_module, "resident_mib", lambda: run.sleep(CHECK_SECONDS) or 0)
     for tenth in range(1200):
         speed = tenth % 9 / 10 + 50 * (tenth >= 1000)
         run.put(SignalsHeard({"Speed": speed}, is_whole=False), tenth / 10)

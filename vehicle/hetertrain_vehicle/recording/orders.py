@@ -5,7 +5,6 @@ allows. The order is kept on the disk, so that recording needs no link.
 from __future__ import annotations
 
 import operator
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -17,6 +16,7 @@ from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.core.private import PRIVATE_NEED
 from hetertrain.core.rules.recording import RecordPlan, RecordPlans, Status
 from hetertrain.errors import FrameError, StoreError
+from hetertrain.host import REAL_HOST, Host
 from hetertrain.live.table import SignalsHeard
 from hetertrain.logging import Logger
 from hetertrain.storage.files import write_whole
@@ -39,9 +39,9 @@ class RecordOrders:
     The agent's thread owns this object. Only ``on_signals`` runs in the signal source's thread.
     """
 
-    def __init__(self, settings: VehicleSettings, log: Logger) -> None:
+    def __init__(self, settings: VehicleSettings, log: Logger, host: Host = REAL_HOST) -> None:
         """Load the stored order. ``settings`` must be the owner's, without an assigned job."""
-        self._settings, self._log = settings, log
+        self._settings, self._log, self._host = settings, log, host
         self._erased = settings.recordings_directory / ERASED
         self._order = Assignment(node=settings.node, number=0)
         self._recorder: Recorder | None = None
@@ -71,7 +71,7 @@ class RecordOrders:
             return
         from hetertrain_vehicle.recording.recorder import Recorder
 
-        began = time.monotonic()
+        began = self._host.monotonic()
         try:
             self._recorder = Recorder(settings, self._granted(), self._log, self._accepted())
         except OSError as error:
@@ -85,7 +85,7 @@ class RecordOrders:
     def stop(self) -> None:
         """End the trips."""
         if self._recorder is not None:
-            began = time.monotonic()
+            began = self._host.monotonic()
             self._recorder.stop(DISK_SECONDS)
             self._hide_duration(began)
 
@@ -96,7 +96,7 @@ class RecordOrders:
         recorded.
         """
         if self._settings.is_pinned:
-            time.sleep(max(0.0, began + DISK_SECONDS - time.monotonic()))
+            self._host.sleep(max(0.0, began + DISK_SECONDS - self._host.monotonic()))
 
     def on_order(
         self, order: Assignment, run_on_disk: Callable[[Callable[[], None]], None] = operator.call

@@ -84,8 +84,15 @@ class TrainerSupervisor:
     driver: Driver
     """Whose trainer it is; set before anything is called."""
 
-    def __init__(self, trainers: TrainerSource, put: Callable[[Said], None], log: Logger) -> None:
-        """``put`` has what trainers say brought to ``take``."""
+    def __init__(
+        self,
+        trainers: TrainerSource,
+        put: Callable[[Said], None],
+        log: Logger,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """``put`` has what trainers say brought to ``take``. ``clock`` is the agent's."""
+        self._clock = clock
         self._trainers = trainers
         self._put = put
         self._log = log
@@ -250,9 +257,9 @@ class TrainerSupervisor:
     def order(self, command: TrainCommand, vector: Memory) -> None:
         """Begin to train ``vector``; never blocks."""
         assert self._pipe is not None, "the driver waits for a trainer"
-        self._watchdog.ordered(command.steps, time.monotonic())
+        self._watchdog.ordered(command.steps, self._clock())
         self._paused_seconds = 0.0
-        self._paused_at = None if self._paused_at is None else time.monotonic()
+        self._paused_at = None if self._paused_at is None else self._clock()
         self._pipe.order(command, vector)
 
     def interrupt(self) -> None:
@@ -265,18 +272,18 @@ class TrainerSupervisor:
         self.interrupt()
         if self._watchdog.is_ready:
             self._trainers.pause()
-            self._watchdog.paused(time.monotonic())
+            self._watchdog.paused(self._clock())
             if self._paused_at is None and not isinstance(self._trainers, GivenTrainer):
-                self._paused_at = time.monotonic()
+                self._paused_at = self._clock()
 
     def resume(self) -> None:
         """Let the trainer go on; what it has done it reports then."""
-        self._watchdog.resumed(time.monotonic())
+        self._watchdog.resumed(self._clock())
         self._go_on()
 
     def _go_on(self) -> None:
         if self._paused_at is not None:
-            self._paused_seconds += time.monotonic() - self._paused_at
+            self._paused_seconds += self._clock() - self._paused_at
             self._paused_at = None
         self._trainers.resume()
 

@@ -4,25 +4,22 @@ leave the process is replaced: broker, trainer, control plane, and the disk's th
 
 from __future__ import annotations
 
-import threading
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from math import inf
 from multiprocessing.connection import Connection, Pipe
 from queue import SimpleQueue
-from typing import Any, Literal
-from unittest.mock import patch
+from typing import Any, Literal, cast
 
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import Message, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.errors import FrameError
+from hetertrain.host import Host
 from hetertrain.service import Mailbox, Stop
-from hetertrain.storage.writer import WriterThreads
+from hetertrain.storage.writer import Done, Job, Writer, WriterThreads
 from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import TrainerEnd, TrainerReady
 from hetertrain.wire import topics
@@ -48,7 +45,7 @@ Script = Iterator[Sent | float]
 """Frames, and seconds that pass. Each step waits until the node has nothing left to do."""
 
 
-class Stage:
+class Stage(Host):
     """What a node finds around itself."""
 
     def __init__(self) -> None:
@@ -64,38 +61,34 @@ class Stage:
         self._queue: SimpleQueue[Any] = SimpleQueue()
         self._turns = 0
 
-    @contextmanager
-    def set_up(self) -> Iterator[None]:
-        """Replace clock, mailbox, connections and the disk's threads."""
-        real, thread = time.monotonic, threading.get_ident()
+    def monotonic(self) -> float:
+        """Return the virtual time in seconds."""
+        self.now += 1e-6  # A poll ends only once its deadline has passed.
+        return self.now
 
-        def monotonic() -> float:
-            if threading.get_ident() != thread:
-                return real()
-            self.now += 1e-6  # A poll ends only once its deadline has passed.
-            return self.now
-
-        replaced: tuple[tuple[object, str, object], ...] = (
-            (time, "monotonic", monotonic),
-            (time, "sleep", self._sleep),
-            (mqtt, "Connection", lambda endpoint, _topics, put, *_: _Link(self, endpoint, put)),
-            (Mailbox, "put", lambda _mailbox, event: self._queue.put(event)),
-            (Mailbox, "take", lambda _mailbox, until: self._next_event(until)),
-            (Mailbox, "stop_on_signals", lambda _mailbox: None),
-            (WriterThreads, "run", _write_at_once),
-        )
-        with ExitStack() as stack:
-            for owner, name, value in replaced:
-                stack.enter_context(patch.object(owner, name, value))
-            stack.enter_context(patch("os.fsync"))
-            yield
-
-    def _sleep(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
+        """Let virtual time pass."""
         self.now += seconds
 
-    def forget_events(self) -> None:
-        """Empty the mailbox: the next agent has its own."""
+    def new_mailbox(self) -> Mailbox[Any]:
+        """Return a mailbox that plays the script whenever it is empty."""
         self._queue = SimpleQueue()
+        return _Mailbox(self._queue.put, self._next_event)
+
+    def new_writer(self, put: Callable[[Done], None]) -> Writer:
+        """Return a writer that works in the caller's thread."""
+        return _Writer(put)
+
+    def new_connection(
+        self,
+        endpoint: mqtt.Endpoint,
+        subscriptions: tuple[str, ...],
+        on_event: Callable[[mqtt.Event], None],
+        **_options: object,
+    ) -> mqtt.Connection:
+        """Return a link to the script."""
+        del subscriptions  # A hostile broker delivers on any topic.
+        return cast("mqtt.Connection", _Link(self, endpoint, on_event))
 
     def _next_event(self, until: float) -> object:
         self._turns += 1
@@ -131,9 +124,25 @@ class Stage:
             self._queue.put(event)
 
 
-def _write_at_once(writer: Any, job: Any) -> None:
-    writer._done.append(done := job.perform())
-    writer._put(done)
+class _Mailbox(Mailbox[object]):
+    def __init__(self, put: Callable[[object], None], take: Callable[[float], object]) -> None:
+        super().__init__()
+        self._put, self._take = put, take
+
+    def put(self, event: object) -> None:
+        self._put(event)
+
+    def take(self, until: float) -> object:
+        return self._take(until)
+
+    def stop_on_signals(self) -> None:
+        pass
+
+
+class _Writer(WriterThreads):
+    def run(self, job: Job) -> None:
+        self._done.append(done := job.perform())
+        self._put(done)
 
 
 class _Link:

@@ -95,7 +95,8 @@ class _Story:
         }.get(self._role, messages)
         cases = list(filter(chosen, draw_cases(documents, self._watch.root, self._rng, share)))
         try:
-            with self._patches, self._stage.set_up():
+            with self._patches:
+                self._patch("os.fsync", lambda _descriptor: None)
                 self._patch("structlog.get_logger", lambda **_: silent_logger())
                 run(cases)
             self._case = "all cases"
@@ -173,10 +174,9 @@ class _Story:
         chosen = choice.settings()
         if choice.job is not None and not choice.is_sandboxed and chosen.task != TASK:
             raise ViolationError(f"it runs {chosen.task} outside the sandbox")
-        self._stage.forget_events()
         self._stage.trainer = Trainers(LAYOUT)
         try:
-            Agent(chosen, self._stage.trainer, choice).run()
+            Agent(chosen, self._stage.trainer, choice, host=self._stage).run()
         except (TrainError, LayoutError) as error:
             choice.give_up(str(error))
 
@@ -188,9 +188,8 @@ class _Story:
         script = self._converse(cases)
         with self._watch.watching():
             for first in script:  # Each start reads what the one before has kept.
-                self._stage.forget_events()
                 self._stage.script = chain((first,), islice(script, RESTART_STEPS))
-                with (gateway := EdgeService(settings))._owner:
+                with (gateway := EdgeService(settings, host=self._stage))._owner:
                     gateway.run()
 
     def _serve_http(self) -> None:
@@ -281,7 +280,7 @@ class _Story:
         self._stage.script = script()
         with self._watch.watching():
             try:
-                CellService(settings, "error", logs_json=False).run()
+                CellService(settings, "error", logs_json=False, host=self._stage).run()
             except TransportError:  # At its end it tells of gateways that have counted nothing.
                 if not self._stage.is_over:
                     raise

@@ -143,15 +143,11 @@ def virtual_run(directory, seconds, **more):
 
 
 @pytest.mark.slow
-def test_a_pinned_vehicle_hides_how_much_it_has_recorded_and_does_not_fail_in_a_loop(
-    tmp_path, monkeypatch
-):
+def test_a_pinned_vehicle_hides_how_much_it_has_recorded_and_does_not_fail_in_a_loop(tmp_path):
     pauses = []
-    monkeypatch.setattr(
-        orders_module, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=pauses.append)
-    )
     runs, signed = [virtual_run(tmp_path / str(each), each) for each in (0, 10, 40)], private_plan()
     for run in runs:
+        run.sleep = pauses.append
         run.invite(10, signed)
         run.invite(100, signed)
         run.live(200)
@@ -169,7 +165,7 @@ def test_a_trip_ends_while_the_computer_is_suspended(tmp_path, orders, monkeypat
         clock_gettime=lambda _: awake[0] + asleep[0],
         time=lambda: WALL,
     )
-    for module in (orders_module, recorder_module, table_module):
+    for module in (recorder_module, table_module):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(orders_module, "DISK_SECONDS", WAIT_SECONDS)
     car = orders()

@@ -7,15 +7,13 @@ import pytest
 
 from hetertrain.core.messages import Trained
 from hetertrain.logging import silent_logger
-from hetertrain_vehicle.training import trainer_supervisor
 from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSupervisor
 
 
 @pytest.mark.parametrize("measured", [170.5, 0.5], ids=["during the steps", "after them"])
-def test_a_pause_of_the_trainer_does_not_count_as_time_of_its_steps(monkeypatch, measured):
-    clock = SimpleNamespace(monotonic=lambda: clock.now, now=0.0)
-    monkeypatch.setattr(trainer_supervisor, "time", clock)
-    supervisor = TrainerSupervisor(MagicMock(), MagicMock(), silent_logger())
+def test_a_pause_of_the_trainer_does_not_count_as_time_of_its_steps(measured):
+    clock = SimpleNamespace(now=0.0)
+    supervisor = TrainerSupervisor(MagicMock(), MagicMock(), silent_logger(), lambda: clock.now)
     supervisor.driver, supervisor._pipe, supervisor._watchdog = (
         MagicMock(),
         MagicMock(),
