@@ -41,7 +41,8 @@ if (_COPY := Path(__file__).parents[1] / "build/mosquitto").is_dir():  # See scr
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Try fewer examples of each property where slow tests are left out."""
+    """Declare our mark, and try fewer examples of each property where slow tests are left out."""
+    config.addinivalue_line("markers", "forks_tasks: builds, rehearses and exports tasks in forks")
     if config.getoption("markexpr") == QUICK:
         settings.register_profile("quick", deadline=None, max_examples=20)
         settings.load_profile("quick")
@@ -58,7 +59,7 @@ def _signal_handlers() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Fork the processes that build, rehearse or export a task, unless the test is ``cold``.
+    """Fork the processes that build, rehearse or export a task in a test marked ``forks_tasks``.
 
     Unlike a fixture, this hook also covers the fixtures that a module's tests share.
     """
@@ -67,7 +68,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
     fork_server.list_onnx_operators_once()
     with pytest.MonkeyPatch.context() as patch:
-        if not item.get_closest_marker("cold"):
+        if item.get_closest_marker("forks_tasks"):
             patch.setattr(subprocess, "_fork_exec", fork_server.forking_tasks(commands.server_for))
         return (yield)
 

@@ -22,6 +22,8 @@ from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simul
 from hetertrain_lab.sim.trainers import Lesson
 from hetertrain_vehicle.driver import VehicleDriver
 
+pytestmark = pytest.mark.forks_tasks
+
 DRIVING = "hetertrain_lab.driving:DrivingTask"
 
 

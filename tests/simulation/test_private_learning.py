@@ -18,6 +18,8 @@ from hetertrain_lab.trial import TrialSettings, run_trial
 from hetertrain_vehicle.training.private_step import private_delta
 from hetertrain_vehicle.training.trainer import Trainer
 
+pytestmark = pytest.mark.forks_tasks
+
 
 class Line(Task):
     """y = 2x, with a BatchNorm if the label says so."""

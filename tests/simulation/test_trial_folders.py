@@ -17,6 +17,8 @@ from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.trial import run as trial
 from tests.support.simulation.trials import no_forecast
 
+pytestmark = pytest.mark.forks_tasks
+
 TASK = """
 import os
 import torch

@@ -44,6 +44,8 @@ from tests.support.servers.mosquitto import Mosquitto
 from tests.support.tasks.canary_task import CANARY, FILE, PERSONAL, CanaryTask
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
+pytestmark = pytest.mark.forks_tasks
+
 HETERTRAIN = Path(sys.executable).with_name("hetertrain")
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT)}
 TASK = "tests.support.tasks.canary_task:CanaryTask"

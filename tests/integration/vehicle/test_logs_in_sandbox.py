@@ -15,10 +15,7 @@ from tests.support.kernels import needs_sandbox
 from tests.support.logs.drives import DBC, SUFFIXES, drive, unfinalised
 from tests.support.waiting import WAIT_SECONDS
 
-pytestmark = [
-    pytest.mark.slow,
-    needs_sandbox,
-]
+pytestmark = [pytest.mark.slow, needs_sandbox, pytest.mark.forks_tasks]
 TASK = """
 import sys, torch, hetertrain
 from pathlib import Path

@@ -16,10 +16,7 @@ from hetertrain_vehicle.training.trainer_process import TrainerProcess
 from tests.support.kernels import at_python_start, cap_landlock, needs_sandbox
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
-pytestmark = [
-    pytest.mark.cold,
-    needs_sandbox,
-]
+pytestmark = needs_sandbox
 
 THREADS = """
 import os, re, numpy

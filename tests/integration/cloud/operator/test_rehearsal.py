@@ -124,7 +124,6 @@ def examples(self, node):
 
 
 @slow
-@pytest.mark.cold
 def test_hub_files_are_exactly_those_that_the_task_uses(plan, create, tmp_path, monkeypatch):
     import torch
 
@@ -176,7 +175,8 @@ def test_more_than_a_gibibyte_is_refused_before_any_code_runs(plan, create):
         create(Cloud(), made, task=str(made.code), hub_files=True)
 
 
-@pytest.mark.slow
+@slow
+@pytest.mark.forks_tasks
 def test_wrong_inputs_and_a_rate_of_zero_are_warned_of_without_data(plan, create, capsys):
     resting = "def optimizer(self, model):\n    return torch.optim.SGD(model.parameters(), 0)"
     made, place = plan(TOO_WIDE + resting)
@@ -188,6 +188,7 @@ def test_wrong_inputs_and_a_rate_of_zero_are_warned_of_without_data(plan, create
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_inputs_of_the_wrong_width_are_refused_with_a_sample_and_nothing_is_sent(plan, create):
     (made, place), cloud = plan(TOO_WIDE), Cloud()
     with pytest.raises(TaskError, match=r"export.*inputs\(\).*\[2, 4\].*in training") as refusal:
@@ -198,6 +199,7 @@ def test_inputs_of_the_wrong_width_are_refused_with_a_sample_and_nothing_is_sent
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_a_release_metric_that_the_sample_does_not_give_is_refused(plan, create, tmp_path):
     (made, _), cloud = plan("pass"), Cloud()
     (file := tmp_path / "job.toml").write_text('release_metrics = ["error", "threshold"]')
@@ -207,6 +209,7 @@ def test_a_release_metric_that_the_sample_does_not_give_is_refused(plan, create,
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_a_task_that_cannot_be_exported_is_sent_on_request_with_a_warning(plan, create, capsys):
     made, _ = plan(TOO_WIDE)
     job = create(Cloud(), made, sample=made.node.data_directory, skip_export=True)
@@ -215,7 +218,6 @@ def test_a_task_that_cannot_be_exported_is_sent_on_request_with_a_warning(plan, 
 
 
 @slow
-@pytest.mark.cold
 def test_a_sound_task_passes_each_stage_and_its_initial_model_is_untrained(plan):
     made, _ = plan("""
 cached = torch.nn.Linear(3, 1)
@@ -236,6 +238,7 @@ def inputs(self):
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_a_local_table_of_the_nodes_own_size_passes_with_a_warning_about_the_release(plan):
     made, place = plan("""
 local = ("columns",)
@@ -256,6 +259,7 @@ def model(self, node):  # here
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_job_create_shows_each_phase_and_only_warns_of_training_that_goes_nowhere(
     plan, create, capsys
 ):
@@ -316,6 +320,7 @@ def local_step(self, model, optimizer, batches, step):
 
 
 @slow
+@pytest.mark.forks_tasks
 @pytest.mark.parametrize("stage", FAULTS)
 def test_a_failure_names_its_stage_the_tasks_line_and_a_remedy(plan, stage):
     body, cause, remedy = FAULTS[stage]
@@ -326,6 +331,7 @@ def test_a_failure_names_its_stage_the_tasks_line_and_a_remedy(plan, stage):
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_a_file_that_differs_only_on_the_samples_values_is_refused(plan):
     made, _ = plan("""
 class Net(torch.nn.Linear):
@@ -348,12 +354,14 @@ def inputs(self):
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_a_sample_without_batches_names_the_method_that_gave_none(plan):
     made, place = plan("def train_batches(self, node):  # here\n    return []")
     assert place in rehearse(made).failure
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_a_download_at_build_time_is_told_to_go_into_the_package(plan):
     with socket.create_server(("127.0.0.1", 0)) as own:
         url = f"http://127.0.0.1:{own.getsockname()[1]}/weights.pt"
@@ -366,6 +374,7 @@ def test_a_download_at_build_time_is_told_to_go_into_the_package(plan):
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_a_release_that_differs_from_the_vehicles_model_is_named(plan):
     made, place = plan("""
 class Net(torch.nn.Linear):
@@ -389,6 +398,7 @@ def export(self, model, directory):
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_a_machine_without_the_export_libraries_gets_a_warning(plan, monkeypatch, tmp_path):
     made, _ = plan("def inputs(self):\n    return torch.zeros(1, 3)", node=None)
     at_python_start(monkeypatch, tmp_path, "import sys; sys.modules['onnx_ir'] = None")
@@ -399,6 +409,7 @@ def test_a_machine_without_the_export_libraries_gets_a_warning(plan, monkeypatch
 
 
 @slow
+@pytest.mark.forks_tasks
 def test_try_goes_on_with_data_outside_the_sandbox_and_still_checks_the_export(plan, tmp_path):
     (outside := tmp_path / "rows.txt").write_text("32")
     reads = f"def examples(self, node):\n    return int(open({str(outside)!r}).read())  # here"
@@ -416,6 +427,7 @@ def test_try_goes_on_with_data_outside_the_sandbox_and_still_checks_the_export(p
         ("os.kill(os.getpid(), signal.SIGKILL)", "ended by a signal (Killed)"),
     ],
 )
+@pytest.mark.forks_tasks
 def test_a_stage_that_hangs_or_dies_is_named(tmp_path, monkeypatch, statement, reason):
     (file := tmp_path / "staged.py").write_text(f"""import os, signal, time
 from hetertrain.ota.stages import serve
@@ -444,6 +456,7 @@ serve(work)
         "__import__('fra' + 'mes')",
     ],
 )
+@pytest.mark.forks_tasks
 def test_a_file_that_needs_its_neighbour_is_told_to_pass_the_folder(tmp_path, line):
     imports = "from pathlib import Path; from hetertrain.logs.files import dbc_paths"
     (tmp_path / "task.py").write_text(f"{imports}; {line}")

@@ -18,6 +18,8 @@ from hetertrain_cloud.operator import calls
 from hetertrain_cloud.operator.scaling import scaling_parameters
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.forks_tasks
+
 PAGE = (ROOT / "docs/how-to/statistics.md").read_text(encoding="utf-8")
 TASK = """
 import torch

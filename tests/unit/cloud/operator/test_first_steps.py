@@ -18,6 +18,8 @@ from hetertrain_cloud.operator import job_requests, publishing
 from hetertrain_cloud.operator.publishers import Keys
 from tests.support.cloud.job_arguments import job
 
+pytestmark = pytest.mark.forks_tasks
+
 
 @pytest.fixture(autouse=True)
 def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,6 +25,8 @@ from tests.support.kernels import cap_landlock
 from tests.support.nodes.assignments import choice
 from tests.support.nodes.publishers import ANNA, FINGERPRINT, LIST
 
+pytestmark = pytest.mark.forks_tasks
+
 needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
 HALF = "from hetertrain import Task\nclass Half(Task):\n    model = train_batches = print\n"
 WHOLE = """import torch, hetertrain

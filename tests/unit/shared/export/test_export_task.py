@@ -9,6 +9,8 @@ from safetensors.torch import save_file
 import hetertrain
 from hetertrain.ota.task_process import export_task
 
+pytestmark = pytest.mark.forks_tasks
+
 
 class Saturating(torch.nn.Linear):
     def forward(self, x):

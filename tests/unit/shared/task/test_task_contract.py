@@ -22,6 +22,8 @@ from hetertrain_cloud.aggregator.initial_model import from_task
 from hetertrain_lab.driving import DrivingTask
 from hetertrain_vehicle.training.trainer import Trainer
 
+pytestmark = pytest.mark.forks_tasks
+
 ROWS = torch.linspace(-1, 1, 48).reshape(16, 3)
 NODE = Node(id="car")
 

@@ -23,6 +23,8 @@ from tests.support.nodes.files import NAME
 from tests.support.nodes.owners_files import job_of
 from tests.support.nodes.publishers import FINGERPRINT
 
+pytestmark = pytest.mark.forks_tasks
+
 needs_kernel = pytest.mark.skipif(bool(sandbox.weaknesses()), reason="this kernel has no sandbox")
 
 

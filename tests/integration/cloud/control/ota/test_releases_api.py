@@ -33,6 +33,8 @@ from tests.support.cloud.control import JOB, TASK, Bench, code, enrol, say
 from tests.support.cloud.releases import PATH, client, create, keep_versions, sign, weights_only
 from tests.support.nodes.publishers import LIST
 
+pytestmark = pytest.mark.forks_tasks
+
 __all__ = ["client", "weights_only"]
 
 

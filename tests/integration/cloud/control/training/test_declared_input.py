@@ -27,6 +27,8 @@ from hetertrain_cloud.record_options import RecordOptions
 from tests.support.cloud import releases
 from tests.support.cloud.control import TASK, enrol
 
+pytestmark = pytest.mark.forks_tasks
+
 SOURCE = """
 from pydantic import BaseModel
 from hetertrain import SignalTask

@@ -15,7 +15,7 @@ from tests.support.cloud.private_jobs import bench as bench
 from tests.support.privacy.diagnosis import private
 from tests.support.simulation.private_world import JOB, World
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.forks_tasks]
 
 
 @pytest.mark.parametrize(("epsilon", "spent"), [(4, "2.1"), (None, "unbounded")])

@@ -13,7 +13,7 @@ from tests.support.cloud.control import code, enrol
 from tests.support.cloud.private_jobs import OPTIONS, TASK, bench, create
 from tests.support.simulation.private_world import JOB, World
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.forks_tasks]
 __all__ = ["bench"]
 
 

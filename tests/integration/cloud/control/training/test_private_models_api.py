@@ -13,7 +13,7 @@ from hetertrain_cloud.server.children import frozen_tensors
 from tests.support.cloud.control import code, control_plane
 from tests.support.tasks import frozen_tasks
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.forks_tasks]
 FILE = frozen_tasks.__file__
 
 
