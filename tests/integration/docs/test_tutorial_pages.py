@@ -17,8 +17,6 @@ from tests.support.paths import ROOT
 from tests.support.processes.page import Command, Page
 from tests.support.processes.terminal import Terminal
 
-pytestmark = pytest.mark.forks_tasks
-
 LISTED = {
     "tutorials/pretrained.md": (ROOT / "examples/pretrained", "perception.py", "job.toml"),
     "tutorials/signals.md": (TEMPLATE / "signals", "task.py", "job.toml", "detect.py"),

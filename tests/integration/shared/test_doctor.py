@@ -38,7 +38,7 @@ from tests.support.servers.ports import reserve_port
 from tests.support.servers.websocket_proxy import WebSocketProxy
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
-pytestmark = [pytest.mark.broker, pytest.mark.forks_tasks]
+pytestmark = pytest.mark.broker
 
 Settings = VehicleSettings | EdgeSettings
 Changes = dict[str, object]
