@@ -133,19 +133,6 @@ class Unlimited(Limiter):
         return 0
 
 
-class _Statements(dict):
-    """Shares compiled SQL between SQLite engines, whose cache keys begin with their own dialect."""
-
-    def get(self, key):
-        return super().get(key[1:])
-
-    def __setitem__(self, key, statement):
-        super().__setitem__(key[1:], statement)
-
-
-_STATEMENTS = _Statements()
-
-
 @cache
 def _new_database() -> bytes:
     """Return the file of a SQLite database that has just been created."""
@@ -163,9 +150,6 @@ def control_plane(directory: Path, url: str | None = None) -> Iterator[Bench]:
     file = directory / "control.db"
     is_new = url is None and not file.exists()
     database = Database(url or f"sqlite:///{file}")
-    if url is None:
-        for engine in (database.engine, database._reader):
-            engine.update_execution_options(compiled_cache=_STATEMENTS)
     if is_new:
         file.write_bytes(_new_database())
     else:
