@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
 from hetertrain_cloud.store.history import RESTORED_FILE
-from tests.support.processes.production import HETERTRAIN, Production
+from tests.support.processes.commands import HETERTRAIN, Forked
+from tests.support.processes.production import Production
 from tests.support.servers.postgres import Postgres
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -24,15 +25,22 @@ def fleet(tmp_path: Path, postgres: Postgres, monkeypatch) -> Iterator[Productio
     made = Production(tmp_path, postgres.database("lost"), broker="mosquitto-acl")
     try:
         made.start()
-        yield made
+        with made.steps.running():  # The backup is taken while versions are written.
+            yield made
     finally:
         made.stop()
 
 
 def piped(fleet: Production, *arguments: str, content: bytes = b"") -> bytes:
-    return subprocess.check_output(
-        [HETERTRAIN, *arguments], env=fleet.environment, input=content, timeout=WAIT_SECONDS
-    )
+    with Forked(
+        [HETERTRAIN, *arguments], env=fleet.environment, stdin=PIPE, stdout=PIPE
+    ) as process:
+        try:
+            printed, _ = process.communicate(content, WAIT_SECONDS)
+        finally:
+            process.kill()
+    assert process.returncode == 0
+    return printed
 
 
 def test_training_and_the_fleet_resume_after_a_restore(fleet: Production, postgres) -> None:
@@ -42,11 +50,11 @@ def test_training_and_the_fleet_resume_after_a_restore(fleet: Production, postgr
     def doings() -> set[str]:
         return {node["live"]["doing"] for node in fleet.json("node", "list") if node["live"]}
 
-    fleet.create_loop_job(sync_seconds=4.0, evaluate_on_nodes=True)
+    fleet.create_stepping_job(sync_seconds=4.0, pace_seconds=0.5, evaluate_on_nodes=True)
     fleet.spawn("edge-1", "edge", "--config", str(fleet.enrol("edge-1", "edge")))
     for index, cell in enumerate(("cloud", "edge-1")):
         fleet.enrol(f"car-{index}")
-        fleet.loop(f"car-{index}", cell)
+        fleet.stepping_node(f"car-{index}", "--cell", cell)
     wait_until(lambda: contributors(0) == {"car-0", "car-1"}, "both vehicles' updates")
     archive = piped(fleet, "backup", "-")
     ahead = fleet.history().newest() + 10

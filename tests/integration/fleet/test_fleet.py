@@ -7,7 +7,7 @@ import random
 import resource
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -19,11 +19,26 @@ from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.demo.fleet import Fleet, FleetPlan
+from hetertrain_lab.demo.fleet import Fleet, FleetPlan, run_vehicle
 from hetertrain_lab.demo.monitor import Monitor
+from hetertrain_vehicle.settings import VehicleSettings
+from tests.support.processes.production import STEPPED, TASK
+from tests.support.processes.stepping import Steps
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
+
+
+class SteppingFleet(Fleet):
+    """A fleet whose vehicles are stepping nodes."""
+
+    def __init__(self, plan: FleetPlan) -> None:
+        super().__init__(plan)
+        self.steps = Steps()
+
+    def start_vehicle(self, settings: VehicleSettings) -> None:
+        with self.steps.start_trainer() as pipe:
+            self.start_part(settings.node, run_vehicle, settings, pipe)
 
 
 class Watched:
@@ -41,12 +56,12 @@ class Watched:
         return JobHistory(self.fleet.plan.aggregator().directory).after(0)
 
 
-@pytest.fixture
-def watched(tmp_path: Path) -> Iterator[Watched]:
+@contextmanager
+def watching(kind: type[Fleet], task: str, tmp_path: Path) -> Iterator[Watched]:
     with EmbeddedBroker(tmp_path / "broker") as broker:
         plan = FleetPlan(
             job="test",
-            task="hetertrain_lab.driving:DrivingTask",
+            task=task,
             policy="sap",
             num_vehicles=5,
             num_edges=2,
@@ -55,9 +70,9 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
             host=broker.host,
             port=broker.port,
             directory=tmp_path,
-            overrides={"sync_seconds": 4.0},
+            overrides={"sync_seconds": 4.0, "pace_seconds": 0.5},
         )
-        fleet = Fleet(plan)
+        fleet = kind(plan)
         monitor = Monitor(broker.host, broker.port, plan.job)
         fleet.start()
         try:
@@ -65,6 +80,13 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
         finally:
             fleet.stop()
             monitor.stop()
+
+
+@pytest.fixture
+def watched(tmp_path: Path) -> Iterator[Watched]:
+    """Its nodes step all the time, so that each fault meets updates on their way."""
+    with watching(SteppingFleet, STEPPED, tmp_path) as made, made.fleet.steps.running():
+        yield made
 
 
 @pytest.mark.slow
@@ -184,11 +206,12 @@ def test_garbage_and_replays_on_every_topic_are_counted_and_change_nothing(
 
 
 @pytest.mark.slow
-def test_a_stopped_fleet_leaves_no_process_and_a_final_model(watched: Watched) -> None:
-    wait_until(lambda: watched.version() >= 2, "the first versions")
-    processes = [*watched.fleet.processes.values()]
-    watched.fleet.stop(WAIT_SECONDS)
-    assert not any(process.is_alive() for process in processes)
+def test_a_stopped_fleet_leaves_no_process_and_a_final_model(tmp_path: Path) -> None:
+    with watching(Fleet, TASK, tmp_path) as watched:
+        wait_until(lambda: watched.version() >= 2, "the first versions")
+        processes = [*watched.fleet.processes.values()]
+        watched.fleet.stop(WAIT_SECONDS)
+        assert not any(process.is_alive() for process in processes)
     model = load_file(watched.fleet.plan.aggregator().final_model)
     assert sum(tensor.size for tensor in model.values()) == 5889
 

@@ -91,10 +91,10 @@ def test_nodes_follow_to_a_hosted_broker_on_one_port(tmp_path, monkeypatch):
         assert f"advertises the broker localhost:{port}, but" in check_advertised(settings).found
 
         fleet.spawn("edge", "edge", "--config", str(edge), "--job", "fleet")
-        fleet.loop("car", "edge")
-        fleet.create_loop_job()
+        fleet.stepping_node("car", "--cell", "edge")
+        fleet.create_stepping_job()
         wait_until(lambda: "broker_moved" in fleet.logs("edge"), "the gateway's move")
-        wait_until(lambda: "version_cut" in fleet.logs("cloud"), "work through the gateway")
+        fleet.steps.until(lambda: "version_cut" in fleet.logs("cloud"), "work through the gateway")
         assert settings.endpoint("car").port == port
         assert (car.parent / "authority.crt").read_text() == fleet.authority.pem
 

@@ -25,8 +25,9 @@ def fleet(tpm, tmp_path):  # noqa: ARG001  # The cloud's children inherit its va
     made = Production(tmp_path, f"sqlite:///{tmp_path}/control.sqlite")
     try:
         made.start()
-        made.create_loop_job(pacing="fixed", evaluate_on_nodes=True)
-        yield made
+        made.create_stepping_job(pacing="fixed", evaluate_on_nodes=True)
+        with made.steps.running():  # Each fault must meet an update that needs a signature.
+            yield made
     finally:
         made.stop()
 
@@ -103,12 +104,12 @@ def age_certificate(fleet):
 
 def test_a_vehicle_moves_to_a_tpm_trains_renews_and_survives_faults(fleet, tpm):
     fleet.enrol("car", "vehicle", "--label", "region=north")
-    fleet.loop("car")
+    fleet.stepping_node("car")
     trains_on(fleet)
     move_key(fleet)
 
     aged = age_certificate(fleet)
-    fleet.loop("car")
+    fleet.stepping_node("car")
     certificate = fleet.directory / "car" / "node.crt"
     wait_until(lambda: read_certificate(certificate).serial_number != aged, "the renewal")
     trains_on(fleet)
@@ -133,7 +134,7 @@ def test_a_vehicle_moves_to_a_tpm_trains_renews_and_survives_faults(fleet, tpm):
     fleet.processes["car"].kill()
     fleet.processes["car"].wait(WAIT_SECONDS)
     wait_until(lambda: not shown(fleet)["live"]["is_online"], "the agent's end")
-    fleet.loop("car")
+    fleet.stepping_node("car")
     trains_on(fleet)
 
     tpm.clear()
@@ -141,6 +142,6 @@ def test_a_vehicle_moves_to_a_tpm_trains_renews_and_survives_faults(fleet, tpm):
     assert fleet.json("job", "status", "fleet")["nodes_by_doing"] == {"train_failed": 1}
     stop(fleet)
     assert enroll(fleet, "--node", "car").returncode == 0
-    fleet.loop("car")
+    fleet.stepping_node("car")
     trains_on(fleet)
     assert fleet.history().refusals(10) == []

@@ -9,7 +9,6 @@ import os
 import queue
 import socket
 import subprocess
-import sys
 import time
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -27,19 +26,20 @@ from tests.support.cloud.control import PASSWORD
 from tests.support.paths import ROOT
 from tests.support.processes import commands
 from tests.support.processes.commands import HETERTRAIN
+from tests.support.processes.stepping import INITIAL, Steps
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.ports import reserve_port
-from tests.support.tasks import numpy_loop
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 CONFIGURATION = ROOT / "broker_cfg" / "mosquitto.conf"
 TASK = "hetertrain_lab.driving:DrivingTask"
 IMPROVING = "tests.support.tasks.improving:Improving"
+STEPPED = "tests.support.tasks.stepped:Stepped"
 QUERIES = frozenset(("alerts", "list", "show", "status", "vehicles"))
 
 
 def improving_environment() -> dict[str, str]:
-    """Return the variables that a process needs for the task ``IMPROVING``."""
+    """Return the variables that a process needs for the tasks ``IMPROVING`` and ``STEPPED``."""
     path = f"{os.environ['PYTHONPATH']}{os.pathsep}{ROOT}"
     return {"PYTHONPATH": path, "FLEET_STARTED_AT": str(time.time())}
 
@@ -72,6 +72,8 @@ class Production:
     task: str = TASK
     cold: tuple[str, ...] = ()
     """The parts that start as new interpreters, with their own import order and hash seed."""
+    steps: Steps = field(default_factory=Steps, init=False)
+    """Decides when the nodes of ``stepping_node`` step."""
     _queries: commands.Queries = field(default_factory=commands.Queries, init=False)
 
     def start(self, broker_age_days: int = 0) -> None:
@@ -85,7 +87,7 @@ class Production:
             "HETERTRAIN_CLOUD_LISTEN_PORT": str(self.port),
             "XDG_CONFIG_HOME": str(self.directory / "operator"),
         }
-        if self.task == IMPROVING:
+        if self.task in (IMPROVING, STEPPED):
             self.environment |= improving_environment()
         if self.database_url is not None:
             self.environment["HETERTRAIN_CLOUD_DATABASE_URL"] = self.database_url
@@ -180,14 +182,14 @@ class Production:
         """Run an operator's command; return what it answered."""
         return json.loads(self.run(*arguments, "--json"))
 
-    def spawn(self, name: str, *arguments: str) -> None:
+    def spawn(self, name: str, *arguments: str, pass_fds: tuple[int, ...] = ()) -> None:
         """Start a part."""
-        self._start_program(name, [HETERTRAIN, *arguments])
-
-    def _start_program(self, name: str, command: list[str | Path]) -> None:
+        command = [HETERTRAIN, *arguments]
         with (self.directory / f"{name}.log").open("ab") as log:
             start = subprocess.Popen if name in self.cold else commands.Forked
-            self.processes[name] = start(command, env=self.environment, stdout=log, stderr=log)
+            self.processes[name] = start(
+                command, env=self.environment, stdout=log, stderr=log, pass_fds=pass_fds
+            )
 
     def enrol(self, node: str, role: str = "vehicle", *claim: str) -> Path:
         """Enrol a node; return its settings file."""
@@ -208,10 +210,15 @@ class Production:
         settings = str(self.directory / node / "hetertrain.toml")
         self.spawn(node, "vehicle", "--config", settings, "--task", self.task, *labels, *more)
 
-    def loop(self, node: str, cell: str = "cloud") -> None:
-        """Start an enrolled node that trains the job of ``create_loop_job`` with NumPy."""
-        settings = self.directory / node / "hetertrain.toml"
-        self._start_program(node, [sys.executable, "-P", numpy_loop.__file__, settings, cell])
+    def stepping_node(self, node: str, *more: str, job: str = "fleet") -> None:
+        """Start an enrolled vehicle that steps when ``steps`` says so, without PyTorch.
+
+        Its job comes from ``create_stepping_job``, or has a task such as ``STEPPED``.
+        """
+        settings = str(self.directory / node / "hetertrain.toml")
+        with self.steps.start_trainer() as pipe:
+            flags = ("--config", settings, "--job", job, "--trainer-fd", str(pipe.fileno()))
+            self.spawn(node, "vehicle", *flags, *more, pass_fds=(pipe.fileno(),))
 
     def connect(
         self, node: str, *subscriptions: str, broker: Mosquitto | None = None
@@ -237,9 +244,9 @@ class Production:
         file.write_text(json.dumps({"task": self.task} | options))
         self.run("job", "create", name, str(file), "--start")
 
-    def create_loop_job(self, **options: object) -> None:
-        """Add a job without a task, and start it."""
-        save_initial(numpy_loop.INITIAL, initial := self.directory / "initial.safetensors")
+    def create_stepping_job(self, **options: object) -> None:
+        """Add a job for stepping nodes, and start it. It has no task, so it needs no PyTorch."""
+        save_initial(INITIAL, initial := self.directory / "initial.safetensors")
         (file := self.directory / "fleet.json").write_text(json.dumps(options))
         self.run("job", "create", "fleet", str(file), "--initial-model", str(initial), "--start")
 

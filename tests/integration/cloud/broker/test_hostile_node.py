@@ -22,12 +22,12 @@ def fleet(request, tmp_path_factory) -> Iterator[Production]:
     made = Production(tmp_path_factory.mktemp("hostile"), broker=request.param)
     try:
         made.start()
-        made.create_loop_job()
+        made.create_stepping_job()
         for node in ("hostile", "car-0"):
             made.enrol(node)
         made.spawn("edge-1", "edge", "--config", str(made.enrol("edge-1", "edge")))
-        made.loop("car-0", "edge-1")
-        wait_until(made.contributors, "an update")
+        made.stepping_node("car-0", "--cell", "edge-1", "--share-log")
+        made.steps.until(made.contributors, "an update")
         assert not any("access_denied" in made.logs(name) for name in made.processes)
         yield made
     finally:
@@ -112,6 +112,6 @@ def test_a_broker_that_forgot_its_rules_is_given_them_again(fleet: Production) -
     fleet.mosquitto.start()
     wait_until(lambda: "node-car-0" in rules.read_text(), "the rules")
     version = fleet.version()
-    wait_until(lambda: fleet.version() >= version + 2, "versions after it")
+    fleet.steps.until(lambda: fleet.version() >= version + 2, "versions after it")
     assert "node-hostile" not in rules.read_text()
     assert fleet.node_log("car-0")
