@@ -1,5 +1,6 @@
 """What all tests share."""
 
+import gc
 import os
 import signal
 import subprocess
@@ -11,6 +12,7 @@ from hypothesis import settings
 
 from hetertrain.startup import fork_by_default, large_imports
 from tests.support.marks import SLOW_FILE
+from tests.support.processes import fork_server
 
 pytest_plugins = [
     "tests.support.costs.plugin",
@@ -27,6 +29,8 @@ settings.load_profile("any speed")
 
 # A shell's background commands ignore Ctrl-C, and so would the programs that tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+gc.set_threshold(fork_server.OBJECTS_PER_COLLECTION)
 
 # Loading a task does this, but many tests pass theirs as objects.
 fork_by_default()
@@ -64,7 +68,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     Unlike a fixture, this hook also covers the fixtures that a module's tests share.
     """
     # Imported late, because it copies the environment that this file and the plugins set up.
-    from tests.support.processes import commands, fork_server
+    from tests.support.processes import commands
 
     fork_server.list_onnx_operators_once()
     with pytest.MonkeyPatch.context() as patch:

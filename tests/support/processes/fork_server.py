@@ -33,6 +33,8 @@ from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 
+OBJECTS_PER_COLLECTION = 20_000
+"""With Python's default, garbage collection takes up to a fifth of exports and of SQL."""
 _WITH_CHILDREN = {"cloud", "cell", "demo", "edge", "vehicle", "try", "--task"}
 """A command with one of these arguments gets a server for its own children."""
 _WITH_GRANDCHILDREN = {"cloud", "edge"}
@@ -259,6 +261,7 @@ if __name__ == "__main__":
     # ONNX's bindings call these at exit to empty the caches of typing, which copies their pages.
     getattr(typing, "_cleanups", []).clear()
     gc.freeze()
+    gc.set_threshold(OBJECTS_PER_COLLECTION)
     gc.enable()
     # Huge pages would make forks cheaper, but cost far more where the kernel monitors memory
     # accesses (DAMON): it then walks 512 entries in every fork for each page that it samples.
