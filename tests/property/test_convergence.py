@@ -84,7 +84,9 @@ def error_of(seed, step_seconds, parameters, *, count=3, spread=1.0, **changes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 12))]
+)
 def test_a_drawn_fleet_converges(seed):
     rng = random.Random(seed)
     step_seconds = 0.005 * 2000 ** ((seed % 12 + rng.random()) / 12)

@@ -14,7 +14,7 @@ from hetertrain.core.messages import Assignment
 from hetertrain.ota import downloads
 from hetertrain_lab.sim import fuzz
 from hetertrain_lab.sim.hostile.story import ROLES, play_story
-from hetertrain_lab.sim.hostile.values import draw_cases, example, message_kinds
+from hetertrain_lab.sim.hostile.values import OWNERS_FILE, draw_cases, example, message_kinds
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_vehicle.ota import assignment, releases
 from hetertrain_vehicle.settings import VehicleSettings
@@ -43,16 +43,23 @@ def test_no_text_of_any_message_leads_a_node_to_its_owners_files(role):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "role",
+    ("role", "share"),
     [
-        pytest.param(role, marks=pytest.mark.soak) if role == "private gateway" else role
-        for role in ROLES
+        ("cell", 1.0),
+        ("enrolment", 1.0),
+        *((role, 0.05) for role in ("vehicle", "private vehicle", "gateway")),
+        *(
+            pytest.param(role, 0.1, marks=pytest.mark.soak)
+            for role in ROLES
+            if role not in ("cell", "enrolment")
+        ),
     ],
 )
-def test_no_value_of_any_field_ends_a_node_or_touches_its_owners_files(role):
-    share = 1.0 if role in ("cell", "enrolment") else 0.1
+def test_no_value_of_any_field_ends_a_node_or_touches_its_owners_files(role, share):
+    """The test above sends the path of the owner's file."""
+    counts = play_story(role, seed=1, share=share, chosen=lambda case: case.value != OWNERS_FILE)
 
-    assert play_story(role, seed=1, share=share).keys() >= AT_WORK[role]
+    assert counts.keys() >= AT_WORK[role]
 
 
 def test_every_field_of_every_message_that_nodes_know_gets_a_hostile_value(tmp_path):

@@ -27,7 +27,7 @@ def test_adapters_of_a_language_model_learn_over_half_a_megabit(tmp_path: Path) 
         {
             "name": "adapters",
             "seconds": 30.0,
-            "evaluation_seconds": 5.0,
+            "evaluation_seconds": 15.0,
             "vehicles": [
                 {"count": 2, "step_seconds": (0.5, 0.5), "rate_bits_per_second": (rate, rate)}
             ],

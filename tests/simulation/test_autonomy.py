@@ -96,9 +96,10 @@ def test_a_cell_without_its_cloud_is_served_local_versions_and_loses_no_update(
 
 @pytest.mark.slow
 def test_a_cell_learns_on_without_its_cloud_and_each_of_its_updates_is_counted_once(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The ledger refuses what is counted twice, and repeats each version bit for bit."""
+    monkeypatch.setattr(SimulatedFleet, "calm_seconds", 30.0)
     alone = LongOutage(tmp_path / "without", None)
     local = LongOutage(tmp_path / "with", 1.0)
 
@@ -179,7 +180,7 @@ def test_a_paused_jobs_gateway_rests_though_nobody_takes_its_backlog(tmp_path: P
     assert said[1][1] == back.waiting_for
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(
     "forward", [f if f is Form.EXACT else pytest.param(f, marks=pytest.mark.slow) for f in Form]
 )

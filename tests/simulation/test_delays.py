@@ -47,8 +47,8 @@ def assert_converges(scenario: Scenario, seed: int = 1) -> None:
     "seed",
     [
         0,
-        *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 4)),
-        *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 12)),
+        pytest.param(1, marks=pytest.mark.slow),
+        *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 12)),
     ],
 )
 def test_least_squares_converges_in_any_fleet_at_any_round_trip(seed: int) -> None:
@@ -83,6 +83,7 @@ def test_least_squares_converges_whatever_delays_it(scenario: Scenario) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("settles_soon")
 def test_the_first_versions_do_not_overshoot(tmp_path: Path) -> None:
     """Each node solves the task in its first update, and they arrive one after the other."""
     plain = far(seconds=12, pace_seconds=4, sync={"cut_fraction": 0.25}).model_dump(
@@ -190,6 +191,7 @@ def test_one_node_without_receipts_turns_momentum_off(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("settles_soon")
 def test_momentum_is_exact_through_gateways_crashes_and_power_cuts() -> None:
     """The simulator repeats each version serially, and compares the bits."""
     cloud = {"crash_seconds": 8, "restart_seconds": (0.5, 1), "disk_seconds": (0.01, 0.1)}

@@ -27,6 +27,8 @@ from tests.support.builders import seen
 
 HOURLY = replace(SYNC_PRESETS["sap"], sync_seconds=3600.0)
 LATENCY_SECONDS = 0.01
+FAST, MIXED = (200.0, 200.0), (1.0, 6.0, 35.0, 200.0)
+"""Each vehicle's steps per second."""
 
 
 class Momentum(SmallDigitsTask):
@@ -147,10 +149,15 @@ class Fleet:
 
 
 @pytest.mark.parametrize(
-    "speeds", [pytest.param((200.0, 200.0), marks=pytest.mark.slow), (1.0, 6.0, 35.0, 200.0)]
-)
-@pytest.mark.parametrize(
-    "task", [Momentum, *(pytest.param(t, marks=pytest.mark.slow) for t in (AdamW, HalfPrecision))]
+    ("task", "speeds"),
+    [
+        (Momentum, MIXED),
+        pytest.param(AdamW, MIXED, marks=pytest.mark.slow),
+        pytest.param(HalfPrecision, MIXED, marks=pytest.mark.slow),
+        pytest.param(Momentum, FAST, marks=pytest.mark.slow),
+        pytest.param(AdamW, FAST, marks=pytest.mark.soak),
+        pytest.param(HalfPrecision, FAST, marks=pytest.mark.soak),
+    ],
 )
 def test_no_honest_work_is_refused_or_lost_and_the_model_learns(
     task: type[Task], speeds: tuple[float, ...]

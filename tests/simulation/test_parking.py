@@ -68,6 +68,7 @@ def make_large(monkeypatch, disk):
     ],
     ids=["personal", "arriving", "troubles"],
 )
+@pytest.mark.usefixtures("settles_soon")
 def test_parking_changes_no_result_and_leaves_no_file(plan, monkeypatch, tmp_path):
     usual = simulate(plan, 1)
     make_large(monkeypatch, tmp_path)

@@ -127,7 +127,9 @@ def test_a_dishonest_cloud_recovers_every_row_without_noise():
 
 
 @pytest.mark.slow
-def test_a_dishonest_cloud_recovers_no_row_from_a_whole_budget():
+@pytest.mark.parametrize("vehicles", [10, pytest.param(40, marks=pytest.mark.soak)])
+def test_a_dishonest_cloud_recovers_no_row_from_a_whole_budget(monkeypatch, vehicles):
+    monkeypatch.setattr(reconstruction, "NUM_VEHICLES", vehicles)
     assert reconstruction.against_reports(8, secure_noise).rows == 0
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from dataclasses import replace
 
@@ -19,8 +18,9 @@ from hetertrain.wire.server.downlink import Downlink
 from hetertrain_lab.sim.fuzz import fuzz_one, random_scenario
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.scenario import load_scenario, parse_scenario
-from hetertrain_lab.sim.simulator import Result, simulate
+from hetertrain_lab.sim.simulator import Result, SimulatedFleet, simulate
 from hetertrain_vehicle.saved_progress import SavedProgress
+from tests.support.processes.commands import run_program
 
 FLEET = {
     "name": "test",
@@ -56,14 +56,13 @@ def test_a_seed_gives_the_same_bytes_again_and_in_another_process() -> None:
     assert first.crashes > 0
     program = (
         "import json; from hetertrain_lab.sim.scenario import parse_scenario;"
-        "from hetertrain_lab.sim.simulator import simulate;"
+        "from hetertrain_lab.sim.simulator import SimulatedFleet, simulate;"
+        f"SimulatedFleet.calm_seconds = {SimulatedFleet.calm_seconds};"
         f"r = simulate(parse_scenario(json.loads({json.dumps(json.dumps(FLEET))})), 1);"
         "print(r.model_digest, r.event_digest)"
     )
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True
-    )
-    assert tuple(done.stdout.split()) == digests(first)
+    done = run_program([sys.executable, "-c", program])
+    assert tuple(done.stdout.split()) == digests(first), done.stderr
     assert digests(simulate(scenario, 2)) != digests(first)
 
 

@@ -19,7 +19,9 @@ FLEET = {
 
 
 @pytest.mark.parametrize("part", ["vehicles", "gateways", "cloud"])
-@pytest.mark.parametrize("disk_seconds", [(2.0, 2.0), (0.01, 30.0)])
+@pytest.mark.parametrize(
+    "disk_seconds", [pytest.param((2.0, 2.0), marks=pytest.mark.soak), (0.01, 30.0)]
+)
 def test_a_slow_disk_makes_no_living_node_count_as_gone_and_versions_go_on(
     monkeypatch: pytest.MonkeyPatch, part: str, disk_seconds: tuple[float, float]
 ) -> None:

@@ -25,8 +25,9 @@ def scenario(cars=None, **more):
 @pytest.mark.slow
 @pytest.mark.parametrize("gateways", [0, pytest.param(1, marks=pytest.mark.soak)])
 def test_it_sends_a_quarter_of_the_bytes_of_an_update_each_second(gateways):
+    cars, more = {"count": 2}, {"seconds": 300, "gateways": {"count": gateways}}
     ours, fixed = (
-        simulate(scenario(gateways={"count": gateways}, pace_seconds=pace), 0, is_checked=not pace)
+        simulate(scenario(cars, pace_seconds=pace, **more), 0, is_checked=not pace)
         for pace in (None, 1)
     )
     assert ours.steps >= fixed.steps

@@ -24,6 +24,7 @@ def test_a_server_optimiser_is_exact_through_gateways_and_crashes() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("settles_soon")
 def test_each_choice_takes_effect_behind_a_gateway() -> None:
     choices: list[dict[str, Any]] = [
         {},

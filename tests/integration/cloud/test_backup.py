@@ -20,7 +20,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from sqlalchemy import MetaData, select, text
+from sqlalchemy import inspect, select, text
 
 from hetertrain.cli import main
 from hetertrain.errors import BackupError, StoreError
@@ -104,10 +104,12 @@ def execute(settings, *statements):
 
 def rows(settings, but=("audit_entry", "audit_head", "login_session")):
     with closing(settings.open_database()) as database, database.read() as transaction:
-        schema = MetaData()
-        schema.reflect(transaction.connection())
-        tables = (table for table in schema.tables.values() if table.name not in but)
-        return {t.name: sorted(map(repr, transaction.execute(select(t)))) for t in tables}
+        connection = transaction.connection()
+        return {
+            name: sorted(map(repr, connection.exec_driver_sql(f'SELECT * FROM "{name}"')))
+            for name in inspect(connection).get_table_names()
+            if name not in but
+        }
 
 
 def schema_of(settings):

@@ -33,7 +33,8 @@ def text_of(node):
 
 def built_by_hand(source, *, is_client):
     patterns = [AFTER_A_COLLECTION, *[AFTER_A_SLASH] * is_client]
-    built = (n for n in ast.walk(ast.parse(source)) if not isinstance(n, ast.Constant))
+    builders = ast.JoinedStr, ast.BinOp, ast.Call
+    built = (n for n in ast.walk(ast.parse(source)) if isinstance(n, builders))
     return {n.lineno for n in built if any(each.match(text_of(n)) for each in patterns)}
 
 

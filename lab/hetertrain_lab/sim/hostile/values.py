@@ -136,17 +136,15 @@ def message_kinds() -> dict[str, type[Message]]:
 
 def example(kind: type, named: Mapping[str, Plain]) -> Plain:
     """Return a valid dataclass with an item in each collection, and ``named`` values by field."""
-    plain = deepcopy(_example(kind))
-    _fill(plain, named)
-    return plain
+    return _filled(_example(kind), named)
 
 
-def _fill(plain: Plain, named: Mapping[str, Plain]) -> None:
-    for key, item in plain.items() if isinstance(plain, dict) else enumerate(plain):
-        if isinstance(item, dict | list):
-            _fill(item, named)
-        elif isinstance(key, str) and type(named.get(key)) is type(item):
-            plain[key] = named[key]
+def _filled(plain: Plain, named: Mapping[str, Plain], key: str = "") -> Plain:
+    if isinstance(plain, dict):
+        return {name: _filled(item, named, name) for name, item in plain.items()}
+    if isinstance(plain, list):
+        return [_filled(item, named) for item in plain]
+    return named[key] if type(named.get(key)) is type(plain) else plain
 
 
 @cache

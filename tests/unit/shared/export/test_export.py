@@ -74,16 +74,20 @@ MODELS = {
     "nan for zeros": lambda: Unary(lambda _, x: x / x.norm(dim=1, keepdim=True)),
     "logarithm": lambda: Unary(lambda _, x: x.log()),
 }
+SEQUENCES = ("gru", "lstm", "attention")
+"""The test of a declared length also takes these from one row of zeros to a batch."""
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(n, marks=pytest.mark.soak) if n in SEQUENCES else n for n in MODELS]
+)
 def test_one_row_of_zeros_gives_a_file_for_any_batch(name: str, tmp_path: Path) -> None:
     model, x = MODELS[name](), torch.rand(7, 3, 4)
     export_model(model, zeros(1, 3, 4), tmp_path)
     assert_answers(tmp_path, model(x), x=x)
 
 
-@pytest.mark.parametrize("name", ["gru", "lstm", "attention"])
+@pytest.mark.parametrize("name", SEQUENCES)
 def test_a_declared_sequence_length_is_free(name: str, tmp_path: Path) -> None:
     model, x = MODELS[name](), randn(5, 9, 4)
     export_model(model, zeros(1, 3, 4), tmp_path, dynamic_axes={"x": TIME})

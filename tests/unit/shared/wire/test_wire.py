@@ -177,12 +177,11 @@ def test_a_crowd_that_needs_whole_models_is_served_in_bursts() -> None:
     states = [replace(STATE, node=f"n{i}", tier="t4") for i in range(100)]
     vector = np.zeros(2_000_000, np.float32)
     downlink.announce(Model(Checkpoint(0, vector, np.empty(0, np.int64)), CONFIG), now)
+    heartbeats = [(topics.state(s.node, s.job, s.cell), pack(s)) for s in states]
     sent, served = [], set()
     for _ in range(400):
         now += 0.05
-        ready = [
-            downlink.received(topics.state(s.node, s.job, s.cell), pack(s), now) for s in states
-        ]
+        ready = [downlink.received(topic, frame, now) for topic, frame in heartbeats]
         frames = [item for each in (*ready, downlink.tick(now)) for item in each.send]
         sent.append(sum(len(item.frame) for item in frames))
         served |= {item.topic for item in frames if item.topic.startswith("ht/1/node/")}
