@@ -10,6 +10,7 @@ import html
 import posixpath
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from docutils.utils.math import MathError
 from docutils.utils.math.latex2mathml import tex2mathml
 from sphinx import addnodes
 from sphinx.application import Sphinx
+from sphinx.search.en import SearchEnglish
 from sphinx.util import logging
 from sphinx.writers.html5 import HTML5Translator
 
@@ -48,6 +50,18 @@ LANGUAGES = {".py": "python", ".toml": "toml", ".yml": "yaml", ".json": "json", 
 TEX_ALIASES = {r"\lt": "<", r"\gt": ">"}
 """Needed on git hosts, and unknown to docutils."""
 REDIRECT = f'<!doctype html><meta http-equiv="refresh" content="0; url={root_doc}.html">\n'
+
+
+class CachedEnglish(SearchEnglish):
+    """Stems each word once for the search index. Sphinx would do that again for each page."""
+
+    def __init__(self, options: dict[str, str]) -> None:
+        super().__init__(options)
+        self._cached_stem = cache(super().stem)
+
+    def stem(self, word: str) -> str:
+        """Return a word's stem."""
+        return self._cached_stem(word)
 
 
 def add_title(_app: Sphinx, page: str, source: list[str]) -> None:
@@ -143,6 +157,7 @@ def write_redirect(app: Sphinx, error: Exception | None) -> None:
 def setup(app: Sphinx) -> None:
     """Register the above."""
     app.add_html_math_renderer("mathml", (write_math, None), (write_math, None))
+    app.add_search_language(CachedEnglish)
     app.connect("source-read", add_title)
     app.connect("source-read", add_navigation)
     app.connect("doctree-read", link_files, priority=100)  # before downloads are collected

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -123,7 +124,7 @@ def dead_links(page: Path, html: dict[Path, str]) -> list[str]:
     dead = []
     for address in set(re.findall(r'<(?:a|img)\b[^>]* (?:href|src)="([^"]+)"', html[page])):
         link = urlsplit(address)
-        target = (page.parent / unquote(link.path)).resolve() if link.path else page
+        target = Path(os.path.normpath(page.parent / unquote(link.path))) if link.path else page
         is_anchored = not link.fragment or f'id="{unquote(link.fragment)}"' in html.get(target, "")
         if not link.scheme and not (target.is_file() and is_anchored):
             dead.append(f"{page.name}: {address}")
