@@ -25,8 +25,8 @@ from hetertrain.core.messages import NodeState
 from hetertrain.errors import AgentError, LayoutError, TrainError
 from hetertrain_lab.demo.proxy import ShapingProxy
 from tests.support.paths import ROOT
-from tests.support.processes.client_job import INITIAL, LOCAL, Job, job_of
-from tests.support.processes.commands import Forked
+from tests.support.processes.client_job import INITIAL, LOCAL, Job, forked_agents, job_of
+from tests.support.processes.commands import Forked, run_program
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -43,6 +43,16 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
         yield job
 
 
+@pytest.fixture
+def forked() -> Iterator[None]:
+    with forked_agents():
+        yield
+
+
+forks_agents = pytest.mark.usefixtures("forked")
+"""For tests that are not about how an agent's process starts or ends."""
+
+
 def published(session: Session, checkpoint: Checkpoint) -> dict[str, np.ndarray]:
     """Publish one step up."""
     arrays = {name: array + 1 for name, array in checkpoint.arrays.items()}
@@ -51,6 +61,7 @@ def published(session: Session, checkpoint: Checkpoint) -> dict[str, np.ndarray]
 
 
 @pytest.mark.slow
+@forks_agents
 def test_a_loop_gets_the_global_model_for_fedprox_without_its_own_progress(tmp_path: Path) -> None:
     def save(path: Path) -> None:
         hetertrain.save_initial(INITIAL, path, local=LOCAL)
@@ -71,6 +82,7 @@ def test_a_loop_gets_the_global_model_for_fedprox_without_its_own_progress(tmp_p
 
 
 @pytest.mark.slow
+@forks_agents
 def test_loops_with_slow_steps_and_their_own_momentum_fit_a_line(tmp_path: Path) -> None:
     """The weights start near their optimum and far from zero, as a pretrained model's do."""
     initial, truth = {"w": np.full(40, 10.0)}, np.linspace(9, 11, 40)
@@ -99,6 +111,7 @@ def test_loops_with_slow_steps_and_their_own_momentum_fit_a_line(tmp_path: Path)
 
 
 @pytest.mark.slow
+@forks_agents
 def test_loops_converge_behind_a_round_trip_that_is_longer_than_their_pace(tmp_path: Path) -> None:
     """Each solves the problem within one update, so work that counts twice would overshoot."""
     initial, errors = {"w": np.zeros(4)}, {}
@@ -188,6 +201,7 @@ def test_two_loops_learn_together_and_end_with_ctrl_c(example: str, tmp_path: Pa
 
 
 @pytest.mark.slow
+@forks_agents
 def test_each_checkpoint_is_whole_and_goes_on_from_what_was_published(job: Job) -> None:
     with job.join("whole") as session:
         first = next(session)
@@ -207,6 +221,7 @@ def test_each_checkpoint_is_whole_and_goes_on_from_what_was_published(job: Job) 
         wait_until(lambda: job.monitor.nodes()["whole"].steps == 1, "the count of steps")
 
 
+@forks_agents
 def test_a_version_that_arrives_makes_the_loop_due(job: Job) -> None:
     with job.join("due") as session:
         version = -1
@@ -218,6 +233,7 @@ def test_a_version_that_arrives_makes_the_loop_due(job: Job) -> None:
             published(session, checkpoint)
 
 
+@forks_agents
 def test_wrong_arrays_are_refused_by_name_and_nothing_of_them_is_sent(job: Job) -> None:
     right = {name: array.copy() for name, array in INITIAL.items()}
     wrong: list[tuple[dict[str, object], type[Exception], str]] = [
@@ -265,6 +281,7 @@ def test_an_agent_that_cannot_start_says_why(job: Job) -> None:
 
 
 @pytest.mark.slow
+@forks_agents
 def test_limits_that_a_loop_of_ones_own_would_not_keep_are_refused(job: Job) -> None:
     for setting in ({"trainer_nice": 5}, {"trainer_cpu_share": 0.5}, {"trainer_memory_mib": 512}):
         with (
@@ -276,6 +293,7 @@ def test_limits_that_a_loop_of_ones_own_would_not_keep_are_refused(job: Job) -> 
 
 
 @pytest.mark.slow
+@forks_agents
 def test_a_loop_waits_while_its_vehicle_may_not_train(job: Job) -> None:
     signals = job.directory / "signals.json"
     signals.write_text('{"Vehicle.Speed": 0}')
@@ -292,6 +310,7 @@ def test_a_loop_waits_while_its_vehicle_may_not_train(job: Job) -> None:
 
 
 @pytest.mark.slow
+@forks_agents
 def test_what_a_loop_learnt_without_a_link_is_in_its_next_session(job: Job) -> None:
     signals = job.directory / "network.json"
     signals.write_text('{"network": "wifi"}')
@@ -310,6 +329,7 @@ def test_what_a_loop_learnt_without_a_link_is_in_its_next_session(job: Job) -> N
 
 
 @pytest.mark.slow
+@forks_agents
 def test_a_loop_that_waits_too_long_fails(tmp_path: Path) -> None:
     with (
         pytest.raises(AgentError, match="nothing to do"),
@@ -442,13 +462,7 @@ def test_a_secret_is_in_no_argument(job: Job) -> None:
 
 @pytest.mark.slow
 def test_an_aggregator_takes_either_a_task_or_a_model(tmp_path: Path) -> None:
-    found = subprocess.run(
-        [sys.executable, "-m", "hetertrain", "aggregator", "--job", "x"],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=WAIT_SECONDS,
-    )
+    command = [sys.executable, "-m", "hetertrain", "aggregator", "--job", "x"]
+    found = run_program(command, cwd=tmp_path)
     assert found.returncode == 2
     assert "--initial-model" in found.stderr

@@ -1,4 +1,4 @@
-"""Three ranks under torchrun. A launch imports PyTorch four times, so all checks share one."""
+"""Three ranks under torchrun. All checks share one launch."""
 
 from __future__ import annotations
 
@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.errors import SiteError
 from hetertrain.ota.sandbox import weaknesses
-from hetertrain_lab.sites.launcher import isolation_problem, run_isolated, run_ranks
-from tests.support.paths import ROOT
+from hetertrain_lab.sites.launcher import isolation_problem, run_ranks, torchrun
 from tests.support.sites import fleet, on_ranks
+from tests.support.sites.namespace import FORKED_RANKS, run_forked
 from tests.support.waiting import WAIT_SECONDS
 
 pytestmark = [
@@ -23,18 +22,18 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def launch(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory):
-    """Run the selected checks; return the folder of those that passed, and why the ranks ended."""
+    """Run the selected checks; return the folder of those that passed, and the ranks' output."""
     folder = tmp_path_factory.mktemp("site")
     items = (item for item in request.session.items if "launch" in item.fixturenames)
     selected = [item.callspec.params["check"] for item in items if item.module is request.module]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.chdir(ROOT)
-        try:
-            arguments = ["-m", on_ranks.__name__, str(folder), *selected]
-            run_ranks(arguments, timeout_seconds=3 * WAIT_SECONDS)
-        except SiteError as error:
-            return folder, str(error)
-    return folder, ""
+    flags = (*FORKED_RANKS, "--monitor-interval=2")
+    _, output = run_forked(torchrun([*flags, on_ranks.__file__, str(folder), *selected]))
+    return folder, output
+
+
+def test_the_launcher_returns_the_output_of_all_ranks() -> None:
+    output = run_ranks(["--no-python", "printenv", "RANK"], timeout_seconds=WAIT_SECONDS)
+    assert sorted(output.split()) == ["0", "1", "2"]
 
 
 @pytest.mark.parametrize("check", [check.__name__ for check in on_ranks.CHECKS])
@@ -44,9 +43,7 @@ def test_on_three_ranks(launch: tuple[Path, str], check: str) -> None:
 
 
 @pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
-def test_a_site_and_two_vehicles_train_one_job_through_a_kill_to_a_release(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(ROOT)
-    command = [sys.executable, "-m", fleet.__name__, str(tmp_path)]
-    assert run_isolated(command, timeout_seconds=3 * WAIT_SECONDS) == "released\n"
+def test_a_site_and_two_vehicles_train_one_job_through_a_kill_to_a_release(tmp_path: Path) -> None:
+    code, output = run_forked([sys.executable, "-m", fleet.__name__, str(tmp_path)])
+    assert code == 0, output
+    assert "released" in output.splitlines()

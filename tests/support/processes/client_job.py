@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 
 import hetertrain
-from hetertrain.client import Session
+from hetertrain.client import Session, agent_process
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_lab.demo.monitor import Monitor
 from tests.support.processes.commands import Forked
@@ -40,6 +43,18 @@ class Job:
             state_directory=self.directory / "state",
             **settings,
         )
+
+
+@contextmanager
+def forked_agents() -> Iterator[None]:
+    """Let the sessions of this process start their agents as ``Forked`` programs."""
+
+    def start(command: list[str], *, start_new_session: bool, **options: object) -> Forked:
+        return Forked(command, process_group=0 if start_new_session else None, **options)
+
+    forking = SimpleNamespace(**vars(subprocess) | {"Popen": start})
+    with patch.object(agent_process, "subprocess", forking):
+        yield
 
 
 @contextmanager

@@ -11,6 +11,7 @@ import hetertrain
 from hetertrain.ota.released import find_release
 from tests.support.processes.commands import ROOT, Forked
 from tests.support.processes.production import Production
+from tests.support.sites.namespace import FORKED_RANKS, own_fork_server
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 EXAMPLE = ROOT / "examples" / "depot"
@@ -19,11 +20,13 @@ RANKS = 3
 
 
 def start_machine(fleet, rank, config):
-    """Give each rank a torchrun of its own, as the manual does."""
+    """Give each rank a torchrun of its own, as the manual does. Rank 0 is a new interpreter."""
     command = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={RANKS}"]
     command += [f"--node-rank={rank}", "--master-addr=127.0.0.1", "--max-restarts=100"]
+    command += [*(FORKED_RANKS if rank else ()), EXAMPLE / "depot.py", "stops", config]
+    # A forked rank finds the example's task.py only in its working directory.
     with (fleet.directory / f"rank-{rank}.log").open("ab") as log:
-        return Forked([*command, EXAMPLE / "depot.py", "stops", config], stdout=log, stderr=log)
+        return Forked(command, cwd=EXAMPLE, stdout=log, stderr=log)
 
 
 def updates(fleet):
@@ -75,12 +78,13 @@ def train_through_kills_to_a_release(fleet, machines):
 
 if __name__ == "__main__":
     production, torchruns = Production(Path(sys.argv[1])), []
-    try:
-        train_through_kills_to_a_release(production, torchruns)
-    finally:
-        for process in torchruns:
-            process.terminate()
-        for process in torchruns:
-            process.wait(WAIT_SECONDS)
-        production.stop()
+    with own_fork_server():
+        try:
+            train_through_kills_to_a_release(production, torchruns)
+        finally:
+            for process in torchruns:
+                process.terminate()
+            for process in torchruns:
+                process.wait(WAIT_SECONDS)
+            production.stop()
     sys.stdout.write("released\n")

@@ -8,7 +8,9 @@ from pathlib import Path
 import torch.distributed as dist
 
 from hetertrain import site
+from tests.support.processes.client_job import forked_agents
 from tests.support.sites import engines, gpus, planning, sessions
+from tests.support.sites.namespace import own_fork_server
 from tests.support.waiting import WAIT_SECONDS
 
 CHECKS = [*engines.CHECKS, *planning.CHECKS, *sessions.CHECKS, *gpus.CHECKS]
@@ -16,10 +18,11 @@ CHECKS = [*engines.CHECKS, *planning.CHECKS, *sessions.CHECKS, *gpus.CHECKS]
 
 if __name__ == "__main__":
     folder, *selected = sys.argv[1:]
-    site.init(WAIT_SECONDS, device="cpu")
-    rank = dist.get_rank()
-    for check in CHECKS:
-        if check.__name__ in selected:
-            check()
-            Path(folder, f"{check.__name__}-{rank}").touch()
-    dist.destroy_process_group()
+    with own_fork_server(), forked_agents():
+        site.init(WAIT_SECONDS, device="cpu")
+        rank = dist.get_rank()
+        for check in CHECKS:
+            if check.__name__ in selected:
+                check()
+                Path(folder, f"{check.__name__}-{rank}").touch()
+        dist.destroy_process_group()
