@@ -21,7 +21,7 @@ import pytest
 from hetertrain import cli
 from hetertrain_cloud.store.history import JobHistory
 from tests.support.paths import ROOT
-from tests.support.processes.commands import Forked
+from tests.support.processes.commands import Forked, run_program
 from tests.support.processes.terminal import PROGRAMS
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -32,14 +32,17 @@ PAGES = (
     *sorted(page for folder in FOLDERS for page in folder.rglob("*.md")),
 )
 SHORTENED = {
-    "--steps 150": "--steps 3 --vehicles 2",
+    # With this strategy, the forecast does not train the language model for 16 further turns.
+    "--steps 150": "--steps 3 --vehicles 2 --option strategy=fedadam",
+    "--steps 50 --vehicles 4": "--steps 3 --vehicles 2",
     "--vehicles 40 --steps 100": "--vehicles 8 --steps 3 --skip-export",
-    "--fuzz 20": "--fuzz 2",
+    "--fuzz 20": "--fuzz 1",
+    "scenarios/tunnel.toml": "short-tunnel.toml",
 }
 """Other tests train and search at length, and a smaller fleet checks that task's export."""
 FORKED = re.compile(
     r"(?P<variables>(\w+=[\w=,]+ )*)"
-    r"(?P<program>hetertrain(?= demo | try | simulate scenarios/|.* --task )"
+    r"(?P<program>hetertrain(?= demo | try | simulate \S+toml|.* --task )"
     r"|python(?= examples/commands/)) "
     r"(?P<arguments>[\w ./:=-]+)"
 )
@@ -98,6 +101,10 @@ AT_FULL_LENGTH = [
 @pytest.mark.broker
 @pytest.mark.parametrize("line", [*map(shortened, RUNS), *AT_FULL_LENGTH])
 def test_a_documented_command_runs(line: str, tmp_path: Path) -> None:
+    tunnel = (ROOT / "scenarios/tunnel.toml").read_text(encoding="utf-8")
+    (tmp_path / "short-tunnel.toml").write_text(
+        re.sub(r"(?m)^seconds = .*", "seconds = 20", tunnel)
+    )
     with start(line, environment(), cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
         try:
             _, errors = process.communicate()
@@ -185,15 +192,11 @@ class Shell:
             assert done.returncode == 0, f"{line}: {done.stdout}{done.stderr}"
 
     def once(self, line: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            ["bash", "-c", line],
-            cwd=self.directory,
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=WAIT_SECONDS,
-            check=False,
-        )
+        """Fork a command that needs no shell. The parts that keep running are new interpreters."""
+        program, *words = shlex.split(line)
+        is_forked = program in PROGRAMS and ">" not in words
+        command = [PROGRAMS[program], *words] if is_forked else ["bash", "-c", line]
+        return run_program(command, cwd=self.directory, env=self.environment)
 
     def prepare(self) -> None:
         """Put the shipped configuration where the broker looks for it."""

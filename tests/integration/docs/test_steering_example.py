@@ -25,7 +25,8 @@ def test_the_example_is_released_although_a_video_is_truncated(tmp_path):
         video = max((tmp_path / "drives" / "night").glob("*.mkv"))
         video.write_bytes(video.read_bytes()[: video.stat().st_size * 3 // 4])
         terminal.start(cloud, "cloud", "no_admin_yet")
-        for line in (login, claim, create.removesuffix(" --start")):
+        # The release checks the export.
+        for line in (login, claim, create.replace("--start", "--skip-export")):
             terminal.run(line)
         for line, car in zip(enrolments, ("town", "night", "motorway"), strict=True):
             terminal.start(line, car, "enrolled as")

@@ -58,14 +58,18 @@ class Terminal:
         # Without a terminal, the password is read from stdin. The rest stays in our session:
         # Linux shares the CPU by session, so a vehicle with its own would starve other tests.
         is_login = line.startswith("hetertrain login")
-        is_forked = program in PROGRAMS and ">" not in words and not is_login
+        is_forked = program in PROGRAMS and not is_login
+        errors = subprocess.STDOUT
+        if is_forked and words[-2:-1] == [">"]:
+            *words, _, name = words
+            output, errors = self.ends.enter_context((self.folder / name).open("w")), output
         process = (Forked if is_forked else subprocess.Popen)(
             [PROGRAMS[program], *words] if is_forked else ["bash", "-c", f"exec {line}"],
             cwd=self.folder,
             env=self.environment,
             stdin=subprocess.PIPE,
             stdout=output,
-            stderr=subprocess.STDOUT,
+            stderr=errors,
             text=True,
             start_new_session=is_login,
         )
@@ -75,7 +79,8 @@ class Terminal:
 
     def run(self, line, codes=(0,)):
         process = self._open(line, subprocess.PIPE)
-        said, _ = process.communicate(f"{PASSWORD}\n", timeout=WAIT_SECONDS * 3)
+        printed = process.communicate(f"{PASSWORD}\n", timeout=WAIT_SECONDS * 3)
+        said = "".join(filter(None, printed))
         with (self.folder / "terminal.log").open("a") as transcript:
             transcript.write(f"$ {line}\n{said}")
         assert process.returncode in codes, f"{line}: {said}"
