@@ -33,8 +33,8 @@ LOADER = "tests.support.tasks.troubled_task:LoaderTask"
 
 TASK = "hetertrain_lab.driving:DrivingTask"
 SIGNS = "tests.support.tasks.signs_task:SignsTask"
-TOO_LITTLE_BYTES = 900 << 20
-"""PyTorch takes 480 MiB, training ResNet-18 takes 840 more, and training its last stage 160."""
+TOO_LITTLE_BYTES = 730 << 20
+"""The imports take 190 MiB, a step of the whole model 790 more, and one of its last stage 210."""
 TRAIN_SECONDS = 3.0
 STEPS_WITHOUT_END = 1_000_000
 
