@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
@@ -24,6 +23,7 @@ from tests.support.compat.releases import Release, extract
 from tests.support.compat.stored import RELEASES
 from tests.support.processes.over_the_air import TASK, create, fleet_of, write_data
 from tests.support.processes.production import Production
+from tests.support.processes.terminal import ask_until
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -31,14 +31,18 @@ __all__ = ["fleet", "processes", "second"]
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
-NUMBER_IN_USE = """
-import pathlib, sys
+APPLICATION = """
+import pathlib, sys, time
 from hetertrain.released import find_release
-model = find_release(pathlib.Path(sys.argv[1]))
-if model is not None:
-    model.report(error=0.1)
-print(0 if model is None else model.manifest["number"])
+while True:
+    model = find_release(pathlib.Path(sys.argv[1]))
+    if model is not None:
+        model.report(error=0.1)
+    print(0 if model is None else model.manifest["number"], flush=True)
+    time.sleep(0.5)
 """
+SLOWLY = ("--step-seconds-min", "0.25")
+"""For vehicles whose updates must arrive, but need not make the model good."""
 
 
 @pytest.fixture(scope="module")
@@ -46,14 +50,17 @@ def first() -> Release:
     return extract("9092b99")
 
 
-def wait_for_release(directory: Path, cars: dict[str, Release], number: int) -> None:
-    """Wait until each car's own program finds this release in use; 0: none."""
+def wait_for_release(processes: Processes, cars: dict[str, Release], number: int) -> None:
+    """Wait until each car's application, which keeps running, uses this release; 0: none."""
+    for car, release in cars.items():
+        if f"app-{car}" not in processes.started:
+            folder = processes.directory / car / "state" / car / "releases" / "slope"
+            processes.start(f"app-{car}", release, "-c", APPLICATION, folder)
 
-    def in_use(car: str) -> int:
-        folder = directory / car / "state" / car / "releases" / "slope"
-        return int(cars[car].forked("-c", NUMBER_IN_USE, folder))
+    def is_in_use(car: str) -> bool:
+        return processes.log(f"app-{car}").splitlines()[-1:] == [str(number)]
 
-    wait_until(lambda: all(in_use(car) == number for car in cars), f"release {number} in use")
+    wait_until(lambda: all(map(is_in_use, cars)), f"release {number} in use")
 
 
 @needs_sandbox
@@ -81,27 +88,27 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
     (fleet.directory / "record.toml").write_text('[record]\nsignals = ["Vehicle.Speed"]')
     fleet.run("job", "change", "slope", str(fleet.directory / "record.toml"))
     processes.enrolled(fleet, old, "edge", "edge-1")
-    processes.enrolled(fleet, old, "vehicle", "direct")
+    processes.enrolled(fleet, old, "vehicle", "direct", *SLOWLY)
     cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
     for car, release in behind.items():
-        processes.enrolled(fleet, release, "vehicle", car, *cell)
+        processes.enrolled(fleet, release, "vehicle", car, *cell, *SLOWLY)
     wait_until(lambda: cars.keys() <= fleet_of(fleet, "slope"), "updates of all")
-    wait_until(lambda: fleet.json("job", "status", "slope")["best"], "a best version")
+    ask_until(lambda: fleet.json("job", "status", "slope")["best"], "a best version")
     too_old = fleet.json("job", "status", "slope")["recording"].get("too_old", 0)
     assert too_old >= 2 if commit in ("9600e20", "2f97f46") else too_old == 0
     fleet.run("job", "stop", "slope")
 
     def is_complete(number: int) -> bool:
-        wait_for_release(fleet.directory, cars, number)
+        wait_for_release(processes, cars, number)
         return fleet.json("release", "show", f"slope-{number}")["state"] == "complete"
 
     fleet.run("release", "create", "slope")
-    wait_until(lambda: is_complete(1), "the end of the first rollout")
+    ask_until(lambda: is_complete(1), "the end of the first rollout")
     fleet.run("release", "create", "slope", "--watch", "error <= 0.2 for 2s", "--reports", "2")
-    wait_until(lambda: is_complete(2), "good verdicts on the second release")
+    ask_until(lambda: is_complete(2), "good verdicts on the second release")
     for number in (2, 1):
         fleet.run("release", "take-back", f"slope-{number}", "too slow")
-        wait_for_release(fleet.directory, cars, number - 1)
+        wait_for_release(processes, cars, number - 1)
 
     for car in behind:
         assert fleet.json("node", "show", car)["live"]["cell"] == "edge-1"
@@ -119,12 +126,12 @@ def test_a_task_whose_model_takes_no_node_is_trained_and_released(
     fleet.run("publisher", "create", "anna")
     write_data(fleet.directory / "sample")
     create(fleet, "slope", task)
-    processes.enrolled(fleet, TODAY, "vehicle", "car", "--limit-link", "--tier", "t1")
-    wait_until(lambda: fleet.json("job", "status", "slope")["best"], "a best version")
+    processes.enrolled(fleet, TODAY, "vehicle", "car", "--limit-link", "--tier", "t1", *SLOWLY)
+    ask_until(lambda: fleet.json("job", "status", "slope")["best"], "a best version")
 
     fleet.run("release", "create", "slope")
 
-    wait_for_release(fleet.directory, {"car": TODAY}, 1)
+    wait_for_release(processes, {"car": TODAY}, 1)
     assert "tier_changed" not in processes.log("car")
 
 
@@ -151,7 +158,7 @@ def test_a_task_whose_export_fails_is_corrected_and_released_and_all_agents_foll
     processes.enrolled(fleet, cars["old"], "vehicle", "old")
     cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
     processes.enrolled(fleet, TODAY, "vehicle", "behind", *cell)
-    wait_until(lambda: fleet.json("job", "status", "slope")["state"] == "completed", "its end")
+    ask_until(lambda: fleet.json("job", "status", "slope")["state"] == "completed", "its end")
     fleet.run("release", "create", "slope", code=3)
     assert "job change slope --task" in fleet.json("release", "show", "slope-1")["reason"]
 
@@ -162,7 +169,7 @@ def test_a_task_whose_export_fails_is_corrected_and_released_and_all_agents_foll
     change(TASK)
     fleet.run("release", "create", "slope")
 
-    wait_for_release(fleet.directory, cars, 2)
+    wait_for_release(processes, cars, 2)
     failed, released = (fleet.json("release", "show", f"slope-{number}") for number in (1, 2))
     version = fleet.json("version", "show", "slope", str(released["version"]))
     assert (version["task"], version["rolled_back_to"]) == ("corrected:Slope", failed["version"])
@@ -178,9 +185,9 @@ def test_a_task_whose_export_fails_is_corrected_and_released_and_all_agents_foll
         assert all(row["run_id"].endswith(f"-{package[:8]}") for row in rows)
         return {item[0] for row in rows for item in row["contributions"]}
 
-    wait_until(lambda: cars.keys() <= trainers(), "updates of all with the corrected code")
+    ask_until(lambda: cars.keys() <= trainers(), "updates of all with the corrected code")
     change(TASK.replace("torch.nn.Linear(1, 1)", DEEPER), "--new-model")
-    wait_until(lambda: cars.keys() <= trainers(), "updates of all to the new model")
+    ask_until(lambda: cars.keys() <= trainers(), "updates of all to the new model")
     assert fleet.json("job", "status", "slope")["restarts"] == 0
     assert all("Traceback" not in processes.log(node) for node in processes.started)
 
@@ -250,8 +257,8 @@ def test_a_vehicle_of_9092b99_raises_an_alert_on_a_secured_broker_too(
     processes.enrolled(fleet, first, "vehicle", "old", *task)
 
     wait_until(lambda: "upgrade this node" in processes.log("old"), "the node's log")
-    wait_until(lambda: "upgrade the node" in fleet.run("alerts", "--json"), "the alert")
-    wait_until(lambda: fleet.json("node", "software") == {"0.1.0": 1}, "its version")
+    ask_until(lambda: "upgrade the node" in fleet.run("alerts", "--json"), "the alert")
+    ask_until(lambda: fleet.json("node", "software") == {"0.1.0": 1}, "its version")
     assert " old " in fleet.run("node", "list", "--software", "0.1.0")
 
 

@@ -26,8 +26,7 @@ def launch(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     folder = tmp_path_factory.mktemp("site")
     items = (item for item in request.session.items if "launch" in item.fixturenames)
     selected = [item.callspec.params["check"] for item in items if item.module is request.module]
-    flags = (*FORKED_RANKS, "--monitor-interval=2")
-    _, output = run_forked(torchrun([*flags, on_ranks.__file__, str(folder), *selected]))
+    _, output = run_forked(torchrun([*FORKED_RANKS, on_ranks.__file__, str(folder), *selected]))
     return folder, output
 
 

@@ -67,7 +67,7 @@ class OldFleet(Production):
     def start_vehicles(self) -> None:
         for node, cell in (("car-1", "cloud"), ("car-2", "edge-1")):
             config = str(self.directory / node / "hetertrain.toml")
-            work = ("--job", "fleet", "--task", TASK, "--step-seconds-min", "0.1")
+            work = ("--job", "fleet", "--task", TASK, "--step-seconds-min", "0.25")
             self.spawn(node, "vehicle", "--config", config, "--cell", cell, *work)
 
     def end(self, name: str, *, is_killed: bool = False) -> None:
@@ -121,8 +121,12 @@ class OldFleet(Production):
     def strand(self) -> None:
         """End the parts from the top down, so that each is left with work to deliver."""
         self.end("cloud")
-        self._await(self.folder("edge-1"), "records", 3)
+        self._await(self.folder("edge-1"), "records", 1)
+        self._end_with_an_update("car-1")  # It need not train while the gateway's queue grows.
+        self._await(self.folder("edge-1"), "records", 2)
         self.end("edge-1", is_killed=True)
-        for node in ("car-1", "car-2"):
-            self._await(self.folder(node), "pending", 0)
-            self.end(node)
+        self._end_with_an_update("car-2")
+
+    def _end_with_an_update(self, car: str) -> None:
+        self._await(self.folder(car), "pending", 0)
+        self.end(car)
