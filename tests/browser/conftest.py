@@ -1,4 +1,4 @@
-"""A console over a fleet that trains, and browsers that look at it, each as somebody."""
+"""A console over a fleet of stepping nodes, and browsers that look at it, each as somebody."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.browser.looking import Looker, chromium
 from tests.support.builders import make_state
 from tests.support.cloud.control import PASSWORD
 from tests.support.cloud.stored_question import store_result
-from tests.support.processes.production import Production
-from tests.support.waiting import WAIT_SECONDS, wait_until
+from tests.support.processes.production import STEPPED, Production
+from tests.support.waiting import WAIT_SECONDS
 
 MARKUP = "<img src=x onerror=document.title='taken'>"
 HEARTBEAT_SECONDS = 5.0
@@ -34,16 +34,15 @@ HEARTBEAT_SECONDS = 5.0
 @pytest.fixture(scope="package")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     """Two vehicles at work, one node that calls itself by markup, and an operator of each role."""
-    made = Production(tmp_path_factory.mktemp("console"))
+    made = Production(tmp_path_factory.mktemp("console"), task=STEPPED)
     hostile: Hostile | None = None
     try:
         made.start()
         made.run("publisher", "create", "anna")
-        # With adaptive pacing the vehicles would rest on a plateau, and versions would stop.
-        made.create_job(sync_seconds=8.0, pace_seconds=4.0, pacing="fixed")
+        made.create_job(pacing="fixed")
         for index in range(2):
             made.enrol(f"car-{index}")
-            made.vehicle(f"car-{index}", index, 2, "--step-seconds-min", "1")
+            made.stepping_node(f"car-{index}")
         made.enrol("hostile", "vehicle", "--label", f"owner={MARKUP}")
         hostile = Hostile(made)
         hostile.start()
@@ -51,8 +50,10 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
         files = ("--new-password-file", password, "--password-file", password)
         for role in ("operator", "viewer"):
             made.run("user", "create", role, "--role", role, *files)
-        wait_until(lambda: made.contributors() >= {"car-0", "car-1"}, "updates of both vehicles")
-        wait_until(lambda: made.json("job", "status", "fleet")["best"], "a best version")
+        made.steps.until(
+            lambda: made.contributors() >= {"car-0", "car-1"}, "updates of both vehicles"
+        )
+        made.steps.until(lambda: made.json("job", "status", "fleet")["best"], "a best version")
         made.run("release", "create", "fleet")
         store_result(made.directory / "cloud" / "control" / "control.db", "fleet", MARKUP)
         yield made
@@ -116,6 +117,10 @@ def browser(playwright: Playwright, fleet: Production) -> Iterator[Browser]:
     # A context's pages share one process, no spare process is started, and no GPU is emulated.
     flags += ["--process-per-site", "--renderer-process-limit=1"]
     flags += ["--disable-gpu", "--disable-software-rasterizer"]
+    # A page lives for a second or two, so optimising its scripts or collecting them never pays.
+    engine = "--no-maglev --no-turbofan --no-flush-bytecode --no-memory-reducer"
+    heap = "--single-threaded-gc --min-semi-space-size=32 --initial-old-space-size=256"
+    flags.append(f"--js-flags={engine} {heap}")
     made = playwright.chromium.launch(executable_path=chromium(), args=flags)
     yield made
     made.close()

@@ -28,6 +28,7 @@ document.addEventListener("securitypolicyviolation",
 """
 _IS_READY = "window.socket.connected && document.fonts.status === 'loaded'"
 _PARK = """() => {
+  if (document.readyState === "complete" && !document.getElementById("app")) return true;
   if (!window.socket?.connected || document.querySelector(".loading")) return false;
   socket.emit("leave", clientId).off().disconnect();
   return true;
@@ -51,13 +52,14 @@ class Looker:
     browser: Browser
     url: str
     password: str
-    contexts: dict[tuple[str, tuple[int, int]], BrowserContext] = field(default_factory=dict)
-    """Of each user who logged in, at a size: so files are loaded once."""
-    idle_tabs: dict[BrowserContext, list[Page]] = field(default_factory=dict)
+    sessions: dict[str, BrowserContext] = field(default_factory=dict)
+    """Holds the cookies of each user who has logged in, and never opens a page."""
+    idle_contexts: list[BrowserContext] = field(default_factory=list)
+    """Users take turns in these, because each new one loads and compiles all scripts again."""
 
     def ask(self, method: str, path: str, body: object = None) -> Any:
         """Ask the API something in anna's name, past the page that a test looks at."""
-        request = self._context("anna", DESKTOP).request
+        request = self._session("anna").request
         headers = {"If-Match": "*"}
         address = f"{self.url}/api/v1{path}"
         answer = request.fetch(address, method=method, headers=headers, data=body)
@@ -83,11 +85,12 @@ class Looker:
         Tabs are reused, so a test that adds an init script or needs a blank page sets ``own_tab``.
         A page that reloads itself is closed, which ends the test's current wait with the reason.
         """
-        context = self._context(user, size)
-        if user is None:
-            context.clear_cookies()
-        idle = [] if own_tab else self.idle_tabs.setdefault(context, [])
-        page = idle.pop() if idle else context.new_page()
+        context = self.idle_contexts.pop() if self.idle_contexts else self._new_context()
+        context.clear_cookies()
+        if user is not None:
+            context.add_cookies(self._session(user).cookies())
+        page = context.pages[0] if context.pages and not own_tab else context.new_page()
+        is_parked = False
         page.set_viewport_size({"width": size[0], "height": size[1]})
         wrong: list[str] = []
         reloads: list[str] = []
@@ -107,38 +110,37 @@ class Looker:
             yield page
             wrong += page.evaluate("window.violations")
             assert not wrong, f"{page.url}: {wrong}"
-            if not own_tab and page.evaluate(_PARK):
-                idle.append(page)
+            is_parked = not own_tab and page.evaluate(_PARK)
         finally:
             page.remove_listener("console", on_console)
             page.remove_listener("pageerror", on_error)
-            if page not in idle:
+            if not is_parked:
                 page.close()
+            self.idle_contexts.append(context)
             assert not reloads, f"{page.url}: {reloads[0]}"
 
     def close(self) -> None:
         """Close all pages."""
-        for context in self.contexts.values():
+        for context in (*self.sessions.values(), *self.idle_contexts):
             context.close()
 
-    def _context(self, user: str | None, size: tuple[int, int]) -> BrowserContext:
-        known = (user or "", size)
-        if known in self.contexts:
-            return self.contexts[known]
+    def _session(self, user: str) -> BrowserContext:
+        if user not in self.sessions:
+            context, credentials = self._new_context(), {"name": user, "password": self.password}
+            answer = context.request.post(f"{self.url}/api/v1/sessions", data=credentials)
+            assert answer.ok, answer.text()
+            self.sessions[user] = context
+        return self.sessions[user]
+
+    def _new_context(self) -> BrowserContext:
         context = self.browser.new_context(
-            viewport={"width": size[0], "height": size[1]},
             ignore_https_errors=True,
             timezone_id="Asia/Kolkata",  # Another than the server's, and not by whole hours.
             reduced_motion="reduce",
             base_url=f"{self.url}/console/",
         )
-        self.contexts[known] = context
         context.set_default_timeout(WAIT_MS)
         context.add_init_script(_WATCH)
-        if user is not None:
-            credentials = {"name": user, "password": self.password}
-            answer = context.request.post(f"{self.url}/api/v1/sessions", data=credentials)
-            assert answer.ok, answer.text()
         return context
 
 

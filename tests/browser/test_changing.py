@@ -7,7 +7,7 @@ import re
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
-from tests.browser.looking import Looker, go, until
+from tests.browser.looking import Looker, go
 from tests.support.processes.production import Production
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
@@ -162,7 +162,7 @@ def test_a_job_is_paused_and_goes_on(page: Page, fleet: Production) -> None:
     paused_at = fleet.version()
     page.get_by_role("button", name="Start").click()
     expect(heading.get_by_text("running", exact=True).first).to_be_visible()
-    until(page, lambda: fleet.version() > paused_at, "a version after the pause")
+    fleet.steps.until(lambda: fleet.version() > paused_at, "a version after the pause")
 
 
 def test_a_job_goes_on_from_an_older_version(page: Page) -> None:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page
 
 from tests.browser.looking import ALL, PHONE, WAIT_MS, Looker, go, until
+from tests.support.processes.production import Production
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 SEVERE = ("serious", "critical")
@@ -73,10 +72,8 @@ def test_a_screen_is_for_keyboards_and_screen_readers_in_both_colours_and_fits_a
     assert not set(wanted) - set(reached)
 
     assert not severe_violations(page)
-    # The other colours; the next page begins with them.
-    was_dark = page.evaluate(IS_DARK)
-    page.get_by_role("button", name=re.compile("colours")).click()
-    until(page, lambda: page.evaluate(IS_DARK) != was_dark, "the other colours")
+    page.get_by_role("button", name="Dark colours").click()
+    until(page, lambda: page.evaluate(IS_DARK), "the dark colours")
     assert not severe_violations(page)
 
     page.set_viewport_size({"width": PHONE[0], "height": PHONE[1]})
@@ -116,7 +113,9 @@ def test_the_menu_of_a_phone_opens_and_closes(looker: Looker) -> None:
         page.get_by_role("heading", name="Fleet", level=1).wait_for()
 
 
-def test_dark_colours_are_kept_while_a_page_changes_and_from_page_to_page(looker: Looker) -> None:
+def test_dark_colours_are_kept_while_a_page_changes_and_from_page_to_page(
+    looker: Looker, fleet: Production
+) -> None:
     with looker.page("operator") as page:
         go(page, "jobs/fleet")
         page.get_by_role("button", name="Dark colours").click()
@@ -124,7 +123,8 @@ def test_dark_colours_are_kept_while_a_page_changes_and_from_page_to_page(looker
         # What changes on the page meanwhile does not undo it.
         main = page.get_by_role("main")
         shown = main.inner_text()
-        until(page, lambda: main.inner_text() != shown, "a change on the page")
+        fleet.steps.until(lambda: main.inner_text() != shown, "a change on the page")
         assert page.evaluate(IS_DARK)
         go(page, "nodes")
-        page.get_by_role("button", name="Light colours").wait_for()
+        page.get_by_role("button", name="Light colours").click()
+        until(page, lambda: not page.evaluate(IS_DARK), "the light colours")

@@ -23,15 +23,15 @@ def test_a_node_links_to_its_release_and_the_main_menu_to_those_of_all_jobs(page
 def test_a_job_shows_its_release_best_version_curves_and_default_parameters(page: Page) -> None:
     go(page, "jobs/fleet")
     expect(page.get_by_role("link", name="fleet-1")).to_be_visible()
-    expect(page.get_by_text("Best r2, version")).to_be_visible()
+    expect(page.get_by_text("Best score, version")).to_be_visible()
     chart = page.get_by_role("img", name=re.compile(" of fleet$"))
-    expect(chart).to_have_accessible_name("r2 of fleet")
+    expect(chart).to_have_accessible_name("score of fleet")
     legend = page.locator("li:has(.key)")
     expect(legend).to_contain_text(
-        ["r2", "Baseline: initial", "Released: version", "Best: version"]
+        ["score", "Baseline: initial", "Released: version", "Best: version"]
     )
-    page.get_by_label("Metric", exact=True).select_option("r2_bus")
-    expect(chart).to_have_accessible_name("r2_bus of fleet")
+    page.get_by_label("Metric", exact=True).select_option("score_bias")
+    expect(chart).to_have_accessible_name("score_bias of fleet")
     expect(page.get_by_role("main")).to_contain_text(re.compile(r"learning_rate\S+ \(default\)"))
 
 

@@ -63,7 +63,7 @@ def visitor(browser, cloud):
 @pytest.fixture
 def page(visitor, provider):
     del provider
-    with visitor.page(None, own_tab=True) as made:
+    with visitor.page(None) as made:
         yield made
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from math import inf
 from typing import Literal
 
 import pytest
@@ -41,13 +42,15 @@ CHANGING = (
 )
 
 
-def test_the_overview_links_to_the_release_and_shows_versions_rise(page: Page) -> None:
+def test_the_overview_links_to_the_release_and_shows_versions_rise(
+    page: Page, fleet: Production
+) -> None:
     go(page, "")
     expect(page.get_by_role("link", name="fleet-1")).to_be_visible()
     page.evaluate("window.isTheSame = true")
     until(page, lambda: reads(page, VERSION) is not None, "a version")
     seen = reads(page, VERSION)
-    until(page, lambda: reads(page, VERSION) != seen, "the next version")
+    fleet.steps.until(lambda: reads(page, VERSION) != seen, "the next version")
     assert page.evaluate("window.isTheSame"), "without loading the page again"
 
 
@@ -204,20 +207,23 @@ def test_a_long_name_of_a_signal_stays_on_the_page_of_a_phone(
 
 
 def test_two_jobs_are_compared_best_first(page: Page, fleet: Production) -> None:
+    def best(job: str) -> float:
+        rows = fleet.history(job).metrics()
+        return max((row["metrics"]["score"] for row in rows if row["version"]), default=-inf)
+
     fleet.enrol("spare")
-    fleet.create_job("beginner")
-    fleet.vehicle("spare", 0, 1, "--job", "beginner", "--step-seconds-min", "1")
-    until(page, lambda: bool(fleet.history("beginner").metrics(1)), "a measured version")
+    fleet.create_job("beginner", max_versions=1)
+    fleet.stepping_node("spare", job="beginner")
+    fleet.steps.until(lambda: -inf < best("beginner") < best("fleet"), "a measured version")
     go(page, "compare?jobs=beginner")
     page.get_by_label("Add a job").select_option("fleet")
     rows = page.get_by_role("table", name="The best of each job").get_by_role("row")
-    of_metric = rows.filter(has_text="r2, higher is better")
+    of_metric = rows.filter(has_text="score, higher is better")
     expect(of_metric).to_have_count(2)
     expect(of_metric.first.get_by_role("link")).to_have_text("fleet")
     page.get_by_role("link", name="Remove beginner").click()
     expect(of_metric).to_have_count(1)
-    fleet.run("job", "stop", "beginner")
-    fleet.processes.pop("spare").terminate()
+    fleet.processes["spare"].terminate()
 
 
 @pytest.mark.parametrize(("path", "part"), [("nodes", "table"), ("nodes/hostile", "main")])

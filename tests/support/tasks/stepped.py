@@ -32,9 +32,9 @@ class Stepped(Task):
     def loss(self, model, batch):
         return ((model.weight - batch) ** 2 + (model.bias - batch) ** 2).mean()
 
-    def evaluate(self, model, _node):
+    def evaluate(self, model, node):
         weight, bias = (1 - abs(TARGET - each.item()) / TARGET for each in model.parameters())
-        return {"score": (weight + bias) / 2, "score_bias": bias}
+        return {"score": (weight + bias) / 2} | ({"score_bias": bias} if node is None else {})
 
     def optimizer(self, model):
         return torch.optim.SGD(model.parameters(), self.parameters.learning_rate)
