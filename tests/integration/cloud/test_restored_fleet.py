@@ -50,7 +50,9 @@ def test_training_and_the_fleet_resume_after_a_restore(fleet: Production, postgr
     def doings() -> set[str]:
         return {node["live"]["doing"] for node in fleet.json("node", "list") if node["live"]}
 
-    fleet.create_stepping_job(sync_seconds=4.0, pace_seconds=0.5, evaluate_on_nodes=True)
+    fleet.create_stepping_job(
+        sync_seconds=4.0, pace_seconds=0.5, pacing="adaptive", evaluate_on_nodes=True
+    )
     fleet.spawn("edge-1", "edge", "--config", str(fleet.enrol("edge-1", "edge")))
     for index, cell in enumerate(("cloud", "edge-1")):
         fleet.enrol(f"car-{index}")

@@ -12,6 +12,7 @@ import pytest
 
 from hetertrain.wire.cells import CellAddress, CellList, ranked
 from tests.support.processes.data_centre import HOSTS, Centre
+from tests.support.processes.production import STEPPED
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
@@ -25,7 +26,7 @@ CARS = {
 
 @pytest.fixture
 def centre(tmp_path: Path) -> Iterator[Centre]:
-    centre = Centre(tmp_path)
+    centre = Centre(tmp_path, task=STEPPED)
     try:
         centre.start()
         yield centre
@@ -41,9 +42,10 @@ def test_each_update_counts_once_though_a_cell_is_killed_and_the_other_drained(
         centre.cell(name)
     wait_until(lambda: all(map(centre.probe, HOSTS)), "both cells")
     more = ("--log-json", "--log-level", "debug", "--share-log")
+    # Only an agent that starts its own trainer can wait for a job, so these are no stepping nodes.
     for index, car in enumerate(CARS.values()):
         centre.enrol(car)
-        centre.vehicle(car, index, 2, *more, "--step-seconds-min", "0.1")
+        centre.vehicle(car, index, 2, *more, "--step-seconds-min", "0.5")
 
     # Without a job, vehicles find their cells, are seen there, and are given one there.
     def seen() -> dict[str, str]:
@@ -53,7 +55,7 @@ def test_each_update_counts_once_though_a_cell_is_killed_and_the_other_drained(
     wait_until(lambda: seen() == CARS, "each vehicle in its cell")
     # Under sap a vehicle waits for its version, so a backlog would grow more slowly than the
     # supervisor replaces a stopped aggregator.
-    centre.create_job(policy="fedbuff", pace_steps=10)
+    centre.create_job(policy="fedbuff", pace_steps=3)
     for cell, car in CARS.items():
         centre.works_in(car, f"{cell}_fleet")
     # The gateway's report, by which the cloud knows the vehicle, can come after its first update.

@@ -13,7 +13,7 @@ from hetertrain.ota.released import find_release
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
-from tests.support.processes.production import IMPROVING, Production, shipped_cell_mosquitto
+from tests.support.processes.production import STEPPED, Production, shipped_cell_mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
@@ -24,9 +24,9 @@ class Cell(Production):
 
     def start(self) -> None:
         super().start()
-        self.environment["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.1"
+        self.environment["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.25"
         self.run("publisher", "create", "anna")
-        self.create_job()
+        self.create_job(pace_seconds=1.0, pacing="adaptive")
         files = self.directory / "south"
         self.run("broker", "files", "--to", str(files), "--broker-hosts", "localhost")
         self.age_broker(files, 80)
@@ -46,20 +46,17 @@ class Cell(Production):
     def fill(self) -> None:
         south = ("--south-host", "localhost", "--south-port", str(self.south.port))
         own = self.enrol("edge-1-own")
-        with own.open("a") as settings:
-            settings.write('labels = {index = "0", of = "2"}\n')
         config = str(self.enrol("edge-1", "edge"))
         work = ("--own-work-config", str(own), "--task", self.task)
         self.spawn("edge-1", "edge", "--config", config, *south, *work)
         self.enrol("car-1")
-        where = ("--cell", "edge-1", "--broker-port", str(self.south.port), "--job", "fleet")
-        self.vehicle("car-1", 1, 2, *where)
+        self.stepping_node("car-1", "--cell", "edge-1", "--broker-port", str(self.south.port))
         self.enrol("hostile")
 
 
 @pytest.fixture(scope="module")
 def cell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cell]:
-    made = Cell(tmp_path_factory.mktemp("cell"), task=IMPROVING)
+    made = Cell(tmp_path_factory.mktemp("cell"), task=STEPPED)
     try:
         made.start()
         made.fill()
@@ -73,7 +70,7 @@ def cell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cell]:
 
 def test_a_vehicle_and_the_gateways_own_node_train_over_the_cells_broker(cell: Cell) -> None:
     both = {"car-1", "edge-1-own"}
-    wait_until(lambda: cell.contributors() >= both, "updates of both")
+    cell.steps.until(lambda: cell.contributors() >= both, "updates of both")
     assert not any("access_denied" in cell.logs(name) for name in cell.processes)
 
 
@@ -137,7 +134,7 @@ def test_at_the_cells_broker_a_node_hears_nothing_that_is_not_meant_for_it(cell:
         connection.publish((Outgoing(own, b"mine"),))
         wait_until(listen, "its own state")
         version = cell.version()
-        wait_until(lambda: cell.version() > version + 1, "the others' traffic")
+        cell.steps.until(lambda: cell.version() > version + 1, "the others' traffic")
         listen()
         assert heard == {own}
     finally:

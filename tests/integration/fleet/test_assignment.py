@@ -12,6 +12,8 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 
 REGIONS = {"car-0": "north", "car-1": "south", "car-2": "north"}
+PACE = {"pacing": "fixed", "pace_seconds": 2.0}
+"""The tests tell a vehicle's job by its training, so none may rest on a plateau."""
 
 
 @pytest.fixture(scope="module")
@@ -22,6 +24,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     made = Production(tmp_path_factory.mktemp("assignment"))
     try:
         made.start()
+        made.environment["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.25"
         for index, (node, region) in enumerate(REGIONS.items()):
             settings = str(made.enrol(node, "vehicle", "--label", f"region={region}"))
             labels = ("--labels", f"index={index}", "--labels", f"of={len(REGIONS)}")
@@ -52,11 +55,10 @@ def test_a_job_with_priority_takes_those_that_its_labels_name_and_gives_them_bac
     fleet: Production,
 ) -> None:
     wait_until(lambda: set(jobs_of(fleet).values()) == {("none", "no_job")}, "idle vehicles")
-    # The test tells a vehicle's job by its training, so none may rest on a plateau.
-    fleet.create_job("everyday", pacing="fixed")
+    fleet.create_job("everyday", **PACE)
     wait_until(lambda: work_on(fleet, "everyday", "everyday", "everyday"), "all at work")
 
-    fleet.create_job("urgent", priority=5, eligible_labels={"region": "north"})
+    fleet.create_job("urgent", priority=5, eligible_labels={"region": "north"}, **PACE)
     wait_until(lambda: work_on(fleet, "urgent", "everyday", "everyday"), "one that changes")
     refused = fleet.json("node", "show", "car-2")["live"]["refused_jobs"]
     assert refused == {"urgent": "its owner accepts only every*"}
@@ -84,8 +86,8 @@ def test_a_job_that_needs_more_than_a_vehicle_has_is_refused_with_the_reason(
 
 
 def test_jobs_of_equal_priority_train_side_by_side(fleet: Production) -> None:
-    fleet.create_job("every-left", priority=20, pacing="fixed")
-    fleet.create_job("right", priority=20, pacing="fixed")
+    fleet.create_job("every-left", priority=20, **PACE)
+    fleet.create_job("right", priority=20, **PACE)
 
     def trained() -> dict[str, str]:
         return {name: job for name, (job, doing) in jobs_of(fleet).items() if doing == "training"}

@@ -70,7 +70,7 @@ def watching(kind: type[Fleet], task: str, tmp_path: Path) -> Iterator[Watched]:
             host=broker.host,
             port=broker.port,
             directory=tmp_path,
-            overrides={"sync_seconds": 4.0, "pace_seconds": 0.5},
+            overrides={"sync_seconds": 4.0, "pace_seconds": 0.5, "pacing": "adaptive"},
         )
         fleet = kind(plan)
         monitor = Monitor(broker.host, broker.port, plan.job)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 
 import hetertrain
 from hetertrain.ota.sandbox import weaknesses
+from tests.support.processes.commands import Forked
 from tests.support.processes.over_the_air import TASK, create, fleet_of, write_data
 from tests.support.processes.production import Production
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -108,6 +108,7 @@ def test_code_that_looks_for_a_vehicles_key_does_not_see_it(fleet: Production) -
 
 LOOP = """
 import sys
+import time
 import numpy as np
 import hetertrain
 
@@ -115,6 +116,7 @@ with hetertrain.join("loops", {"w": np.zeros(5)}, config=sys.argv[1]) as session
     for checkpoint in session:
         w = checkpoint.arrays["w"]
         metrics = {"score": float(w.mean())} if checkpoint.wants_metrics else None
+        time.sleep(0.1)
         session.publish({"w": w + 0.1 * (1 - w)}, examples=9, steps=1, metrics=metrics)
 """
 
@@ -124,9 +126,9 @@ def test_a_loop_of_ones_own_takes_part_in_a_job_that_begins_with_a_file(fleet: P
     file = fleet.directory / "initial.safetensors"
     hetertrain.save_initial({"w": np.zeros(5)}, file)
     options = fleet.directory / "loops.toml"
-    options.write_text("evaluate_on_nodes = true\nsync_seconds = 2.0\n")
+    options.write_text("evaluate_on_nodes = true\nevaluation_seconds = 2\nsync_seconds = 2.0\n")
     fleet.run("job", "create", "loops", str(options), "--initial-model", str(file), "--start")
-    loop = subprocess.Popen([sys.executable, "-c", LOOP, str(settings)], env=fleet.environment)
+    loop = Forked([sys.executable, "-c", LOOP, str(settings)], env=fleet.environment)
     try:
         newest = lambda: fleet.json("job", "status", "loops")["newest"]  # noqa: E731
         wait_until(lambda: (newest() or {"metrics": {"score": 0}})["metrics"]["score"] > 0.5, "it")

@@ -26,7 +26,7 @@ from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.nodes import events
 from hetertrain_cloud.server.service import now
-from tests.support.processes.production import IMPROVING, Production
+from tests.support.processes.production import STEPPED, Production
 from tests.support.servers.postgres import Postgres
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -41,7 +41,7 @@ def production(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]
         directory,
         server.database("production"),
         broker="mosquitto-acl",
-        task=IMPROVING,
+        task=STEPPED,
         cold=("edge-1",),  # The manual's production set-up starts a cloud in this way.
     )
     try:
@@ -55,17 +55,16 @@ def production(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]
 
 @pytest.fixture(scope="module")
 def fleet(production: Production) -> Production:
-    """Two vehicles at work, one behind a gateway; and one node that is hostile."""
-    production.create_job(sync_seconds=4.0, evaluate_on_nodes=True)
+    """A vehicle with a trainer of its own, a stepping node behind a gateway, and a hostile node."""
+    production.create_job(
+        sync_seconds=4.0, pace_seconds=1.0, pacing="adaptive", evaluate_on_nodes=True
+    )
     production.spawn("edge-1", "edge", "--config", str(production.enrol("edge-1", "edge")))
-    for index, cell in enumerate(("cloud", "edge-1")):
-        production.enrol(f"car-{index}")
-        shares = ("--share-log",) if index == 0 else ()
-        production.vehicle(
-            f"car-{index}", index, 2, "--cell", cell, "--step-seconds-min=0.1", *shares
-        )
-    production.enrol("hostile")
-    wait_until(lambda: "car-1" in production.contributors(), "updates through the gateway")
+    for node in ("car-0", "car-1", "hostile"):
+        production.enrol(node)
+    production.vehicle("car-0", 0, 1, "--cell", "cloud", "--step-seconds-min=0.25", "--share-log")
+    production.stepping_node("car-1", "--cell", "edge-1")
+    production.steps.until(lambda: "car-1" in production.contributors(), "work through the gateway")
     assert not any("access_denied" in production.logs(name) for name in production.processes)
     return production
 
@@ -84,7 +83,7 @@ def kept_versions(fleet: Production) -> list[int]:
 def test_nodes_evaluate_versions_on_their_own_data(fleet: Production) -> None:
     wait_until(lambda: fleet.json("job", "status", "fleet")["on_nodes"], "measurements of nodes")
     (measured,) = fleet.json("job", "status", "fleet")["on_nodes"]
-    assert measured["metric"] == "r2"
+    assert measured["metric"] == "score"
     assert measured["nodes"] in (1, 2)
     assert measured["least"] <= measured["mean"] <= 1
 

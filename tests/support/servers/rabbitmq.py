@@ -20,7 +20,7 @@ class RabbitMq:
     """One broker; ``directory`` has its certificates and ``rabbitmq-definitions.json``."""
 
     def __init__(self, directory: Path) -> None:
-        """Reserve its ports."""
+        """Reserve its ports. It will close a connection at a refusal, as it does by default."""
         install = [ROOT / "script" / "conda-forge", "rabbitmq-server"]
         self._bin = Path(subprocess.check_output(install, text=True).strip())
         self._sbin = self._bin.parent / "lib" / "rabbitmq" / "sbin"
@@ -28,6 +28,7 @@ class RabbitMq:
         text = (ROOT / "broker_cfg" / "rabbitmq.conf").read_text()
         text = text.replace("/etc/rabbitmq/hetertrain", str(directory))
         text = text.replace("= 8883", f"= {self.host}:{self.port}")
+        text = text.replace("on_unauthorized = false", "on_unauthorized = true")
         (directory / "rabbitmq.conf").write_text(text)
         (directory / "enabled_plugins").write_text("[rabbitmq_mqtt].\n")
         cookie = directory / ".erlang.cookie"
@@ -72,13 +73,6 @@ class RabbitMq:
         )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
-
-    def close_at_refusals(self, *, closes: bool) -> None:
-        """Change ``mqtt.disconnect_on_unauthorized`` without a restart."""
-        value = str(closes).lower()
-        self.control(
-            "eval", f"application:set_env(rabbitmq_mqtt,disconnect_on_unauthorized,{value})."
-        )
 
     def log(self) -> str:
         """Return what it has logged."""

@@ -49,7 +49,6 @@ class Site(Production):
         (folder / "rabbitmq-definitions.json").write_text(definitions)
         self.rabbit = RabbitMq(folder)
         self.rabbit.start()
-        self.rabbit.close_at_refusals(closes=True)
         return self.rabbit.port
 
     def endpoint(self, user: str, client_id: str = "") -> mqtt.Endpoint:
@@ -181,6 +180,8 @@ def test_a_fleet_with_dots_enrols_trains_and_loses_a_revoked_vehicle(site: Site)
     with site.client("car.2", topics.inbox("car.2"), client_id="still-admitted"):
         site.rabbit.control("delete_user", "car.2")
     wait_until(lambda: "the broker refused us" in site.logs("car.2"), "the end of its session")
+    for node in ("car.2", "van.1", "edge.1"):
+        site.processes[node].terminate()
 
 
 def test_a_renewed_certificate_is_served_without_a_restart(site: Site) -> None:

@@ -118,6 +118,7 @@ def test_one_command_moves_an_installation_and_backup_then_refuses(
 
 class Fleet(Replicas):
     def job(self) -> Any:
+        time.sleep(0.5)  # Waits repeat this request, which is costly for the control plane.
         return self.get("control", "/jobs/slope")
 
     def newest(self) -> Any:
@@ -129,7 +130,7 @@ class Fleet(Replicas):
 
         wait_until(runs, f"the job on {supervisor}")
         first = self.job()["version"] or 0
-        wait_until(lambda: (self.job()["version"] or 0) >= first + num, "versions")
+        self.steps.until(lambda: (self.job()["version"] or 0) >= first + num, "versions")
 
     def aggregator(self, supervisor: str) -> int:
         lines = self.logs(supervisor).splitlines()
@@ -170,43 +171,54 @@ def fleet(s3: Seaweed, postgres: Postgres, tmp_path: Path) -> Iterator[Fleet]:
     assert set(codes.values()) <= {0}, {name: made.logs(name)[-2000:] for name in codes}
 
 
+def thread_states(pid: int) -> set[str]:
+    """Return the kernel's letters for the states of a process's threads."""
+    states = set()
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(OSError):  # The thread has just ended.
+            states.add((thread / "stat").read_text().rpartition(")")[2].split()[0])
+    return states
+
+
 def has_ended(pid: int) -> bool:
     """Its parent is paused, so it stays as a zombie."""
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    return thread_states(pid) == {"Z"}
 
 
 @pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
 def test_a_job_goes_from_creation_to_a_release_through_a_move_and_a_takeover(
     fleet: Fleet, s3: Seaweed
 ) -> None:
-    car, settings = fleet.directory / "car-0" / "state" / "car-0", fleet.enrol("car-0")
-    write_data(car / "data")
+    car = fleet.enrol("car-0").parent / "state" / "car-0"
     write_data(fleet.directory / "sample")
-    fleet.spawn("car-0", "vehicle", "--config", str(settings))
     wait_until(lambda: len(fleet.json("supervisor", "list")) == 2, "both supervisors")
-    # The slope is learnt long before the last move, and a vehicle on a plateau would rest.
     (options := fleet.directory / "job.toml").write_text('pacing = "fixed"')
     create(fleet, "slope", EXPORTS, str(options))
+    fleet.stepping_node("car-0", job="slope")
     fleet.await_versions("a", 3)
 
     # A hand-over: the same run goes on.
     before = fleet.newest()
-    fleet.run("job", "move", "slope")
-    fleet.await_versions("b", 3)
+    with fleet.steps.running():
+        fleet.run("job", "move", "slope")
+        fleet.await_versions("b", 3)
     assert fleet.newest()["run_id"] == before["run_id"]
 
     # Training goes on while the bucket hangs, and the job's status says so.
     s3.process.send_signal(signal.SIGSTOP)
     try:
-        wait_until(lambda: "cannot publish models" in str(fleet.job()["warnings"]), "the warning")
+        fleet.steps.until(
+            lambda: "cannot publish models" in str(fleet.job()["warnings"]), "the warning"
+        )
         fleet.await_versions("b", 2)
     finally:
         s3.process.send_signal(signal.SIGCONT)
     wait_until(lambda: not fleet.job()["warnings"], "the models in the bucket")
 
-    take_over_from_a_paused_aggregator(fleet, s3)
+    with fleet.steps.running():  # The old aggregator must have updates to answer.
+        take_over_from_a_paused_aggregator(fleet, s3)
 
-    wait_until(lambda: fleet.job()["best"], "a best version")
+    fleet.steps.until(lambda: fleet.job()["best"], "a best version")
     fleet.run("job", "stop", "slope")
     wait_until(lambda: fleet.job()["state"] == "stopped", "the job's end")
     fleet.run("release", "create", "slope")
@@ -225,6 +237,8 @@ def pause_between_sends(fleet: Fleet, supervisor: int, aggregator: int) -> None:
         os.kill(supervisor, signal.SIGSTOP)
         time.sleep(LEASE_SECONDS)
         os.kill(aggregator, signal.SIGSTOP)
+        # Until the signal has reached it, the lease's thread could still get its confirmation.
+        wait_until(lambda: thread_states(aggregator) == {"T"}, "the pause")
 
 
 def take_over_from_a_paused_aggregator(fleet: Fleet, s3: Seaweed) -> None:
@@ -234,26 +248,24 @@ def take_over_from_a_paused_aggregator(fleet: Fleet, s3: Seaweed) -> None:
     heard = (topics.inbox("car-0"), topics.down("slope", topics.ANY, topics.ANY))
     listener, events = fleet.connect("car-0", *heard)
 
-    def num_frames() -> int:
-        return sum(isinstance(event, mqtt.Received) for event in list(events.queue))
+    def frames() -> list[mqtt.Received]:
+        return [event for event in list(events.queue) if isinstance(event, mqtt.Received)]
 
     supervisor, aggregator = fleet.processes["b"].pid, fleet.aggregator("b")
     try:
-        wait_until(num_frames, "the aggregator's frames")
+        wait_until(frames, "the aggregator's frames")
         pause_between_sends(fleet, supervisor, aggregator)
         wait_until(lambda: fleet.job()["state"] == "silent", "the silence")
         moved = fleet.json("job", "move", "slope", "--to", "idle", "--force")
         assert "continues from the checkpoint of version" in moved["warnings"][0]
-        before, last, keys = (
-            (num_frames(), fleet.shared_state()),
-            fleet.newest(),
-            s3.keys("cluster"),
-        )
+        num_sent, before = len(frames()), fleet.shared_state()
+        last, keys = fleet.newest(), s3.keys("cluster")
 
         os.kill(aggregator, signal.SIGCONT)
         wait_until(lambda: has_ended(aggregator), "the old aggregator's end")
 
-        assert (num_frames(), fleet.shared_state()) == before
+        assert frames()[num_sent:] == []
+        assert fleet.shared_state() == before
         assert len(s3.keys("cluster") - keys) <= 1, "only an upload that was under way"
     finally:
         listener.stop()
