@@ -569,3 +569,36 @@ def test_what_a_trainer_took_that_failed_before_its_first_report_is_counted(
     (ledger,) = tmp_path.glob("**/ledger.json")
     (seconds,) = json.loads(ledger.read_text())["days"].values()
     assert seconds > 0.5, "to load torch alone takes longer"
+
+
+@pytest.mark.slow
+def test_a_vehicle_goes_to_the_next_cell_where_it_has_no_link_and_to_the_one_that_signals_name(
+    tmp_path: Path, broker: Mosquitto
+) -> None:
+    path, other = tmp_path / "signals.json", Mosquitto(tmp_path / "other")
+    other.start()
+    cells = {"rsu-1": broker, "rsu-2": other}
+    part = ["vehicle", "--node", "car-1", *TASK, "--labels", "index=0", "--labels", "of=4"]
+    # The patience must outlast a connection's set-up on a busy machine.
+    part += ["--cell", "rsu-1", "--cell-patience-seconds", "10", "--signals", f"file:{path}"]
+    for name, each in cells.items():
+        part += ["--cells", f"{name}={each.host}:{each.port}"]
+    with ExitStack() as stack:
+        stack.callback(other.stop)
+        monitors = {name: Monitor(b.host, b.port, "job") for name, b in cells.items()}
+        for monitor in monitors.values():
+            stack.callback(monitor.stop)
+        stack.enter_context(running(tmp_path, broker, part))
+
+        def is_in(cell: str) -> bool:
+            state = monitors[cell].nodes().get("car-1")
+            return state is not None and state.is_online and state.cell == cell
+
+        wait_until(lambda: is_in("rsu-1"), "the first cell")
+        path.write_text('{"cell": "nowhere, and no name"}')
+        broker.stop()
+        wait_until(lambda: is_in("rsu-2"), "the next cell")
+        broker.start()
+        path.write_text('{"cell": "rsu-1"}')
+        wait_until(lambda: is_in("rsu-1"), "the cell that the signals name")
+        wait_until(lambda: not is_in("rsu-2"), "its farewell in the other")
