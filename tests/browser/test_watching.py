@@ -212,9 +212,13 @@ def test_two_jobs_are_compared_best_first(page: Page, fleet: Production) -> None
         return max((row["metrics"]["score"] for row in rows if row["version"]), default=-inf)
 
     fleet.enrol("spare")
-    fleet.create_job("beginner", max_versions=1)
+    fleet.create_job("beginner")
     fleet.stepping_node("spare", job="beginner")
-    fleet.steps.until(lambda: -inf < best("beginner") < best("fleet"), "a measured version")
+    fleet.steps.until(lambda: best("beginner") > -inf, "a measured version")
+    fleet.processes["spare"].terminate()
+    fleet.run("job", "stop", "beginner")
+    until(page, lambda: fleet.json("job", "status", "beginner")["state"] == "stopped", "its end")
+    fleet.steps.until(lambda: best("fleet") > best("beginner"), "a better version")
     go(page, "compare?jobs=beginner")
     page.get_by_label("Add a job").select_option("fleet")
     rows = page.get_by_role("table", name="The best of each job").get_by_role("row")
@@ -223,7 +227,6 @@ def test_two_jobs_are_compared_best_first(page: Page, fleet: Production) -> None
     expect(of_metric.first.get_by_role("link")).to_have_text("fleet")
     page.get_by_role("link", name="Remove beginner").click()
     expect(of_metric).to_have_count(1)
-    fleet.processes["spare"].terminate()
 
 
 @pytest.mark.parametrize(("path", "part"), [("nodes", "table"), ("nodes/hostile", "main")])
