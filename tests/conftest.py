@@ -1,5 +1,6 @@
 """What all tests share."""
 
+import gc
 import os
 import signal
 import subprocess
@@ -11,6 +12,7 @@ from hypothesis import settings
 
 from hetertrain.startup import fork_by_default, large_imports
 from tests.support.marks import SLOW_FILE
+from tests.support.processes import fork_server
 
 pytest_plugins = [
     "tests.support.costs.plugin",
@@ -28,6 +30,8 @@ settings.load_profile("any speed")
 # A shell's background commands ignore Ctrl-C, and so would the programs that tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+gc.set_threshold(fork_server.OBJECTS_PER_COLLECTION)
+
 # Loading a task does this, but many tests pass theirs as objects.
 fork_by_default()
 
@@ -41,7 +45,8 @@ if (_COPY := Path(__file__).parents[1] / "build/mosquitto").is_dir():  # See scr
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Try fewer examples of each property where slow tests are left out."""
+    """Declare our mark, and try fewer examples of each property where slow tests are left out."""
+    config.addinivalue_line("markers", "forks_tasks: builds, rehearses and exports tasks in forks")
     if config.getoption("markexpr") == QUICK:
         settings.register_profile("quick", deadline=None, max_examples=20)
         settings.load_profile("quick")
@@ -58,16 +63,16 @@ def _signal_handlers() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Fork the processes that build, rehearse or export a task, unless the test is ``cold``.
+    """Fork the processes that build, rehearse or export a task in a test marked ``forks_tasks``.
 
     Unlike a fixture, this hook also covers the fixtures that a module's tests share.
     """
     # Imported late, because it copies the environment that this file and the plugins set up.
-    from tests.support.processes import commands, fork_server
+    from tests.support.processes import commands
 
     fork_server.list_onnx_operators_once()
     with pytest.MonkeyPatch.context() as patch:
-        if not item.get_closest_marker("cold"):
+        if item.get_closest_marker("forks_tasks"):
             patch.setattr(subprocess, "_fork_exec", fork_server.forking_tasks(commands.server_for))
         return (yield)
 

@@ -19,6 +19,8 @@ from hetertrain_cloud.operator.scaling import scaling_parameters
 from tests.support.cloud.clients import stub_client
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.forks_tasks
+
 PAGE = (ROOT / "docs/how-to/statistics.md").read_text(encoding="utf-8")
 TASK = """
 import torch

@@ -20,6 +20,8 @@ from hetertrain_cloud.schemas.jobs import JobShown
 from tests.support.cloud.clients import stub_client
 from tests.support.cloud.job_arguments import job
 
+pytestmark = pytest.mark.forks_tasks
+
 
 @pytest.fixture(autouse=True)
 def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
