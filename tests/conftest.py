@@ -45,8 +45,7 @@ if (_COPY := Path(__file__).parents[1] / "build/mosquitto").is_dir():  # See scr
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Declare our mark, and try fewer examples of each property where slow tests are left out."""
-    config.addinivalue_line("markers", "forks_tasks: builds, rehearses and exports tasks in forks")
+    """Try fewer examples of each property where slow tests are left out."""
     if config.getoption("markexpr") == QUICK:
         settings.register_profile("quick", deadline=None, max_examples=20)
         settings.load_profile("quick")
