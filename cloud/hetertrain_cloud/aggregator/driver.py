@@ -371,13 +371,16 @@ class JobDriver:
         return outcome
 
     def finish(self) -> bool:
-        """Make no more versions; return whether the nodes are done with evaluating the last."""
+        """Make no more versions; return whether the last is stored, and nodes have evaluated it.
+
+        The cloud's own evaluator is only offered a version once that is stored.
+        """
         if self.evaluation is not None and not self.is_finished:
             self.evaluation.wake()
         self.is_finished = True
         on_nodes = None if self.evaluation is None else self.evaluation.on_nodes
         is_durable = self._durable_version == self.machine.checkpoint.version
-        return on_nodes is None or (is_durable and on_nodes.finish())
+        return is_durable and (on_nodes is None or on_nodes.finish())
 
     def write_final(self, path: Path) -> None:
         """After ``close``: as ``JobVersions.write_final``. The newest version is kept too."""

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 
@@ -17,7 +18,7 @@ from hetertrain.errors import SettingsError
 from hetertrain.logging import configure, get_logger
 from hetertrain.storage.database import PAGE_BYTES
 from hetertrain.storage.store import FILE
-from hetertrain.storage.writer import Lane
+from hetertrain.storage.writer import Lane, WriterThreads
 from hetertrain.transport import mqtt
 from hetertrain.wire.model_content import VersionFloor
 from hetertrain.wire.node.uplink import Uplink
@@ -33,6 +34,7 @@ from hetertrain_cloud.store.checkpoints import (
 from hetertrain_cloud.store.history import NEWEST_FILE, JobHistory
 from tests.support.builders import SlowDisk, make_state, make_update
 from tests.support.cloud.job_driver import LAYOUT, NOW, TENSORS, make_versions, start
+from tests.support.waiting import WAIT_SECONDS
 
 YEAR = 365 * 86_400.0
 
@@ -259,3 +261,16 @@ def test_a_job_that_keeps_its_journal_replays_from_its_first_version(tmp_path: P
     driver.close(0.0)
     found = replay(tmp_path, LAYOUT)
     assert (found.first_version, found.last_version, found.is_clean) == (0, 100, True)
+
+
+def test_a_job_ends_only_when_its_last_version_is_stored_and_so_offered_for_evaluation(tmp_path):
+    driver, written = start(tmp_path), SimpleQueue()
+    driver.start(0.0, WriterThreads(written.put))
+    make_versions(driver, 1)
+    assert driver.machine.checkpoint.version == 1
+    assert not driver.finish()
+    while not driver.finish():
+        driver.tick(10.0)
+        driver.written(written.get(timeout=WAIT_SECONDS), 10.0)
+    assert driver.versions.history.row(1)
+    driver.close(10.0)
