@@ -493,6 +493,9 @@ def test_versions_of_the_time_without_a_link_do_not_cross_it_when_it_opens_again
         wait_until(lambda: "car-1" in monitor.nodes() and state().version > 0, "a version of it")
         path.write_text('{"network": "cellular"}')
         wait_until(lambda: not state().is_online, "the link's end")
+        # The farewell arrives while the connection still receives.
+        log = tmp_path / "vehicle.log"
+        wait_until(lambda: "disconnected" in log.read_text(), "the connection's end")
         before = state()
         version = Outgoing(topics.down("job", "cloud", "t2"), bytes(1 << 17))
         others.publish((*[version] * 160, replace(version, token=1)))
