@@ -29,6 +29,8 @@ Parser = Callable[[Any], Any]
 _SENT = "_sent"
 ADDED: dict[str, dict[str, object]] = {
     "Fleet": {"left_out": {}},
+    "AlertShown": {"since": None, "advice": ""},
+    "Alerts": {"by_code": {}},
     "CountedPage": {"total": 0},
     "JobShown": {
         **dict.fromkeys(("best_evaluation", "newest_evaluation", "node_evaluation", "candidate")),
@@ -44,7 +46,7 @@ ADDED: dict[str, dict[str, object]] = {
     "UserShown": {"locked_until": None},
     "VersionShown": {"evaluation": None, "is_best": None},
 }
-"""By model, the required fields that earlier clouds lack and commands can do without.
+"""By model, the required fields that commands can do without. Earlier clouds lack most of them.
 
 Where any value of a field's type would read as a fact, it is None, which a table shows as "-".
 """

@@ -104,6 +104,7 @@ def _download(client: Client, a: argparse.Namespace) -> None:
     show(a, {"file": str(a.to), "bytes": num_bytes})
 
 
+@reading_answers()
 def _list_alerts(client: Client, a: argparse.Namespace) -> None:
     found = client.send(routes.list_alerts())
     if a.json:
@@ -137,6 +138,7 @@ def _remove_cell(client: Client, a: argparse.Namespace) -> None:
     client.send(routes.remove_cell(a.name, force=a.force))
 
 
+@reading_answers()
 def _verify(client: Client, a: argparse.Namespace) -> int:
     found = client.send(routes.verify_entries())
     show(a, as_sent(found))
