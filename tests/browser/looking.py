@@ -53,9 +53,9 @@ class Looker:
     url: str
     password: str
     sessions: dict[str, BrowserContext] = field(default_factory=dict)
-    """Holds the cookies of each user who has logged in, and never opens a page."""
+    """One context for each logged-in user. It only stores cookies, and opens no pages."""
     idle_contexts: list[BrowserContext] = field(default_factory=list)
-    """Users take turns in these, because each new one loads and compiles all scripts again."""
+    """Contexts are reused, because each new one loads and compiles all scripts again."""
 
     def ask(self, method: str, path: str, body: object = None) -> Any:
         """Ask the API something in anna's name, past the page that a test looks at."""

@@ -1,4 +1,4 @@
-"""The gauges that Prometheus scrapes. They are computed anew for each scrape."""
+"""The Prometheus gauges, which are recomputed on each scrape."""
 
 from __future__ import annotations
 
