@@ -106,7 +106,7 @@ cells:
     externalTrafficPolicy: Cluster
   # How long a cell may drain when it is stopped.
   drainSeconds: 90
-  # Further settings of `hetertrain cell`.
+  # Further settings of `hetertrain shard`.
   settings: {}
   # Updates that a cell has acknowledged and not yet forwarded.
   storage: {size: 10Gi, className: ""}

@@ -50,17 +50,17 @@ def _checks(settings: Any) -> Sequence[Check]:
 COMMANDS = (
     enrol_command("edge"),
     Command(
-        name="edge",
-        help="run the gateway of one cell until stopped",
+        name="gateway",
+        help="run a gateway until stopped",
         run=run_edge,
         settings=_settings,
     ),
     Command(
-        name="cell",
-        help="run a data centre's cell (a broker and its gateways) until stopped",
+        name="shard",
+        help="run a data centre's shard (a broker and its gateways) until stopped",
         run=run_cell,
         settings=_cell_settings,
     ),
     BROKER_RENEW,
-    doctor_command("edge", _settings, _checks),
+    doctor_command("gateway", _settings, _checks),
 )

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from pydantic import Field
 
 from hetertrain.cli import PARAMETERS, Command
+from hetertrain.cli.renamed import add_argument
 from hetertrain.cli.table import PIPED_COLUMNS, print_json, stdout_console
 from hetertrain.config import Settings
 from hetertrain.errors import SettingsError
@@ -57,7 +58,15 @@ def add_demo_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--vehicles", type=_at_least(2), metavar="N", help="vehicles (12; with a console 8)"
     )
-    parser.add_argument("--edges", type=_at_least(0), default=2, metavar="M", help="gateways (2)")
+    add_argument(
+        parser,
+        "--gateways",
+        dest="edges",
+        type=_at_least(0),
+        default=2,
+        metavar="M",
+        help="gateways (2)",
+    )
     parser.add_argument(
         "--seconds", type=float, metavar="S", help="training time (60; with a console: no end)"
     )

@@ -90,11 +90,11 @@ class Studio:
         self.ask("/sessions", {"name": "admin", "password": password})
         self.run("job create battery job.toml --task task.py --skip-export --start")
         with (self.folder / "claim").open("wb") as claim:
-            self.run(f"claim create --uses {len(CARS)}", claim)
+            self.run(f"enrolment-token create --uses {len(CARS)}", claim)
         self.start(f"python drive.py {' '.join(CARS)}")
         for car in CARS:
             self.run(
-                f"vehicle enroll --url {self.url} --claim-file claim --node {car} --directory {car}"
+                f"vehicle enroll --url {self.url} --token-file claim --node {car} --directory {car}"
             )
         for car in CARS:
             self.start(

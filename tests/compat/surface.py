@@ -14,6 +14,7 @@ import re
 import sys
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -121,12 +122,22 @@ def settings() -> Tree:
     from hetertrain.cli import installed_commands
 
     tree: Tree = {}
-    for name, command in installed_commands().items():
+    installed = installed_commands()
+    for name, command in (installed | renamed(installed)).items():
         if command.settings is not None:
             model = command.settings()
             schema = model.model_json_schema()
             tree[f"[{model.section}] of {name}"] = shape(schema, schema.get("$defs", {}), True)
     return tree
+
+
+def renamed(installed: dict[str, Any]) -> dict[str, Any]:
+    """Return the commands by their earlier names."""
+    if find_spec("hetertrain.cli.renamed") is None:
+        return {}
+    from hetertrain.cli.renamed import old_name
+
+    return {old_name(name): command for name, command in installed.items()}
 
 
 def routes() -> Tree:

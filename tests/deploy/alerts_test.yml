@@ -52,9 +52,9 @@ tests:
         alertname: HetertrainCellDown
         exp_alerts:
           - exp_labels: {severity: warning, namespace: fleet, cell: a}
-            exp_annotations: {summary: "The cell a is down: start it, or run hetertrain cell remove"}
+            exp_annotations: {summary: "The shard a is down: start it, or run hetertrain shard remove"}
       - eval_time: 6m
         alertname: HetertrainBacklogStranded
         exp_alerts:
           - exp_labels: {severity: warning, namespace: fleet, cell: a}
-            exp_annotations: {summary: "The cell a is down with acknowledged updates: keep its volume, and start it"}
+            exp_annotations: {summary: "The shard a is down with acknowledged updates: keep its volume, and start it"}

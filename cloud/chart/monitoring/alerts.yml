@@ -34,10 +34,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The cell {{ $labels.cell }} is down: start it, or run hetertrain cell remove"
+          summary: "The shard {{ $labels.cell }} is down: start it, or run hetertrain shard remove"
       - alert: HetertrainBacklogStranded
         expr: max by (namespace, cell) (hetertrain_cell_backlog_updates) > 0 and max by (namespace, cell) (hetertrain_cell_up) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The cell {{ $labels.cell }} is down with acknowledged updates: keep its volume, and start it"
+          summary: "The shard {{ $labels.cell }} is down with acknowledged updates: keep its volume, and start it"

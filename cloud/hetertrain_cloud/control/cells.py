@@ -120,7 +120,8 @@ def _check_host(change: Change, node: Node, host: str, reserved: Collection[str]
     allowed = change.transaction.get_one(Claim, node.claim).cell_hosts or []
     other = change.transaction.scalar(select(Cell.name).where(Cell.host == host))
     if not any(_allows(pattern, node.name, host) for pattern in allowed):
-        why = f"its claim allows {', '.join(allowed) or 'none'} (see claim create --cell-host)"
+        hosts = ", ".join(allowed) or "none"
+        why = f"its enrolment token allows {hosts} (see enrolment-token create --shard-host)"
     elif host in normal_hosts(reserved):
         why = "it is a name of the API, of the cloud's broker, or of a retired one"
     elif other not in (None, node.name):

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hetertrain.cli import PARAMETERS, Command, KeyValues
+from hetertrain.cli.renamed import old_name
 from hetertrain.core.messages import Reason
 from hetertrain.storage.outputs import check_file
 from hetertrain.text import many, printable
@@ -184,7 +185,9 @@ NAME = argument("name", help="its name")
 LABELS = argument(
     "--label", dest="labels", action=KeyValues, default={}, metavar="KEY=VALUE", help="a label"
 )
-KIND = argument("--role", choices=("vehicle", "edge"), help="filter by role")
+ROLE = {"type": old_name, "choices": ("vehicle", "edge"), "metavar": "{vehicle,gateway}"}
+"""The API calls a gateway's role "edge"."""
+KIND = argument("--role", **ROLE, help="filter by role")
 USER_ROLES = ("viewer", "operator", "releaser", "admin")
 RIGHTS = (
     *(f"{kind}:read" for kind in ("audit", "logs", "metrics", "settings")),
@@ -294,18 +297,18 @@ COMMANDS = (
     listing(
         "gateway list", "list gateways and their cells", routes.list_gateways, rows.gateway_row
     ),
-    listing("cell list", "list a data centre's cells", routes.list_cells, rows.cell_row),
-    call("cell show", "show a cell and its gateways", routes.show_cell, NAME),
+    listing("shard list", "list a data centre's shards", routes.list_cells, rows.cell_row),
+    call("shard show", "show a shard and its gateways", routes.show_cell, NAME),
     call(
-        "cell drain",
-        "move a cell's vehicles to other cells, and forward its backlog",
+        "shard drain",
+        "move a shard's vehicles to other shards, and forward its backlog",
         routes.drain_cell,
         NAME,
     ),
-    call("cell resume", "return a drained cell to service", routes.resume_cell, NAME),
+    call("shard resume", "return a drained shard to service", routes.resume_cell, NAME),
     command(
-        "cell remove",
-        "remove a drained cell, and decommission its gateways",
+        "shard remove",
+        "remove a drained shard, and decommission its gateways",
         _remove_cell,
         NAME,
         argument(
@@ -314,14 +317,14 @@ COMMANDS = (
             help="remove it even if it is not drained, and lose its backlog",
         ),
     ),
-    listing("claim list", "list enrolment tokens", routes.list_claims, rows.claim_row),
+    listing("enrolment-token list", "list enrolment tokens", routes.list_claims, rows.claim_row),
     call(
-        "claim create",
-        "create an enrolment token (a claim)",
+        "enrolment-token create",
+        "create an enrolment token",
         routes.create_claim,
         argument(
             "--role",
-            choices=("vehicle", "edge"),
+            **ROLE,
             default="vehicle",
             help="the nodes' role (vehicle)",
         ),
@@ -338,21 +341,21 @@ COMMANDS = (
         ),
         argument("--hours", type=int, default=24, help="validity period (24)"),
         argument(
-            "--cell-host",
+            "--shard-host",
             dest="cell_hosts",
             action="append",
             metavar="HOST",
-            help="for a data centre's cells: an allowed host, such as {node}.cells.example.org, "
+            help="for a data centre's shards: an allowed host, such as {node}.shards.example.org, "
             "or a network; may be repeated",
         ),
         adds=_checked_token,
         prints=lambda _, made: _print_secret(made.secret, made.claim.expires_at),
     ),
     deletion(
-        "claim revoke",
+        "enrolment-token revoke",
         "revoke an enrolment token",
         routes.revoke_claim,
-        argument("name", help="its id, from claim list"),
+        argument("name", help="its id, from enrolment-token list"),
     ),
     listing("job list", "list jobs", routes.list_jobs, rows.job_row),
     call("job show", "the same as job status", routes.show_job, NAME, prints=show_job),
@@ -477,7 +480,7 @@ COMMANDS = (
         prints=show_version,
     ),
     call(
-        "version promote",
+        "version keep",
         "keep a version permanently; this releases nothing",
         routes.promote_version,
         JOB,

@@ -1,4 +1,4 @@
-"""``release field``: a release's error in the field, by label and over time."""
+"""``release monitor``: a release's error in the field, by label and over time."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def decay_note(release: ReleaseShown) -> str:
 
 
 FIELD_COMMAND = command(
-    "release field",
+    "release monitor",
     "show a release's recent error in the vehicles, by label and over time",
     _show_field,
     argument("name", help="the release's name, as driving-3"),

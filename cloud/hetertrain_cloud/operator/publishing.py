@@ -108,7 +108,7 @@ def _checked_name(client: Client, name: str, job: str, wanted: str | None) -> st
     why = f"you asked for {wanted}" if wanted else f"no current publisher gave {job} that name"
     raise CredentialError(
         f"not signed: the cloud calls the model {model}, but {why}. Cancel {name} with "
-        "hetertrain release take-back, and name the model with --as"
+        "hetertrain release rollback, and name the model with --as"
     )
 
 

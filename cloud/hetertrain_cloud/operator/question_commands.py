@@ -121,9 +121,7 @@ def _wait(client: Client, question: QuestionShown) -> QuestionShown:
     """Show progress until a question has ended, which it does by its ``closes_at``."""
     name, said, heard_at = question.name, "", monotonic()
     if question.state in UNFINISHED:
-        _say(
-            sys.stderr, f"You may leave with Ctrl-C. Resume: hetertrain question show {name} --wait"
-        )
+        _say(sys.stderr, f"You may leave with Ctrl-C. Resume: hetertrain query show {name} --wait")
     while question.state in UNFINISHED:
         if (status := _status(question)) != said:
             _say(sys.stderr, said := status)
@@ -354,13 +352,13 @@ QUESTION_COMMANDS = (
         *ASKING,
     ),
     listing(
-        "question list",
+        "query list",
         "list the questions of stats and version evaluate, newest first",
         routes.list_questions,
         rows.question_row,
     ),
     command(
-        "question show",
+        "query show",
         "show a question's progress or result",
         _show,
         NAME,
@@ -368,12 +366,12 @@ QUESTION_COMMANDS = (
         PLOT,
     ),
     command(
-        "question close",
+        "query close",
         "close a question, and compute its result from the answers so far",
         _close,
         NAME,
         PLOT,
     ),
-    command("question cancel", "cancel a question without a result", _cancel, NAME),
-    deletion("question delete", "delete a question that has ended", routes.delete_question, NAME),
+    command("query cancel", "cancel a question without a result", _cancel, NAME),
+    deletion("query delete", "delete a question that has ended", routes.delete_question, NAME),
 )

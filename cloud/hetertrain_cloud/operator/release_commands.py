@@ -280,7 +280,7 @@ RELEASE_COMMANDS = (
         prints=show_release,
     ),
     call(
-        "release take-back",
+        "release rollback",
         "roll vehicles back to the previous release, or to no model if there is none",
         routes.take_back_release,
         NAME,

@@ -53,7 +53,7 @@ def gateway_row(gateway: GatewayShown) -> Row:
 
 
 def cell_row(cell: CellShown) -> Row:
-    """Return a row of ``cell list``."""
+    """Return a row of ``shard list``."""
     return {
         "name": cell.name,
         "host": cell.host,
@@ -68,7 +68,7 @@ def cell_row(cell: CellShown) -> Row:
 
 
 def claim_row(claim: ClaimShown) -> Row:
-    """Return a row of ``claim list``."""
+    """Return a row of ``enrolment-token list``."""
     return {
         "id": claim.id,
         "role": claim.role,
@@ -184,7 +184,7 @@ def vehicle_row(vehicle: VehicleShown) -> Row:
 
 
 def question_row(question: QuestionListed) -> Row:
-    """Return a row of ``question list``."""
+    """Return a row of ``query list``."""
     asked = question.evaluation
     return {
         "name": question.name,

@@ -51,7 +51,7 @@ def scaling_parameters(
             raise SettingsError(f"{source} has no result: it is {printable(str(question.state))}")
         columns = [ColumnFigures.model_validate(as_sent(each)) for each in question.result]
     except (ValueError, AttributeError, TypeError) as error:
-        text = f"{source} is not what hetertrain question show --json prints: {explain(error)}"
+        text = f"{source} is not what hetertrain query show --json prints: {explain(error)}"
         raise SettingsError(text) from error
     found: dict[str, float] = {}
     for column in columns:

@@ -155,7 +155,7 @@ def _job_step(job: JobShown) -> str:
     if job.wanted != "paused" and state != "starting" and (step := _model_step(job)):
         return step
     if job.candidate and (question := job.candidate.question):
-        return f"question show {question} --wait"
+        return f"query show {question} --wait"
     if job.wanted != "running" and job.can_continue:
         return f"job start {name}"
     if state == "completed" or job.wanted != "running":
@@ -246,7 +246,7 @@ def show_release(a: argparse.Namespace, release: ReleaseStory) -> None:
     if release.unchecked and not release_text.num_passed(release):
         title += ", unchecked" * (state in OFFERED)
     if release.field.state == "decayed":
-        title, steps[state] = f"{title}, decayed", f"release field {name}"
+        title, steps[state] = f"{title}, decayed", f"release monitor {name}"
     _print(a, title, _release_lines(release), steps.get(state, f"release vehicles {name}"))
 
 

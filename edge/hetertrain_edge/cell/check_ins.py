@@ -157,7 +157,7 @@ class CheckIns(threading.Thread):
         if settings.claim_file is None:
             raise SettingsError(
                 f"{settings.node} is not enrolled: give --claim-file, with a claim from "
-                "`hetertrain claim create --role edge --cell-host HOST`"
+                "`hetertrain enrolment-token create --role gateway --shard-host HOST`"
             )
         enrol(
             url=settings.control_url,

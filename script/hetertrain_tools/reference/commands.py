@@ -10,7 +10,8 @@ from pathlib import PurePath
 
 from hetertrain import config
 from hetertrain.cli import Command, KeyValues, installed_commands
-from hetertrain.cli.parser import build_parser
+from hetertrain.cli.parser import build_parser, current_parsers
+from hetertrain.cli.renamed import OLD_COMMANDS
 from hetertrain_tools.reference.markdown import code, codes, sentence, table
 
 INTRODUCTION = """# Command line
@@ -62,7 +63,7 @@ def _parsers(
     if not below:
         yield name, parser
     for action in below:
-        for word, each in action.choices.items():
+        for word, each in current_parsers(action).items():
             yield from _parsers(each, f"{name} {word}".strip())
 
 
@@ -89,8 +90,8 @@ def _settings(command: Command | None) -> str:
 def _words(parser: argparse.ArgumentParser, actions: list[argparse.Action]) -> list[str]:
     words = {each: f"[{_usage(each)}]" if _is_optional(each) else _usage(each) for each in actions}
     for group in parser._mutually_exclusive_groups:
-        first, *others = group._group_actions
-        either = " | ".join(map(_usage, group._group_actions))
+        first, *others = shown = [each for each in group._group_actions if each in actions]
+        either = " | ".join(map(_usage, shown))
         words[first] = f"({either})" if group.required else f"[{either}]"
         words = {each: word for each, word in words.items() if each not in others}
     return list(words.values())
@@ -124,7 +125,8 @@ def _row(action: argparse.Action) -> tuple[str, str]:
     # Some versions of Python append the default to the help of a --x/--no-x flag.
     text = (action.help or "").removesuffix(" (default: %(default)s)") % vars(action)
     facts = [sentence(text)]
-    if action.choices:
+    # Choices that include earlier names are listed by the argument's own help or metavar.
+    if action.choices and OLD_COMMANDS.keys().isdisjoint(action.choices):
         facts.append(f"One of {codes(action.choices)}.")
     default = action.default
     is_shown = isinstance(default, str | int | float | PurePath) and not isinstance(default, bool)

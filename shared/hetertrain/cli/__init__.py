@@ -24,6 +24,7 @@ from hetertrain.cli.overview import BUILT_IN, explain, members
 from hetertrain.cli.parser import build_parser
 from hetertrain.cli.parts import all_commands, installed_commands
 from hetertrain.cli.portable import check_system
+from hetertrain.cli.renamed import current_words, old_name
 from hetertrain.errors import HetertrainError
 from hetertrain.startup import large_imports
 from hetertrain.text import printable
@@ -34,6 +35,7 @@ INTERRUPTED = 130
 OUTPUT_CLOSED = 141
 """As a shell reports SIGPIPE."""
 _STDOUT = 1
+_HELP = (["-h"], ["--help"])
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -46,7 +48,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
     try:
         try:
-            return _run(list(sys.argv[1:] if argv is None else argv))
+            return _run(current_words(list(sys.argv[1:] if argv is None else argv)))
         finally:
             if sys.stdout is not None:
                 sys.stdout.flush()
@@ -111,11 +113,12 @@ def _check_system_early(words: list[str], installed: Mapping[str, Command]) -> N
 
 
 def _commands_for(words: list[str]) -> dict[str, Command]:
-    """Return all commands, or where a part is named like the first word, those of that part: an
-    agent does not load, and keep, what is the cloud's.
+    """Return all commands, or only those of the part that the first word runs, so that an agent
+    or a gateway does not keep the cloud's modules in memory.
     """
-    own = installed_commands(words[0]) if words else {}
-    if words and words[0] in own:
+    # The gateway's part is named after its extra, edge. Its group also has an operator's command.
+    own = installed_commands(old_name(words[0])) if words else {}
+    if words and words[0] in own and _is_runnable(words, own) and words[1:2] not in _HELP:
         return own
     _import_parts()
     return installed_commands()

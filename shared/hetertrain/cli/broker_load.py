@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from math import ceil
 from typing import TYPE_CHECKING
 
+from hetertrain.cli.renamed import add_argument
 from hetertrain.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -34,8 +35,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, (kind, _, _, text) in _NUMBERS.items():
         unit = "N" if kind is int else name.rpartition("_")[2].upper()
         parser.add_argument(_flag(name), type=kind, metavar=unit, help=text)
-    parser.add_argument(
-        "--vehicle-tier", metavar="TIER", help="the vehicles' bandwidth tier (default: t2)"
+    add_argument(
+        parser,
+        "--vehicle-bandwidth-class",
+        dest="vehicle_tier",
+        metavar="CLASS",
+        help="the vehicles' bandwidth class (default: t2)",
     )
     parser.add_argument(
         "--dry-run",
@@ -124,7 +129,9 @@ def requested(arguments: argparse.Namespace) -> LoadRequest | None:
                 f"{_flag(name)} must be from {least:g} to {limit:,.0f}, not {given[name]}"
             )
     if (tier := given.get("vehicle_tier", VEHICLE_TIER)) not in TIERS:
-        raise SettingsError(f"--vehicle-tier must be one of {', '.join(TIERS)}, not {tier!r}")
+        raise SettingsError(
+            f"--vehicle-bandwidth-class must be one of {', '.join(TIERS)}, not {tier!r}"
+        )
     fleet = Fleet(
         vehicles=given["vehicles"],
         online=given.get("online", given["vehicles"]),

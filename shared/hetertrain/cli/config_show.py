@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hetertrain import config
 from hetertrain.cli.command import Command
+from hetertrain.cli.renamed import old_name
 from hetertrain.cli.table import build_table, print_json, stdout_console
 
 Parts = Mapping[str, Callable[[], type[config.Settings]]]
@@ -21,19 +22,25 @@ def add_arguments(parser: argparse.ArgumentParser, commands: Mapping[str, Comman
         for name, c in commands.items()
         if c.settings is not None and not _is_of_part(name, c, commands)
     }
-    parser.add_argument("part", nargs="?", choices=sorted(parts), help="show only this part")
+    parser.add_argument(
+        "part",
+        nargs="?",
+        choices=sorted({*parts, *map(old_name, parts)}),
+        metavar="PART",
+        help=f"show only this part: {', '.join(sorted(parts))}",
+    )
     parser.add_argument("--config", type=Path, metavar="FILE", help="settings file (TOML)")
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.set_defaults(run=partial(_run, parts))
 
 
 def _run(installed: Parts, namespace: argparse.Namespace) -> int:
-    parts = {n: c() for n, c in installed.items() if namespace.part in (None, n)}
+    parts = {n: c() for n, c in installed.items() if namespace.part in (None, n, old_name(n))}
     found = {name: config.given(part, {}, namespace.config) for name, part in parts.items()}
     config.warn(warning for each in found.values() for warning in each.warnings)
     rows = {name: _origins(part, found[name]) for name, part in parts.items()}
     if namespace.json:
-        print_json(rows)
+        print_json({old_name(name): settings for name, settings in rows.items()})
     else:
         _print_origins(rows)
     return 0

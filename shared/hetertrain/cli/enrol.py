@@ -1,4 +1,4 @@
-"""``vehicle enroll`` and ``edge enroll``."""
+"""``vehicle enroll`` and ``gateway enroll``."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hetertrain import config
 from hetertrain.cli.command import Command
+from hetertrain.cli.renamed import add_argument, current_words, old_name
 from hetertrain.errors import SettingsError, StoreError
 
 
@@ -18,11 +19,20 @@ def enrol_command(role: str) -> Command:
     def add(parser: argparse.ArgumentParser) -> None:
         parser.add_argument("--url", required=True, help="the control plane, https://HOST:PORT")
         claim = parser.add_mutually_exclusive_group(required=True)
-        claim.add_argument(
-            "--claim", help="the enrolment token, which is invalid after its last use"
+        add_argument(
+            claim,
+            "--token",
+            dest="claim",
+            metavar="TOKEN",
+            help="the enrolment token, which is invalid after its last use",
         )
-        claim.add_argument(
-            "--claim-file", type=Path, help="read the enrolment token from this file"
+        add_argument(
+            claim,
+            "--token-file",
+            dest="claim_file",
+            metavar="FILE",
+            type=Path,
+            help="read the enrolment token from this file",
         )
         parser.add_argument("--node", required=True, help="this node's name")
         default = "by default, the cloud assigns jobs"
@@ -51,8 +61,9 @@ def enrol_command(role: str) -> Command:
             )
         parser.add_argument("--start", action="store_true", help="then run until stopped")
 
+    (part,) = current_words([role])
     return Command(
-        name=f"{role} enroll", help=f"join a fleet as {role}", run=run_enrol, add_arguments=add
+        name=f"{part} enroll", help=f"join a fleet as a {part}", run=run_enrol, add_arguments=add
     )
 
 
@@ -66,7 +77,7 @@ def run_enrol(arguments: argparse.Namespace) -> int:
     claim = arguments.claim
     if arguments.claim_file is not None:
         claim = config.read_text(arguments.claim_file, "the claim")
-    role = arguments.command.partition(" ")[0]
+    part = arguments.command.partition(" ")[0]
     enrolled = enrol(
         url=arguments.url,
         claim=claim.removeprefix("\ufeff").strip(),
@@ -76,18 +87,18 @@ def run_enrol(arguments: argparse.Namespace) -> int:
         wait_seconds=arguments.wait_seconds,
         on_waiting=_say_waiting,
         in_tpm=getattr(arguments, "tpm", False),
-        role=role,
+        role=old_name(part),
         replaces_fleet_key=getattr(arguments, "replace_fleet_key", False),
     )
     jobs = ", ".join(enrolled.jobs) or "none yet"
     sys.stderr.write(f"enrolled as {enrolled.node}; jobs: {jobs}\n")
     if enrolled.data_directory is not None:
         _connect_data(enrolled.data_directory, data, enrolled.earlier_data_directory)
-    sys.stdout.write(f"hetertrain {role} --config {enrolled.settings}\n")
+    sys.stdout.write(f"hetertrain {part} --config {enrolled.settings}\n")
     if arguments.start:
         sys.stdout.flush()
         flags = ["--log-level", arguments.log_level, *["--log-json"] * arguments.log_json]
-        command = ["-P", "-m", "hetertrain", role, "--config", str(enrolled.settings), *flags]
+        command = ["-P", "-m", "hetertrain", part, "--config", str(enrolled.settings), *flags]
         # A new program has neither the claim in its arguments nor the HTTP library in memory.
         os.execv(sys.executable, [sys.executable, *command])  # noqa: S606  # our own program
     return 0

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from hetertrain.cli.command import Command
 from hetertrain.cli.parts import parts
+from hetertrain.cli.renamed import OLD_COMMANDS
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain.text import printable, suggestion
 
@@ -26,9 +27,9 @@ SECTIONS = {
     "Operate a fleet": {
         "login": "log in at a control plane",
         "job version track": "train; inspect, roll back or track model versions",
-        "stats question": "ask for private statistics; list or show results",
+        "stats query": "query private statistics; list or show results",
         "release publisher": "send models to vehicles; manage who may sign them",
-        "node gateway claim": "manage nodes and their enrolment tokens",
+        "node enrolment-token": "manage nodes and their enrolment tokens",
         "alerts health refusal": "diagnose problems",
         "user token audit": "manage access, and read the audit trail",
     },
@@ -39,8 +40,8 @@ SECTIONS = {
         "aggregator replay": "aggregate one job alone; replay its journal",
     },
     "Run a node or a broker": {
-        "vehicle site": "enrol, run or diagnose a vehicle; plan a site",
-        "edge cell": "run a gateway; run, list or drain a data centre cell",
+        "vehicle multi-machine": "enrol, run or diagnose a vehicle; plan a large node",
+        "gateway shard": "run or list gateways and data centre shards",
         "broker": "set up, check, renew or run an MQTT broker",
     },
     "Anywhere": {"config completion": "show the settings; complete commands in a shell"},
@@ -87,13 +88,24 @@ def explain(words: list[str], commands: Mapping[str, Command]) -> str:
             f"More: hetertrain {group} COMMAND --help\n"
         )
     if below:
-        hint = suggestion(rest[0], below) or "."
+        hint = suggestion(rest[0], below) or _renamed_hint(f"{group} {rest[0]}", commands)
         raise SettingsError(
             f"unknown command {group} {printable(rest[0])}{hint} "
             f"The commands of {group} are {', '.join(below)}"
         )
-    hint = suggestion(group, {name.partition(" ")[0] for name in (*commands, *BUILT_IN)}) or "."
+    firsts = {name.partition(" ")[0] for name in (*commands, *BUILT_IN)}
+    hint = suggestion(group, firsts) or _renamed_hint(group, firsts)
     raise SettingsError(f"unknown command {printable(group)}{hint} See hetertrain --help")
+
+
+def _renamed_hint(name: str, installed: Collection[str]) -> str:
+    """Suggest today's name for a misspelt earlier one, or else end the sentence."""
+    group, _, word = name.rpartition(" ")
+    for old, new in OLD_COMMANDS.items():
+        old_group, _, old_word = old.rpartition(" ")
+        if old_group == group and new in installed and suggestion(word, [old_word]):
+            return f": did you mean {new.rpartition(' ')[2]}?"
+    return "."
 
 
 def _check_installed(words: list[str], *, is_group_here: bool) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 from hetertrain import __version__, config
 from hetertrain.cli.command import Command
 from hetertrain.cli.overview import BUILT_IN, listed, members, top_help
+from hetertrain.cli.renamed import current_words, old_name
 
 
 class _TopParser(argparse.ArgumentParser):
@@ -45,12 +46,19 @@ def build_parser(
     return parser
 
 
+def current_parsers(subparsers: Any) -> dict[str, argparse.ArgumentParser]:
+    """Return the parser of each command, without the earlier names."""
+    named = subparsers.choices.items()
+    return {name: each for name, each in named if current_words(name.split()) == name.split()}
+
+
 def _add_command(subparsers: Any, command: Command, commands: Mapping[str, Command]) -> None:
     name, description = command.name, command.help
     if below := members(name, commands):
         description += f"\n\ncommands (hetertrain {name} COMMAND):\n{listed(below)}"
     parser = subparsers.add_parser(
         name,
+        aliases=sorted({old_name(name)} - {name}),
         help=command.help,
         description=description,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -97,7 +105,7 @@ def _add_completion(subparsers: Any) -> None:
 
         if namespace.shell == "zsh":
             sys.stdout.write("autoload -U +X bashcompinit && bashcompinit\n")
-        sys.stdout.write(bash_completion(subparsers.choices))
+        sys.stdout.write(bash_completion(current_parsers(subparsers)))
         return 0
 
     parser.set_defaults(run=run)

@@ -9,19 +9,19 @@ from hetertrain.systems import MACOS, WINDOWS, require_linux
 _OPERATOR_GROUPS = {
     "audit": "list verify",
     "broker": "definitions",
-    "cell": "drain list remove resume show",
-    "claim": "create list revoke",
+    "enrolment-token": "create list revoke",
     "gateway": "list",
     "job": "change create delete exclude include list move pause show start status stop",
     "node": "approve decommission forget label list log revoke show software",
     "publisher": "create list revoke",
-    "question": "cancel close delete list show",
+    "query": "cancel close delete list show",
     "refusal": "list",
-    "release": "approve card create field list promote show sign take-back vehicles",
+    "release": "approve card create list monitor promote rollback show sign vehicles",
+    "shard": "drain list remove resume show",
     "supervisor": "list",
     "token": "create list revoke",
     "user": "change create list",
-    "version": "download evaluate groups list promote results rollback show",
+    "version": "download evaluate groups keep list results rollback show",
 }
 _ON_WINDOWS = {"alerts", "health", "login", "new", "stats", "track"} | {
     f"{group} {name}" for group, names in _OPERATOR_GROUPS.items() for name in names.split()

@@ -1,4 +1,4 @@
-"""``hetertrain site plan``: profile a site under torchrun, and say how it would train fastest."""
+"""``hetertrain multi-machine plan``: profile a node's machines, and find the fastest layout."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     if find_spec("torch") is None:
-        raise SettingsError(f"site plan needs PyTorch: {install_advice('vehicle')}")
+        raise SettingsError(f"multi-machine plan needs PyTorch: {install_advice('vehicle')}")
     if "RANK" not in os.environ:
         raise SettingsError(
-            "site plan measures the site's machines, so start it on each of them with torchrun: "
-            f"torchrun OPTIONS -m hetertrain site plan {printable(arguments.function)}"
+            "multi-machine plan measures each machine, so start it on all of them with torchrun: "
+            f"torchrun OPTIONS -m hetertrain multi-machine plan {printable(arguments.function)}"
         )
     with redirect_stdout(sys.stderr):  # What the user's code prints must not spoil the JSON.
         profile, micro_batches = _profile(arguments)
@@ -208,7 +208,7 @@ def _mib(size_bytes: float) -> str:
 
 
 SITE_PLAN = Command(
-    name="site plan",
+    name="multi-machine plan",
     help="under torchrun: cut a model into stages, and predict step times",
     run=_run,
     add_arguments=_add_arguments,

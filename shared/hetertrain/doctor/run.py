@@ -1,5 +1,5 @@
-"""``hetertrain vehicle doctor`` and ``edge doctor``: say which layer between a node and its fleet
-does not work, and what to do.
+"""``hetertrain vehicle doctor`` and ``gateway doctor``: say which layer between a node and its
+fleet does not work, and what to do.
 
 All checks run at the same time, each until its own deadline, so the whole ends whatever hangs.
 The checks are those of ``checks_node`` and ``checks_link``; a part adds its own.
@@ -183,7 +183,8 @@ def _examine_part(
         settings = config.load(settings_class, flags, arguments.config).settings
         checks = make_checks(settings)
     except HetertrainError as error:
-        advice = f"fix it; hetertrain config show {settings_class.section} shows them all"
+        part = arguments.command.partition(" ")[0]
+        advice = f"fix it; hetertrain config show {part} shows them all"
         needs = skipped("settings come first")
         return dict.fromkeys(EXIT_CODES, needs) | {"settings": failed(str(error), advice)}
     return {"settings": ok("complete")} | examine(checks)

@@ -84,8 +84,8 @@ def verify_enrolment(
         raise CredentialError(f"the control plane has enrolled another name than {node}")
     if found.role != role or certified_role(certificate) not in (None, role):
         raise CredentialError(
-            f"the enrolment token is not for the role {role}: create one with `hetertrain claim "
-            f"create --role {role} --node {node}`"
+            f"the enrolment token is not for the role {role}: create one with `hetertrain "
+            f"enrolment-token create --role {role} --node {node}`"
         )
     return found.model_copy(update={"authority": authority, "certificate": to_pem(certificate)})
 

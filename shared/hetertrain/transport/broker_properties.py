@@ -82,7 +82,7 @@ RATE_REMEDIES = (
     "Raise the broker's limits for one connection, or run Mosquitto (hetertrain cloud --broker"
     " managed).",
     "Send fewer updates: set the job option pace_seconds, together with pacing = adaptive.",
-    "Move vehicles to cells, which have their own brokers (hetertrain cell --forward encoded).",
+    "Move vehicles to cells, which have their own brokers (hetertrain shard --forward encoded).",
     "Send fewer bytes: train fewer parameters, or run vehicles with --tier t1 --limit-link.",
 )
 

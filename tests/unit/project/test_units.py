@@ -41,7 +41,7 @@ def test_a_unit_starts_its_part_again_for_ever_and_lets_it_end_in_peace(part: st
     unit = read(part)
     program, name, *flags = unit["ExecStart"].split()
     assert (program, name) == (INSTALLED, part)
-    assert part in cli.installed_commands()
+    assert cli.current_words([part])[0] in cli.installed_commands()
     home = f"/var/lib/{unit['StateDirectory']}"
     assert flags == ["--config", f"{home}/hetertrain.toml", "--log-json"]
     assert unit["WorkingDirectory"] == home

@@ -34,7 +34,7 @@ def test_laptops_run_all_of_the_operators_commands():
 @pytest.mark.parametrize("system", OTHERS)
 def test_every_other_command_says_in_one_line_that_it_needs_linux(system, monkeypatch, capsys):
     refused = all_commands().keys() - PORTABLE.get(system, set())
-    assert {"cloud", "vehicle", "edge", "cell", "demo"} <= refused
+    assert {"cloud", "vehicle", "gateway", "shard", "demo"} <= refused
     monkeypatch.setattr(sys, "platform", system)
     for name in refused:
         assert cli.main(name.split()) == 2

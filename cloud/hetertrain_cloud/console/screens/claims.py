@@ -222,7 +222,7 @@ def command(role: str, origin: str, secret: str, node: str) -> str:
     The claim comes by standard input: every user of a machine can read other users' command lines.
     """
     return (
-        f"echo {shlex.quote(secret)} | hetertrain {role} enroll --claim-file /dev/stdin "
+        f"echo {shlex.quote(secret)} | hetertrain {role} enroll --token-file /dev/stdin "
         f"--url {shlex.quote(origin)} --node {shlex.quote(node) if node else 'NAME'} "
         f"--directory /var/lib/hetertrain-{role}"
     )

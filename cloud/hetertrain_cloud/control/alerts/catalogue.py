@@ -214,9 +214,9 @@ CATALOGUE = {
         "On over a tenth of the vehicles that report, a release's error is not finite, or over "
         "three times its held-out error (nine times for a squared error in a small fleet). "
         "It needs no --watch rule.",
-        "`hetertrain release field NAME` gives the error by label. Check that such vehicles took "
+        "`hetertrain release monitor NAME` gives the error by label. Check that such vehicles took "
         "part in the job, and that the application prepares inputs as the task does. Then release "
-        "a better model, or run `hetertrain release take-back NAME REASON`.",
+        "a better model, or run `hetertrain release rollback NAME REASON`.",
     ),
     "release_outlier": Entry(
         "release",
@@ -253,7 +253,7 @@ CATALOGUE = {
         "release",
         "critical",
         "A restored cloud offers a release that vehicles know was rolled back.",
-        "It was rolled back after the backup was made. Run `hetertrain release take-back` again.",
+        "It was rolled back after the backup was made. Run `hetertrain release rollback` again.",
     ),
     "release_unknown": Entry(
         "release",
@@ -273,7 +273,7 @@ CATALOGUE = {
         "warning",
         "A cell has been silent for two minutes, and had not drained or still has a backlog.",
         "Start it again with its volume, which may hold acknowledged updates. If the volume is "
-        "lost, use `hetertrain cell remove NAME --force`. Its vehicles use other cells meanwhile.",
+        "lost, use `hetertrain shard remove NAME --force`. Its vehicles use other cells meanwhile.",
         page="/gateways",
     ),
     "nodes_pending": Entry(
@@ -310,7 +310,8 @@ CATALOGUE = {
         "warning",
         "An enrolled vehicle has the same key as another node, even one that has left the fleet.",
         "Whoever has that key can act as each of these vehicles. On each, stop the agent, delete "
-        "`node.key`, and enrol again with a token from `hetertrain claim create --node NAME`.",
+        "`node.key`, and enrol again with a token from "
+        "`hetertrain enrolment-token create --node NAME`.",
     ),
     "batches_skipped": Entry(
         "node",

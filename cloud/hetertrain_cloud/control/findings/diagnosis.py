@@ -177,8 +177,8 @@ def _certificate(case: Case) -> str | Fault:
         return f"until {time_text(ends)}"
     text = f"Its certificate expired on {time_text(ends)}" if ends else "It has no certificate"
     advice = (
-        "check with `hetertrain vehicle doctor` or `hetertrain edge doctor` that the node reaches "
-        "the control plane, which renews certificates; restart it, or enrol it again"
+        "check with `hetertrain vehicle doctor` or `hetertrain gateway doctor` that the node "
+        "reaches the control plane, which renews certificates; restart it, or enrol it again"
     )
     return Fault(text, advice, url_path("nodes", case.node.name))
 
@@ -254,7 +254,7 @@ def _aggregator(case: Case) -> str | Fault:
 
 def _online(case: Case) -> str | Fault:
     seen = case.live.node(case.node.name)
-    part = "edge" if case.node.role == GATEWAY_ROLE else "vehicle"
+    part = "gateway" if case.node.role == GATEWAY_ROLE else "vehicle"
     advice = (
         f"check that the device has power and a network; `hetertrain {part} doctor` on it names "
         "the layer that fails"

@@ -179,7 +179,7 @@ class JobResults(JobHistory):
             return (
                 f"the evaluation of version {version} is still open, with "
                 f"{self._open[0].summary.answered:,} of {self._open[0].needed:,} answers: "
-                f"wait for it, or use the answers so far with hetertrain question close {name}"
+                f"wait for it, or use the answers so far with hetertrain query close {name}"
             )
         is_next = self.subject.is_due and self._job.state == "completed" and self.newest()
         return (

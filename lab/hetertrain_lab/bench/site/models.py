@@ -1,6 +1,6 @@
 """The benchmark's models as chains of layers, each with a batch of made data.
 
-``hetertrain site plan hetertrain_lab.bench.site.models:resnet18`` plans for one of them.
+``hetertrain multi-machine plan hetertrain_lab.bench.site.models:resnet18`` plans for one of them.
 """
 
 from __future__ import annotations

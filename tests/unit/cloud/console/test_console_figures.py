@@ -171,7 +171,7 @@ def test_job_status_prints_figures_and_what_qualifies_them(printed):
         ({"promoted": [4]}, "release list --job energy"),
         ({"best": 0}, "job status energy"),
         ({"best": None, "wanted": "stopped", "newest": None}, "job start energy"),
-        ({"best": None, "nodes_eligible": 0}, "claim create '--label=region=far north'"),
+        ({"best": None, "nodes_eligible": 0}, "enrolment-token create '--label=region=far north'"),
         ({"wanted": "paused"}, "job start energy"),
         ({"state": "failed"}, "alerts"),
     ],

@@ -143,7 +143,7 @@ def test_a_part_whose_needs_are_not_installed_does_not_show(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     everything = cli.installed_commands()
-    assert {"vehicle", "edge", "aggregator", "demo"} <= everything.keys()
+    assert {"vehicle", "gateway", "aggregator", "demo"} <= everything.keys()
     found = importlib.util.find_spec
     missing = ("torch", "iotcore", "matplotlib", "fastapi")
     monkeypatch.setattr(
@@ -151,7 +151,7 @@ def test_a_part_whose_needs_are_not_installed_does_not_show(
     )
     shown = cli.installed_commands().keys()
     assert {"vehicle", "vehicle enroll", "login", "job create", "release create"} <= shown
-    assert not {"cloud", "aggregator", "backup", "edge", "demo", "broker renew"} & shown
+    assert not {"cloud", "aggregator", "backup", "gateway", "demo", "broker renew"} & shown
 
 
 def test_a_shell_completes_commands_of_two_words_and_their_flags(

@@ -271,7 +271,7 @@ def test_the_table_says_when_no_pipeline_pays(capsys) -> None:
 def test_the_command_asks_for_torchrun(monkeypatch, capsys) -> None:
     monkeypatch.delenv("RANK", raising=False)
     assert cli.main(["site", "plan", "depot.py:parts"]) == SettingsError.exit_code
-    assert "-m hetertrain site plan depot.py:parts" in capsys.readouterr().err
+    assert "-m hetertrain multi-machine plan depot.py:parts" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

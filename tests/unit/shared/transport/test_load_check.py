@@ -71,7 +71,7 @@ def test_a_huge_fleet_gets_a_bounded_burst_that_cannot_pass_it() -> None:
         "--step-seconds 1",
         "--pace-seconds 9",
         "--gateways 2",
-        "--vehicle-tier t0",
+        "--vehicle-bandwidth-class t0",
         "--burst-seconds 20",
     ],
 )
@@ -92,7 +92,7 @@ def test_each_flag_changes_a_dry_run(flag: str, capsys: pytest.CaptureFixture[st
         ("--vehicles 1 --model-mb nan", "--model-mb must be"),
         (f"{FLEET} --online 11", "--online must be from 1 to 10,"),
         (f"{FLEET} --burst-seconds 9999", "--burst-seconds must be"),
-        (f"{FLEET} --vehicle-tier 5g", "--vehicle-tier must be one of t0"),
+        (f"{FLEET} --vehicle-bandwidth-class 5g", "--vehicle-bandwidth-class must be one of t0"),
     ],
 )
 def test_a_bad_fleet_is_refused(
