@@ -70,7 +70,7 @@ def train(node: str) -> None:
 def main() -> None:
     """Write the initial model, or train."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--save-initial", metavar="FILE", help="write the initial model and end")
+    parser.add_argument("--save-initial", metavar="FILE", help="write the initial model and exit")
     parser.add_argument("--node", default="car-0", help="this node's name; it ends with a number")
     arguments = parser.parse_args()
     if arguments.save_initial is not None:

@@ -88,7 +88,7 @@ def main() -> None:
     """Write the initial model, or train."""
     torch.set_num_threads(1)
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--save-initial", metavar="FILE", help="write the initial model and end")
+    parser.add_argument("--save-initial", metavar="FILE", help="write the initial model and exit")
     parser.add_argument("--node", default="car-0", help="this node's name; it ends with a number")
     arguments = parser.parse_args()
     if arguments.save_initial is not None:

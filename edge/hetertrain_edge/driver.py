@@ -362,7 +362,7 @@ class GatewayDriver:
             case Model():
                 self._take_model(event, now)
             case JobOrder():
-                self._log.info("job_ordered", state=event.state)
+                self._log.info("job_state_changed", state=event.state)
                 self._order = event
                 self._relay_order()
             case Tier(name):
@@ -566,17 +566,17 @@ class GatewayDriver:
         if failure := self._stores.failure or self.store.silence(now):
             return Waiting("store", failure)
         if self._is_draining:
-            return Waiting("drain", "its cell's drain: it takes no more updates")
+            return Waiting("drain", "its shard to drain: it accepts no more updates")
         if self.uplink.state.job == topics.NO_JOB:
             return Waiting("members", "vehicles that have no job")
         if self.machine is None:
             return Waiting("model", "the first model")
         since = self._down_since
-        away = "" if since is None else f"the cloud, out of reach for {now - since:.0f} s"
+        away = "" if since is None else f"the cloud, unreachable for {now - since:.0f} s"
         rests = "" if self._is_wanted else "the job's start"
         if self.cell.is_full:
             mib = self._stores.backlog.num_bytes >> 20
-            why = away or rests or "the cloud's verdicts on what is in it"
+            why = away or rests or "the cloud has yet to acknowledge its contents"
             text = f"the inbox is full ({mib} MiB), nodes keep their updates: {why}"
             return Waiting("inbox", Coded.of(Code.INBOX_FULL, text))
         if not away:

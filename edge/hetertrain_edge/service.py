@@ -63,9 +63,11 @@ class EdgeSettings(BrokerSettings):
 
     node: str = Field(description="this gateway's stable id, and the name of its cell")
     tier: str = Field(
-        "t4", description="initial bandwidth tier of the link to the cloud: t0 (slowest) to t4"
+        "t4", description="initial bandwidth class of the link to the cloud: t0 (slowest) to t4"
     )
-    follow_link: bool = Field(True, description="adapt the tier to the measured throughput")
+    follow_link: bool = Field(
+        True, description="adapt the bandwidth class to the measured throughput"
+    )
     south_host: str | None = Field(
         None,
         description="host of the cell's own broker, reached with the same credential; unset: the "
@@ -88,8 +90,8 @@ class EdgeSettings(BrokerSettings):
     forward: Form = Field(
         Form.EXACT,
         description="how updates are forwarded to the cloud. exact: losslessly, summed or one by "
-        "one, whichever is smaller; encoded: summed and compressed to the tier's budget, for slow "
-        "links; bundle: one by one, so that the cloud validates each",
+        "one, whichever is smaller; encoded: summed and compressed to the bandwidth class's "
+        "budget, for slow links; bundle: one by one, so that the cloud validates each",
     )
     forward_seconds: float | None = Field(
         None,
@@ -106,7 +108,7 @@ class EdgeSettings(BrokerSettings):
     inbox_mib_max: int = Field(
         1024,
         ge=1,
-        description="disk space for updates that the cloud has not settled; when it is full, "
+        description="disk space for updates that the cloud has not acknowledged; when it is full, "
         "vehicles keep their updates",
     )
     local_versions: bool = Field(
@@ -146,9 +148,9 @@ class EdgeSettings(BrokerSettings):
         if self.south_embedded and self.south_host is not None:
             raise SettingsError("south_embedded runs the cell's broker: leave south_host unset")
         if (self.latitude is None) is not (self.longitude is None):
-            raise SettingsError("latitude and longitude go together: set both or none")
+            raise SettingsError("set both latitude and longitude, or neither")
         if self.forward_mib is not None and self.forward_seconds is None:
-            raise SettingsError("forward_mib goes with forward_seconds: set that too")
+            raise SettingsError("forward_mib needs forward_seconds")
         if self.south_port == 0 and not self.south_embedded:
             raise SettingsError("south_port 0 means a free port, for south_embedded only")
         credentials = (self.tls_ca_file, self.broker_username, self.authority_file)

@@ -10,7 +10,7 @@ import hetertrain
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--save-initial", metavar="FILE", help="write the initial model and end")
+    parser.add_argument("--save-initial", metavar="FILE", help="write the initial model and exit")
     parser.add_argument("--partition", type=int, default=0, help="which data this node has")
     arguments = parser.parse_args()
 

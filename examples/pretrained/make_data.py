@@ -25,7 +25,7 @@ def read(source, part):
 def main(arguments=None):
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("source", type=Path, help="the folder with the data set's four .gz files")
-    parser.add_argument("output", type=Path, help="gets a folder for each vehicle, and test.npz")
+    parser.add_argument("output", type=Path, help="output: a folder for each vehicle, and test.npz")
     given = parser.parse_args(arguments)
     try:
         (images, labels), test = read(given.source, "train"), read(given.source, "t10k")

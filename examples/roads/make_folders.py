@@ -18,7 +18,7 @@ class GraphReader(pickle.Unpickler):
 
     def find_class(self, module, name):
         if (module, name) not in ARRAY_PARTS:
-            raise pickle.UnpicklingError(f"adj_mx.pkl has {module}.{name}, which is no array")
+            raise pickle.UnpicklingError(f"adj_mx.pkl has {module}.{name}, which is not an array")
         return super().find_class(module, name)
 
 
@@ -40,7 +40,7 @@ def areas_of(places, count):
         return np.linalg.norm(places[:, None] - np.array(centres), axis=2)
 
     if not 1 <= count <= len(np.unique(places, axis=0)):
-        raise ValueError(f"{len(places)} sensors cannot be dealt to {count} gateways")
+        raise ValueError(f"{len(places)} sensors cannot be split among {count} gateways")
     centres = [places[0]]
     while len(centres) < count:
         centres.append(places[distances(centres).min(1).argmax()])
@@ -69,7 +69,7 @@ def find(folder, name):
 
 def main(argv=None):
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("download", type=Path, help="has the three files, at any depth")
+    parser.add_argument("download", type=Path, help="the folder with the three files, at any depth")
     parser.add_argument("output", type=Path, help="the folder to create")
     parser.add_argument("--gateways", type=int, default=8, metavar="N", help="areas (8)")
     arguments = parser.parse_args(argv)

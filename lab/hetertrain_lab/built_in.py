@@ -44,4 +44,4 @@ def _share(node: Node, label: str, default: float) -> float:
     with suppress(ValueError):
         if 0 <= (share := float(text)) <= 1:
             return share
-    raise TaskError(f"node {node.id!r} has {label}={text!r}; needed is a number from 0 to 1")
+    raise TaskError(f"node {node.id!r} has {label}={text!r}; expected a number from 0 to 1")

@@ -56,7 +56,10 @@ def add_demo_arguments(parser: argparse.ArgumentParser) -> None:
         "--task", choices=("driving", "digits"), default="driving", help="the task to train"
     )
     parser.add_argument(
-        "--vehicles", type=_at_least(2), metavar="N", help="vehicles (12; with a console 8)"
+        "--vehicles",
+        type=_at_least(2),
+        metavar="N",
+        help="number of vehicles (12; with a console: 8)",
     )
     add_argument(
         parser,
@@ -314,7 +317,7 @@ def run_simulate(arguments: argparse.Namespace) -> int:
         check_file(arguments.plot, is_page)
     if arguments.policy is not None:
         scenario = scenario.model_copy(update={"policy": arguments.policy})
-    with track(f"simulate {scenario.name}", scenario.seconds) as on_progress:
+    with track(f"Simulating {scenario.name}", scenario.seconds) as on_progress:
         result = simulate(scenario, arguments.seed, on_progress=on_progress)
     if arguments.plot is not None:
         write_simulation_page(arguments.plot, result)
@@ -333,21 +336,21 @@ def _releases(a: argparse.Namespace) -> int:
     from hetertrain_lab.sim.releases.story import simulate_releases
 
     counts, failure = Counter[str](), None
-    with track("releases", a.releases) as on_progress:
+    with track("Simulating releases", a.releases) as on_progress:
         for done, seed in enumerate(range(a.seed, a.seed + a.releases), 1):
             try:
                 counts += simulate_releases(seed)
             except AssertionError as error:
                 replay = f"hetertrain simulate --releases 1 --seed {seed}"
                 failure = {"seed": seed, "message": str(error), "replay": replay}
-                sys.stderr.write(f"seed {seed} breaks: {error}\nreplay: {replay}\n")
+                sys.stderr.write(f"seed {seed} failed: {error}\nreplay: {replay}\n")
                 break
             on_progress(done)
     if a.json:
         settings = {"seed": a.seed, "stories": a.releases}
         _print_json("releases", settings, {"failure": failure, "counts": dict(counts)})
     elif failure is None:
-        sys.stdout.write(f"{a.releases} stories from seed {a.seed}: all held\n")
+        sys.stdout.write(f"{a.releases} release scenarios from seed {a.seed}: all passed\n")
         sys.stdout.writelines(f"{num:9,} {what}\n" for what, num in sorted(counts.items()))
     return VIOLATED if failure else 0
 
@@ -357,7 +360,7 @@ def _fuzz(arguments: argparse.Namespace) -> int:
     from hetertrain_lab.sim.fuzz import fuzz_one, minimise, parse_drops
 
     drops = parse_drops(arguments.drop)
-    with track("fuzz", arguments.fuzz) as on_progress:
+    with track("Simulating random scenarios", arguments.fuzz) as on_progress:
         for done in range(arguments.fuzz):
             failure = fuzz_one(arguments.seed + done, drops)
             if failure is not None:
@@ -371,13 +374,13 @@ def _fuzz(arguments: argparse.Namespace) -> int:
         settings = {"seed": arguments.seed, "scenarios": arguments.fuzz}
         _print_json("fuzz", settings, {"failure": found})
     elif failure is None:
-        sys.stdout.write(f"{arguments.fuzz} scenarios from seed {arguments.seed}: all held\n")
+        sys.stdout.write(f"{arguments.fuzz} scenarios from seed {arguments.seed}: all passed\n")
     return VIOLATED if failure is not None else 0
 
 
 def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the benchmarks' flags."""
-    parser.add_argument("name", choices=sorted(BENCHES), help="what to measure")
+    parser.add_argument("name", choices=sorted(BENCHES), help="the benchmark to run")
     parser.add_argument(
         "--quick", action="store_true", help="run a shorter version, in a few minutes"
     )
@@ -483,7 +486,7 @@ class EmbeddedBrokerSettings(Settings):
 
     section: ClassVar[str] = "broker"
 
-    port: int = Field(1883, ge=0, le=65535, description="TCP port on loopback; 0: a free one")
+    port: int = Field(1883, ge=0, le=65535, description="TCP port on loopback; 0: any free port")
 
 
 def _at_least(least: int) -> Callable[[str], int]:

@@ -169,7 +169,7 @@ def share_of(node: Node) -> NDArray[np.int64]:
     with suppress(ValueError):
         if 0 < (alpha := float(text)) < math.inf:
             return deal(of, alpha)[index]
-    raise TaskError(f"node {node.id!r} has alpha={text!r}; needed is a positive number")
+    raise TaskError(f"node {node.id!r} has alpha={text!r}; expected a positive number")
 
 
 @lru_cache(maxsize=DEALS_CACHED_MAX)

@@ -218,7 +218,7 @@ def read_share(node: Node, of_max: int) -> tuple[int, int]:
         ) from error
     if not 0 <= index < of <= of_max:
         raise TaskError(
-            f"node {node.id!r} has index={index} and of={of}; needed is 0 <= index < of <= {of_max}"
+            f"node {node.id!r} has index={index} and of={of}; expected 0 <= index < of <= {of_max}"
         )
     return index, of
 
@@ -282,7 +282,7 @@ def trips() -> tuple[Trip, ...]:
     with np.load(Path(__file__).parent / "data" / "driving.npz") as arrays:
         found = tuple(str(name) for name in arrays["class_names"])
         if found != CLASS_NAMES:
-            raise TaskError(f"driving.npz holds the classes {found}; needed are {CLASS_NAMES}")
+            raise TaskError(f"driving.npz holds the classes {found}; expected {CLASS_NAMES}")
         lengths = arrays["trip_length_seconds"]
         ends = np.cumsum(lengths)
         speed, acceleration, co2 = (

@@ -43,8 +43,10 @@ class FashionTask(BuiltInTask):
     class Parameters(BaseModel):
         """Where the pictures are, and how they are dealt."""
 
-        directory: Path = Field(DEBIAN_DIRECTORY, description="has the four files of the data set")
-        split_seed: int = Field(1, description="for the deal")
+        directory: Path = Field(
+            DEBIAN_DIRECTORY, description="the folder with the data set's four files"
+        )
+        split_seed: int = Field(1, description="the seed for splitting the data among nodes")
 
     parameters: Parameters
 

@@ -156,7 +156,7 @@ class ProtocolError(FrameError):
             receiver: what to call the receiving side.
         """
         age, behind = ("a newer", receiver) if self.is_newer else ("an older", sender)
-        return f"{sender} speaks {age} protocol ({self.protocol}): upgrade {behind}"
+        return f"{sender} uses {age} protocol ({self.protocol}): upgrade {behind}"
 
 
 class TransportError(HetertrainError):
@@ -220,7 +220,7 @@ class TrainError(HetertrainError):
 
 
 class SiteError(TrainError):
-    """One of a site's processes (a rank) has ended or does not answer.
+    """A process (rank) of a multi-machine node has exited or does not respond.
 
     Let the script exit, so that torchrun restarts it.
     """
@@ -229,7 +229,7 @@ class SiteError(TrainError):
 
 
 class CredentialError(HetertrainError):
-    """A key, certificate, claim or password is wrong, expired or revoked."""
+    """A key, certificate, enrolment token or password is wrong, expired or revoked."""
 
     code = "credential_refused"
     exit_code = 10
@@ -304,6 +304,6 @@ class KeyHolderError(PrivacyError):
 
 
 class LedgerError(StoreError):
-    """A ledger of spent privacy is damaged, missing or rolled back. It is never repaired."""
+    """A ledger of spent privacy budget is damaged, missing or rolled back. It is never repaired."""
 
     code = "ledger_damaged"

@@ -357,7 +357,9 @@ def first_state(*, node: str, job: str, cell: str, tier: str, role: str) -> Node
     if node in RESERVED_NAMES:
         raise SettingsError(f"node {node!r} is a reserved name: choose another one")
     if tier not in TIERS:
-        raise SettingsError(f"tier {tier!r} is unknown: use one of {', '.join(TIERS)}")
+        raise SettingsError(
+            f"bandwidth class {tier!r} (tier) is unknown: use one of {', '.join(TIERS)}"
+        )
     return NodeState(
         node=node, job=job, cell=cell, tier=tier, role=role, is_online=True, agent=__version__
     )

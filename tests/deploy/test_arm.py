@@ -122,7 +122,7 @@ def enrol(guest: Guest, fleet: Production) -> None:
     guest.run(f"echo {shlex.quote(SETTINGS)} >> /var/lib/car/hetertrain.toml", "the settings")
 
     report = guest.finish(guest.start_vehicle(f"doctor {CONFIG} --json"), "the doctor")
-    assert "this kernel leaves open" in report
+    assert "this kernel does not restrict" in report
 
 
 def record(guest: Guest, fleet: Production, agent: Program) -> None:

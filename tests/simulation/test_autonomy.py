@@ -111,7 +111,7 @@ def test_a_cell_learns_on_without_its_cloud_and_each_of_its_updates_is_counted_o
     # The number stays the cloud's, so that all of it means something to the cloud.
     assert len(set(local.versions)) == 1
     assert "local version" in local.waiting[2]
-    assert "out of reach" in alone.waiting[2]
+    assert "unreachable" in alone.waiting[2]
     for run in (alone, local):
         assert len(run.fleet.ledger.acknowledged) > 100
         assert run.lost() == []
@@ -172,11 +172,11 @@ def test_a_paused_jobs_gateway_rests_though_nobody_takes_its_backlog(tmp_path: P
     assert {away.doing, back.doing} == {"resting"}
     assert away.backlog_updates > 0
     # Its heartbeat and its status say the same.
-    assert "out of reach" in away.waiting_for
+    assert "unreachable" in away.waiting_for
     assert back.waiting_for == "the job's start"
     said = [(each.waiting_code, each.waiting_for) for each in statuses if each]
     assert [code for code, _ in said] == ["cloud", "order"]
-    assert "out of reach" in said[0][1]
+    assert "unreachable" in said[0][1]
     assert said[1][1] == back.waiting_for
 
 

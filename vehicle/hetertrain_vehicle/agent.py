@@ -689,7 +689,7 @@ class Agent:
             )
         elif self.needs_driver_switch:
             farewell = uplink.farewell(
-                "link_closed", Coded.of(Code.SWITCHING, "starts again for another kind of job")
+                "link_closed", Coded.of(Code.SWITCHING, "a restart, for another kind of job")
             )
         elif self._has_failed:
             farewell = uplink.farewell("train_failed", uplink.state.failure)

@@ -103,7 +103,7 @@ def _statistics_checks(settings: VehicleSettings) -> list[Check]:
         return []
     from hetertrain_vehicle.statistics import answering  # Most vehicles never load it.
 
-    advice = f"until it loads, the vehicle refuses questions: check the installation; {BUSY}"
+    advice = f"until it loads, the vehicle refuses queries: check the installation; {BUSY}"
 
     def run() -> list[Finding]:
         began = time.monotonic()
@@ -113,7 +113,12 @@ def _statistics_checks(settings: VehicleSettings) -> list[Check]:
             return [failed(error.detail, advice)]
         seconds = time.monotonic() - began
         answering.end_reader(reader, END_SECONDS)
-        return [ok(f"its reader loads in {seconds:.1f} s, of {answering.LOAD_SECONDS:g} s at most")]
+        return [
+            ok(
+                f"the statistics reader loads in {seconds:.1f} s, of {answering.LOAD_SECONDS:g} s "
+                "at most"
+            )
+        ]
 
     return [Check(("statistics",), run, answering.LOAD_SECONDS + SPARE_SECONDS, advice)]
 
@@ -148,7 +153,9 @@ def _check_task(settings: VehicleSettings, choice: Choice | None, seconds: float
         if installed.has_checksums and (damage := installed.damage()):
             advice = "restart the agent, which fetches it again; check the disk"
             return failed(f"the package of {task} is damaged: {damage}", advice)
-        advice = "let the agent run, and try again; hetertrain node show says what it waits for"
+        advice = (
+            "let the agent run, and try again; hetertrain node show shows what it is waiting for"
+        )
         return warning(f"not tested: the agent has yet to fetch the package of {task}", advice)
     found = _check_step(settings, None if choice is None else choice.code, seconds)
     if declined and declined.status is Status.FAILED and found.status is Status.OK:
@@ -194,7 +201,11 @@ def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) ->
 def _check_sandbox(settings: VehicleSettings, sandbox: Sandbox | None, seconds: float) -> Finding:
     """Enter the sandbox, and say what it leaves open on this kernel."""
     weak = "; ".join(weaknesses())
-    holds = f"this kernel leaves open {weak}" if weak else "this kernel enforces the whole sandbox"
+    holds = (
+        f"this kernel does not restrict {weak}"
+        if weak
+        else "this kernel enforces the whole sandbox"
+    )
     if sandbox is None:
         return skipped(f"not used: no code comes over the air; {holds}")
     if refusal := against_sandbox(settings):

@@ -156,7 +156,7 @@ def add_inspect_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--dry-run",
         action="store_true",
-        help="run a trial training even if an update is waiting in the outbox",
+        help="do a dry run even if an update is waiting in the outbox",
     )
     parser.add_argument(
         "--steps", type=int, default=10, metavar="N", help="steps of a dry run (default: 10)"
@@ -164,7 +164,7 @@ def add_inspect_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--statistics",
         action="store_true",
-        help="show only what fleet statistics may ask about; this needs no task",
+        help="show only what fleet statistics may query; this needs no task",
     )
     parser.add_argument(
         "--recordings", action="store_true", help="show only the recordings; this needs no task"
@@ -265,7 +265,7 @@ def _recordings(arguments: argparse.Namespace) -> dict[str, Any]:
 def _show_recordings(arguments: argparse.Namespace) -> None:
     from hetertrain_vehicle.recording.commands import rows_of
 
-    _print("Recordings, which never leave", rows_of(_recordings(arguments)["recordings"]))
+    _print("Recordings (never sent)", rows_of(_recordings(arguments)["recordings"]))
 
 
 def _inspect_recordings(arguments: argparse.Namespace) -> int:
@@ -328,7 +328,7 @@ def _inspect_private(
         report |= _recordings(arguments)
         print_json(report | _skipped(settings))
     else:
-        _print("What leaves", inspection.rows_of(leaving))
+        _print("Data sent", inspection.rows_of(leaving))
         _show_privacy(privacy)
         _show_statistics(statistics)
         sys.stdout.write(f"No plain update leaves a vehicle {why}.\n")
@@ -344,7 +344,7 @@ def _show_privacy(privacy: dict[str, Any]) -> None:
     if (yearly := privacy.get("max_epsilon_per_year")) is not None:
         rows["ε allowed in any 365 days"] = f"{yearly:g}"
     if privacy.get("epsilon_left") is not None:
-        rows["ε left for a further plan"] = f"{privacy['epsilon_left']:g}"
+        rows["ε left for another plan"] = f"{privacy['epsilon_left']:g}"
     for row in privacy["plans"]:
         spent = f"ε {epsilon_text(float(row['epsilon']))}, reports: {row['reports']}"
         name = f"{row['purpose']} {row['subject']} ({row['plan'][:8]})"
@@ -364,25 +364,27 @@ def _show(report: dict[str, Any]) -> None:
     update |= {"integers": f"{shown} and {more} more" if more > 0 else shown or "none"}
     if update["progress"] is not None:
         loss, news = update["progress"]
-        update["progress"] = f"loss: {loss:g} times its first; new data: {News(news).name.lower()}"
+        update["progress"] = (
+            f"loss: {loss:g} times its initial value; new data: {News(news).name.lower()}"
+        )
     payload |= {"values_kept": f"{payload['values_kept']} of {payload.pop('values')}"}
     _print(f"The update, from {report['source']}", update | payload)
     _print("One batch's mean squared gradients", _moment_rows(report["moments"]))
-    _print("Its frame, which goes out in chunks", report["content"])
+    _print("The update's frame (sent in chunks)", report["content"])
     if report["values"]:
         rows = {
             f"{row['index']} {row['tensor'] or ''}": f"{row['value']:.9g}"
             for row in report["values"]
         }
-        _print("Its first values", rows)
-    _print(f"The heartbeat, each {HEARTBEAT_SECONDS:g} s", report["heartbeat"])
+        _print("The update's first values", rows)
+    _print(f"The heartbeat, every {HEARTBEAT_SECONDS:g} s", report["heartbeat"])
     rows = {
         f"{row['kind']} on {row['topic']}": f"{row['count']} frames, {row['bytes']} bytes"
         for row in report["frames"]
     }
-    _print("What is published for both, and nothing else", rows)
+    _print("All messages published for the update and the heartbeat", rows)
     if report["evaluation"] is not None:
-        title = "For each version, if the job evaluates on nodes; here of the local model"
+        title = "Evaluation result, if the job evaluates on nodes (here for the local model)"
         evaluation: dict[str, Any] = dict(report["evaluation"])
         for name, sent in evaluation.pop("statistics").items():
             evaluation[f"statistics of {name}"] = _statistic_text(sent)
@@ -390,7 +392,7 @@ def _show(report: dict[str, Any]) -> None:
     local = stays["local_tensors"]
     tensors = f"unknown: {stays['unknown_because']}" if local is None else ", ".join(local)
     stdout_console().print(
-        f"Never leaves: {stays['data_directory']}; tensors of the model: {tensors or 'none'}",
+        f"Never sent: {stays['data_directory']}; local tensors: {tensors or 'none'}",
         markup=False,
         highlight=False,
         soft_wrap=True,

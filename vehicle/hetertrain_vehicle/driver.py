@@ -405,7 +405,7 @@ class VehicleDriver(Driver):
         worker, invitation = self.worker, self.uplink.invitation
         doing_now, waiting_for = str(worker.state), worker.waiting_for().text
         if not self._has_job:
-            doing_now, waiting_for = NO_JOB, "a job that it is wanted for"
+            doing_now, waiting_for = NO_JOB, "an eligible job"
         elif not self._has_code:
             held_by = self.circumstances.package_held_by
             doing_now = NOT_ELIGIBLE if held_by else "loading"
@@ -422,7 +422,7 @@ class VehicleDriver(Driver):
             doing_now, waiting_for = "loading", "the trainer, which loads the task"
         elif self._disk_failure or self._silence:
             why = self._silence or self._disk_failure
-            waiting_for = f"the disk, to send what it learns: {why}"[:500]
+            waiting_for = f"the disk, before it can send updates: {why}"[:500]
         elif invitation is not None and self.participation.is_standby:
             doing_now, waiting_for = STANDBY, invitation.reason or "its next turn"
         return doing_now, waiting_for
@@ -557,7 +557,7 @@ class VehicleDriver(Driver):
 
     def _obey(self, order: JobOrder, now: float) -> None:
         """Rest or train on, as an operator wants, and by which rules."""
-        self._log.info("job_ordered", state=order.state)
+        self._log.info("job_state_changed", state=order.state)
         self.job_rules = (order.train_when, order.send_when)
         before, self._is_ordered_to_rest = self.rests, not order.trains
         self._rest_or_work(before, now)
@@ -567,7 +567,7 @@ class VehicleDriver(Driver):
         if self.rests is rested:
             return
         reason = f"it waits for {AWAITED}" if self._refusal == AWAITED else self._refusal
-        self._log.info("rests" if self.rests else "works", reason=reason)
+        self._log.info("training_paused" if self.rests else "training_resumed", reason=reason)
         if self.rests:
             self._trainer.rest()
         else:

@@ -229,10 +229,10 @@ def _try(settings: VehicleSettings, choice: Choice | None, steps: int) -> TaskTr
     """Train and evaluate: here, or in the sandbox if the task needs that."""
     if settings.task is None:
         if choice is not None and choice.refused:
-            raise TaskError("the vehicle declines its jobs: hetertrain vehicle doctor says why")
+            raise TaskError("the vehicle declines its jobs: hetertrain vehicle doctor shows why")
         raise TaskError("there is no task to load: a training loop of your own has the model")
     if choice is not None and choice.lacks:
-        raise TaskError("the job's package is not installed: hetertrain vehicle doctor says why")
+        raise TaskError("the job's package is not installed: hetertrain vehicle doctor shows why")
     if settings.needs_sandbox:
         seconds = settings.trainer_load_seconds + steps * settings.trainer_patience_seconds
         code = None if choice is None else choice.code

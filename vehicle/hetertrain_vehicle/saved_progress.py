@@ -95,7 +95,7 @@ class SavedProgress:
             self.discard()
             return None
         self._draft_at = inf
-        self._log.info("progress_taken_up", steps=head.steps)
+        self._log.info("progress_restored", steps=head.steps)
         integers = np.asarray(head.integers, np.int64)
         return Progress(delta, integers, head.steps, head.examples, head.version)
 

@@ -102,7 +102,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     cell: str = Field(
         topics.CLOUD_CELL,
         description="the gateway to connect to first, or 'cloud'; if neither this nor cells is "
-        "set, the control plane's list of cells applies",
+        "set, the control plane's list of shards applies",
     )
     cells: dict[str, str] = Field(
         {},
@@ -113,11 +113,15 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         15.0, ge=1, description="how long without a link before the next of the cells is tried"
     )
     tier: str = Field(
-        "t2", description="initial bandwidth tier of this node's link: t0 (slowest) to t4"
+        "t2", description="initial bandwidth class of this node's link: t0 (slowest) to t4"
     )
-    follow_link: bool = Field(True, description="adapt the tier to the measured throughput")
+    follow_link: bool = Field(
+        True, description="adapt the bandwidth class to the measured throughput"
+    )
     limit_link: bool = Field(
-        False, description="throttle the link to the tier's rate, and never change the tier"
+        False,
+        description="throttle the link to the rate of its bandwidth class, and never change the "
+        "class",
     )
     takes_turns: bool = Field(
         True,
@@ -233,7 +237,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     statistics_files: tuple[Annotated[str, AfterValidator(_check_listed)], ...] = Field(
         (),
         description="files of the data folder that fleet statistics may ask about, as shell "
-        "patterns, whose * and ? do not match /; none: all such questions are refused",
+        "patterns, whose * and ? do not match /; none: all such queries are refused",
     )
     statistics_dbc: tuple[Path, ...] = Field(
         (), description="DBC files that decode the raw CAN frames in statistics_files"
@@ -241,7 +245,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     statistics_signals: tuple[str, ...] = Field(
         (),
         description="recorded signals that fleet statistics may ask about while record_signals "
-        "allows them too, as patterns with * and ?; none: all such questions are refused",
+        "allows them too, as patterns with * and ?; none: all such queries are refused",
     )
     statistics_seconds: float = Field(
         20.0,
@@ -258,8 +262,8 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     )
     share_verdicts: bool | None = Field(
         None,
-        description="tell the cloud the state, metrics and verdict of each release, which no "
-        "privacy budget counts; unset: unless key_holder_fingerprint is set",
+        description="report each release's state, metrics and pass or fail result to the cloud, "
+        "outside any privacy budget; unset: true, unless key_holder_fingerprint is set",
     )
     max_epsilon: float | None = Field(
         None,

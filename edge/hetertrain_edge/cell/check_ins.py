@@ -156,12 +156,12 @@ class CheckIns(threading.Thread):
         settings = self._settings
         if settings.claim_file is None:
             raise SettingsError(
-                f"{settings.node} is not enrolled: give --claim-file, with a claim from "
+                f"{settings.node} is not enrolled: give --claim-file, with an enrolment token from "
                 "`hetertrain enrolment-token create --role gateway --shard-host HOST`"
             )
         enrol(
             url=settings.control_url,
-            claim=config.read_text(settings.claim_file, "the claim").strip(),
+            claim=config.read_text(settings.claim_file, "the enrolment token").strip(),
             node=settings.node,
             directory=settings.directory,
             job=None,

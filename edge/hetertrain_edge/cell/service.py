@@ -129,7 +129,7 @@ class CellService:
         if kept := self._gateways.kept():
             raise TransportError(
                 f"acknowledged updates stay in {settings.gateways_directory}: {'; '.join(kept)}. "
-                "Keep the volume: the cell forwards them when it and their job run again"
+                "Keep the volume: the shard forwards them when it and their job run again"
             )
         self._log.info("cell_stopped")
         return 0
@@ -170,7 +170,7 @@ class CellService:
 
     def _gateway_settings(self, job: str) -> dict[str, Any]:
         settings, told = self._settings, self._told
-        assert told is not None, "gateways run once the cell has instructions"
+        assert told is not None, "gateways run once the shard has checked in"
         name = gateway_name(settings.node, job)
         is_as_told = settings.broker_host is None and settings.broker_port is None
         return settings.credential(name) | {

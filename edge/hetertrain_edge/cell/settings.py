@@ -20,19 +20,19 @@ class CellSettings(Settings):
     section: ClassVar[str] = "cell"
 
     node: str = Field(
-        pattern=f"^{NAME_PATTERN}$", description="this cell's stable name, such as its pod's"
+        pattern=f"^{NAME_PATTERN}$", description="this shard's stable name, such as its pod's"
     )
     control_url: str = Field(description="URL of the control plane, https://HOST:PORT")
     claim_file: Path | None = Field(
         None,
-        description="file with an enrolment token for cells; read only when the cell must enrol",
+        description="file with an enrolment token for shards; read only when the shard must enrol",
     )
     state_directory: Path = Field(
-        Path("state"), description="directory for the cell's key, broker and gateways"
+        Path("state"), description="directory for the shard's key, broker and gateways"
     )
     advertised_host: str = Field(
         pattern=f"^{HOST_PATTERN}$",
-        description="this cell's host as vehicles reach it; the enrolment token must allow it",
+        description="this shard's host as vehicles reach it; the enrolment token must allow it",
     )
     advertised_port: int | None = Field(
         None, ge=1, le=65535, description="its port as vehicles reach it; unset: listen_port"
@@ -40,14 +40,14 @@ class CellSettings(Settings):
     listen_host: str = Field(
         "127.0.0.1",
         pattern=f"^{HOST_PATTERN}$",
-        description="address that the cell's broker and probes listen on; 0.0.0.0: all",
+        description="address that the shard's broker and probes listen on; 0.0.0.0: all",
     )
-    listen_port: int = Field(8883, ge=1, le=65535, description="port of the cell's broker")
+    listen_port: int = Field(8883, ge=1, le=65535, description="port of the shard's broker")
     probe_port: int | None = Field(
         None, ge=1, le=65535, description="port of /healthz and /readyz, over HTTP; unset: none"
     )
     broker_host: str | None = Field(
-        None, description="the cloud's broker as this cell reaches it; unset: as vehicles do"
+        None, description="the cloud's broker as this shard reaches it; unset: as vehicles do"
     )
     broker_port: int | None = Field(
         None, ge=1, le=65535, description="its port; unset: as for vehicles"
@@ -60,12 +60,13 @@ class CellSettings(Settings):
         "acknowledge the backlog",
     )
     forward: Form = Field(
-        Form.EXACT, description="how gateways forward updates to the cloud, as for edge"
+        Form.EXACT,
+        description="how gateways forward updates to the cloud, as for hetertrain gateway",
     )
     inbox_mib_max: int = Field(
         1024,
         ge=1,
-        description="each gateway's disk space for updates that the cloud has not settled",
+        description="each gateway's disk space for updates that the cloud has not acknowledged",
     )
 
     @property

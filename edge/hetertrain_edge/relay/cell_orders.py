@@ -63,7 +63,7 @@ class CellOrders:
             order = unpack_as(Assignment, event.frame)
             check_signature(order, "", "", self._check)
         except FrameError as error:
-            self._log.warning("order_not_kept", error=str(error))
+            self._log.warning("assignment_not_saved", error=str(error))
             return True
         with self._lock:
             held = self._held(order.node)
@@ -107,7 +107,7 @@ class CellOrders:
             try:
                 write_whole(self._folder / node, (frame,), self._temporary)
             except StoreError as error:
-                self._log.warning("order_not_kept", error=str(error))
+                self._log.warning("assignment_not_saved", error=str(error))
             with self._lock:
                 if self._unwritten[node] is frame:
                     del self._unwritten[node]

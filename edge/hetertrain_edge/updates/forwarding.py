@@ -109,7 +109,7 @@ class Forwarding:
             head, self._residual = saved
             self._run_id, self._seq = head.run_id, head.seq
             if form is not Form.ENCODED:
-                log.warning("residual_waits", reason="it goes up once partials are encoded again")
+                log.warning("residual_deferred", reason="it is sent once forward is encoded again")
         self._next: Vector | None = None
         """What it will be once the partial in flight is settled."""
 

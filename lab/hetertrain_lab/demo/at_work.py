@@ -73,7 +73,7 @@ def put_to_work(vehicle: VehicleSettings, weights: Path, version: int) -> Releas
         (state,) = releases.look("", float(now))
     found = find_release(vehicle.directory / FOLDER / vehicle.job)
     if found is None:
-        raise HetertrainError(f"the model is not at work in {vehicle.node}: {state.why}")
+        raise HetertrainError(f"the model is not active in {vehicle.node}: {state.why}")
     return found
 
 
@@ -87,6 +87,6 @@ def ask(model: Released, vehicle: VehicleSettings) -> Rows:
     case: Case = import_module(vehicle.task.partition(":")[0]).case(node)
     session = onnxruntime.InferenceSession(model.path / GRAPH)
     (outputs,) = session.run(None, {session.get_inputs()[0].name: case.inputs.numpy()})
-    title = f"Version {model.version} at work in {vehicle.node}, on data that it never trained on"
-    rows = [("the model says", *case.read(outputs)), ("the truth", *case.truths)]
+    title = f"Version {model.version} running in {vehicle.node}, on data that it never trained on"
+    rows = [("predicted", *case.read(outputs)), ("actual", *case.truths)]
     return title, (case.question, *(str(i + 1) for i in range(len(case.truths)))), rows

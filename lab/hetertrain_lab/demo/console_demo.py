@@ -245,7 +245,7 @@ def show_console(demo: ConsoleDemo, *, opens_browser: bool) -> None:
         f"console     {demo.url}\n"
         f"name        {demo.name}\n"
         f"password    {demo.password}\n"
-        "The browser asks whether to trust the certificate: it is of the demo's own authority.\n"
+        "The browser asks whether to trust the certificate: it is issued by the demo's own CA.\n"
         "Ctrl-C ends the demo.\n"
     )
     sys.stdout.flush()

@@ -76,6 +76,6 @@ def await_condition(condition: Callable[[], object], seconds: float, what: str) 
     began = time.monotonic()
     while not condition():
         if time.monotonic() > began + seconds:
-            raise HetertrainError(f"{what} did not come within {seconds:g} s: see the logs")
+            raise HetertrainError(f"{what} did not arrive within {seconds:g} s: see the logs")
         time.sleep(POLL_SECONDS)
     return time.monotonic() - began

@@ -124,7 +124,7 @@ class References:
         Raises:
             TrainError: a worker process was killed.
         """
-        doing = "trains each vehicle alone, and one model on all data"
+        doing = "Training the baselines: each vehicle alone, and pooled"
         results: dict[str, Reference] = {}
         # macOS's system libraries, which torch loads, are not safe to use after a fork.
         context = fork_server() if sys.platform == "linux" else multiprocessing.get_context("spawn")
@@ -202,7 +202,7 @@ class References:
                     tensors = {n: state[n].copy() for n in state if matches(n, fleet.task.local)}
                     tensors |= fleet.layout.unflatten(model.vector, model.integers)
         except TrainError as error:
-            stopped = f"stopped early, so its figure is of its best model until then: {error}"
+            stopped = f"stopped early, so its result is that of its best model so far: {error}"
         write_tensors(trainer.model, tensors)
         return Reference(best, stopped)
 

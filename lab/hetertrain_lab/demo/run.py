@@ -64,13 +64,13 @@ LABELS = {"sap": "SAP-SGD", "fedavg": "synchronous FedAvg"}
 NOTES = (
     "Both runs are real processes over a real broker on one machine, one after the other, "
     "with the same data, seeds, speeds, links and gateways. Steps are padded to each "
-    "vehicle's speed, and each client holds its link to its tier's rate both ways.",
+    "vehicle's speed, and each link is throttled to its bandwidth class in both directions.",
     "The synchronous baseline is FedAvg over all vehicles, dense float32 both ways, "
     f"{SYNC_PRESETS['fedavg'].pace_steps} local steps a round. It shows what waiting and "
-    "bytes cost in this fleet; it claims nothing about other fleets, links or baselines.",
+    "bytes cost in this fleet; it does not generalise to other fleets, links or baselines.",
     "A vehicle alone trains 1,500 steps and the pooled model 3,000, unslowed, or as many as fit "
-    "in 12 s. Like the fleet's, their figures are of the best averaged model.",
-    "A level counts as reached when the mean with the next two evaluations holds it.",
+    "in 12 s. As for the fleet, the results are those of the best averaged model.",
+    "A level counts as reached when the mean of three consecutive evaluations meets it.",
 )
 
 
@@ -198,7 +198,7 @@ def _with_references(
     references = References(task=plan.task, nodes=nodes, seed=plan.seed, headline=report.headline)
     if not interrupted.is_set() and (found := references.measure(console, interrupted)):
         return references.add_to(report, found)
-    return replace(report, notes=(*NOTES, "The run was interrupted: this is what there was."))
+    return replace(report, notes=(*NOTES, "The run was interrupted, so these results are partial."))
 
 
 def plan_fleet(settings: DemoSettings, policy: str) -> FleetPlan:

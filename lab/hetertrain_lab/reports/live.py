@@ -19,6 +19,7 @@ from rich.text import Text
 
 from hetertrain.core.messages import NodeState
 from hetertrain.core.results.evaluation import Result, choose_headline
+from hetertrain.ota.phrases import reworded
 from hetertrain.text import size
 from hetertrain.wire.reports import AggregatorStatus
 
@@ -65,14 +66,14 @@ class FleetView:
         grid = Table.grid(padding=(0, 2))
         status = self._cloud
         if status is None:
-            grid.add_row("starting", "processes load the task and connect")
+            grid.add_row("starting", "loading the task and connecting")
             return grid
         name = self._metric or "metric"
         value = f"{status.metrics[name]:.3f}" if name in status.metrics else "–"
         grid.add_row("version", Text(str(status.version), style="bold"))
         grid.add_row(plain(name), Text(f"{value}  {sparkline(list(self._history))}", style="green"))
         grid.add_row("next sync", Text(self._countdown(status)))
-        grid.add_row("waits for", plain(status.waiting_for))
+        grid.add_row("waiting for", plain(reworded(status.waiting_for)))
         refused = ", ".join(f"{reason} {count}" for reason, count in sorted(status.refused.items()))
         if refused:
             grid.add_row("refused", plain(refused, style="red"))
@@ -83,7 +84,7 @@ class FleetView:
         if status.sync_in_seconds is None:
             return "never (synchronous rounds)" if status.version else "–"
         if status.is_syncing:
-            return f"sync {status.sync} runs, at most {status.sync_in_seconds:.1f} s more"
+            return f"sync {status.sync} in progress, at most {status.sync_in_seconds:.1f} s left"
         return f"in {status.sync_in_seconds:.0f} s"
 
     def _lags(self) -> RenderableType:
@@ -93,7 +94,7 @@ class FleetView:
         for lag, count in lags.items():
             binned[min(lag, LAGS_SHOWN - 1)] += count
         most = max(binned.values(), default=1)
-        grid.add_row("lag", "updates")
+        grid.add_row("staleness", "updates")
         for lag in range(min(LAGS_SHOWN, max(binned, default=0) + 1)):
             name = f"{lag}+" if lag == LAGS_SHOWN - 1 else str(lag)
             bar = "█" * round(12 * binned[lag] / most)
@@ -108,14 +109,14 @@ class FleetView:
             if state.role == "vehicle":
                 up[state.tier] += state.bytes_up
                 down[state.tier] += state.bytes_down
-        grid.add_row("tier", "up", "down")
+        grid.add_row("bandwidth", "up", "down")
         for tier in sorted(up):
             grid.add_row(plain(tier), human_bytes(up[tier]), human_bytes(down[tier]))
         return grid
 
     def _table(self) -> RenderableType:
         table = Table(box=box.SIMPLE_HEAD, expand=True, padding=0, pad_edge=False)
-        for name, width in (("node", 12), ("data", 9), ("tier", 6), ("cell", 9)):
+        for name, width in (("node", 12), ("data", 9), ("link", 6), ("cell", 9)):
             table.add_column(name, no_wrap=True, max_width=width)
         for name in ("ms/step", "version", "updates", "up / down"):
             table.add_column(name, justify="right", no_wrap=True)
@@ -136,7 +137,7 @@ class FleetView:
             str(state.version) if state.version >= 0 else "–",
             str(state.updates),
             f"{human_bytes(state.bytes_up)} / {human_bytes(state.bytes_down)}",
-            state.waiting_for if state.is_online else "offline",
+            reworded(state.waiting_for) if state.is_online else "offline",
         )
 
 

@@ -41,8 +41,8 @@ NOTES = (
     "Both jobs clip and mask the same number of reports. The one with noise may get a lower clip, "
     "which means less noise but a slower start. A plain job is not limited in reports: run try "
     "without --epsilon to see it.",
-    "Each figure is of the last version, at the best server rate tried. The held-out data also "
-    "selects that rate. Tuning is not charged to ε, so use data that need no protection.",
+    "Each result is that of the last version, at the best server rate tried. The held-out data "
+    "also selects that rate. Tuning is not charged to ε, so use data that need no protection.",
     "Vehicles are invited at random, and 30 % of the reports are one version stale.",
 )
 

@@ -259,7 +259,7 @@ def _write_report(report: Report, directory: Path) -> Path:
         *(f"<section>{escape(text)}</section>" for text in (*_warnings(report), *_advice(report))),
         f"<section>{image(pictures['metric'], 'metric over time')}</section>",
         *(section(part.table, part.notes) for part in (*_by_vehicle(report), *report.parts)),
-        f'<section class="pair">{image(pictures["bytes"], "bytes by tier")}'
+        f'<section class="pair">{image(pictures["bytes"], "traffic by bandwidth class")}'
         f"{image(pictures['lag'], 'staleness of updates')}</section>",
         *map(section, tables),
         f"<section><h2>How to read this</h2>{notes}</section>",
@@ -317,11 +317,11 @@ def scale_axis(axes: Any, values: list[float]) -> None:
 def _draw_bytes(axes: Any, report: Report) -> None:
     sums: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))
     for vehicle in report.runs[0].vehicles:
-        sums["up, if dense"][vehicle.tier] += vehicle.updates * report.dense_bytes_per_update
+        sums["up, uncompressed"][vehicle.tier] += vehicle.updates * report.dense_bytes_per_update
         sums["up"][vehicle.tier] += vehicle.bytes_up
         sums["down"][vehicle.tier] += vehicle.bytes_down
     tiers = sorted(sums["up"])
-    bars = {"up, if dense": (-0.2, "#dfe6ee"), "up": (-0.2, BLUE), "down": (0.2, ORANGE)}
+    bars = {"up, uncompressed": (-0.2, "#dfe6ee"), "up": (-0.2, BLUE), "down": (0.2, ORANGE)}
     for label, (shift, colour) in bars.items():
         places = [place + shift for place in range(len(tiers))]
         axes.bar(places, [sums[label][tier] for tier in tiers], 0.36, color=colour, label=label)
@@ -335,15 +335,15 @@ def _draw_bytes(axes: Any, report: Report) -> None:
         axes.yaxis.set_minor_formatter("")
     axes.yaxis.set_major_formatter(lambda value, _: human_bytes(int(value)))
     axes.grid(visible=False, axis="x")
-    axes.set_title("Bytes by tier", pad=26)
-    axes.set_xlabel("tier of the vehicle's link (log scale)")
+    axes.set_title("Traffic by bandwidth class", pad=26)
+    axes.set_xlabel("bandwidth class of the vehicle's link (log scale)")
     axes.legend(frameon=False, fontsize=8.5, ncols=3, loc="lower left", bbox_to_anchor=(0, 0.98))
 
 
 def draw_lags(axes: Any, lags: dict[int, int]) -> None:
     """Draw how many versions behind updates were."""
     axes.bar(list(lags), list(lags.values()), 0.85, color=BLUE)
-    axes.set_xlabel("lag (versions behind when merged)")
+    axes.set_xlabel("staleness (versions behind when merged)")
     axes.set_ylabel("updates")
     axes.set_title("Staleness of updates")
     axes.xaxis.get_major_locator().set_params(integer=True)
@@ -435,18 +435,28 @@ def _speed(report: Report) -> Rows:
     figures = {
         "versions": [str(run.versions) for run in report.runs],
         "updates": [str(sum(run.updates_by_lag.values())) for run in report.runs],
-        "bytes up": [human_bytes(run.bytes_up) for run in report.runs],
-        "bytes down": [human_bytes(run.bytes_down) for run in report.runs],
+        "uploaded": [human_bytes(run.bytes_up) for run in report.runs],
+        "downloaded": [human_bytes(run.bytes_down) for run in report.runs],
     }
     rows += [(name, *values, "") for name, values in figures.items()]
-    header = ("", *(run.label for run in report.runs), "times faster")
+    header = ("", *(run.label for run in report.runs), "speed-up")
     # Without a baseline there is nothing to be faster than.
     num_columns = len(header) - (len(report.runs) == 1)
-    return "How it got there", header[:num_columns], [row[:num_columns] for row in rows]
+    return "Training time and traffic", header[:num_columns], [row[:num_columns] for row in rows]
 
 
 def _vehicles(report: Report) -> Rows:
-    header = ("vehicle", "data", "cell", "tier", "ms/step", "steps", "updates", "up", "down")
+    header = (
+        "vehicle",
+        "data",
+        "connected to",
+        "bandwidth class",
+        "ms/step",
+        "steps",
+        "updates",
+        "up",
+        "down",
+    )
     rows = [
         (
             report.names.get(vehicle.node, vehicle.node),
@@ -467,8 +477,8 @@ def _vehicles(report: Report) -> Rows:
         )
         for vehicle in report.runs[0].vehicles
     ]
-    alone = ("on all data", "on its own") if report.own else ("on all data",)
-    return f"Vehicles, and the {report.metric} of each alone", (*header, *alone), rows
+    alone = ("on all data", "on its own data") if report.own else ("on all data",)
+    return f"Vehicles, and the {report.metric} of each when trained alone", (*header, *alone), rows
 
 
 def _whole_or_small(value: float) -> str:

@@ -22,12 +22,12 @@ def result_rows(result: Result) -> Rows:
         ("versions", str(result.versions)),
         ("local steps", str(result.steps)),
         ("updates merged", str(result.updates)),
-        ("bytes up", human_bytes(result.bytes_up)),
-        ("bytes down", human_bytes(result.bytes_down)),
+        ("uploaded", human_bytes(result.bytes_up)),
+        ("downloaded", human_bytes(result.bytes_down)),
         *_privacy_rows(result),
         *_month_rows(result),
         ("frames delivered", str(result.frames)),
-        ("crashes", f"{result.crashes}, {result.disks_lost} with the disk"),
+        ("crashes", f"{result.crashes}, {result.disks_lost} with disk loss"),
         ("refused", ", ".join(f"{n} {reason}" for reason, n in result.refused.items()) or "none"),
     ]
     if result.last is not None:
@@ -40,7 +40,7 @@ def result_rows(result: Result) -> Rows:
         at = result.reached_at
         reached = "not reached" if at is None else f"{at / unit_seconds:.1f} {unit[0]}"
         rows.append(("target", reached))
-    rows += [("model", result.model_digest), ("all deliveries", result.event_digest)]
+    rows += [("model digest", result.model_digest), ("event digest", result.event_digest)]
     title = f"{result.scenario}, {result.policy}, seed {result.seed}"
     return title, ("", "value"), rows
 
@@ -62,7 +62,7 @@ def _month_rows(result: Result) -> list[tuple[str, str]]:
     totals = {"traffic": result.bytes_up + result.bytes_down, "writes": result.bytes_written}
     for name, total in totals.items():
         text = "not measured" if total is None else f"{result.monthly_megabytes(total):.1f} MB"
-        rows.append((f"a vehicle's {name} in 30 days", text))
+        rows.append((f"{name} per vehicle in 30 days", text))
     return rows
 
 

@@ -39,8 +39,8 @@ class Dealt:
     def summary(self) -> str:
         """The counts and, if the table was converted, what that means for real vehicles."""
         counts = (
-            f"dealt {self.rows_dealt:,} rows of {sum(map(len, self.vehicles.values())):,} vehicles "
-            f"to {len(self.vehicles):,} simulated vehicles; "
+            f"distributed {self.rows_dealt:,} rows of {sum(map(len, self.vehicles.values())):,} "
+            f"vehicles to {len(self.vehicles):,} simulated vehicles; "
             f"dropped {self.rows_dropped:,} without a vehicle"
         )
         if not self.converted:
@@ -160,7 +160,9 @@ def _vehicle_column(table: Path, names: Sequence[str], by: str | None) -> int:
         return 0
     columns = Columns(table, names)
     if not by:
-        raise TableError(f"say with --by which column names the vehicle; {table} has {columns}")
+        raise TableError(
+            f"use --by to name the column that identifies the vehicle; {table} has {columns}"
+        )
     return columns.index(by)
 
 

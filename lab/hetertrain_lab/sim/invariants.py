@@ -183,7 +183,10 @@ def check_aggregator(
     if open_since is not None:
         limit = policy.cut_seconds + policy.sync_deadline_seconds + SLACK_SECONDS
         if now > open_since + limit:
-            raise ViolationError(f"a cut waits since {open_since:.3f}: {machine.waiting_for()}")
+            raise ViolationError(
+                f"an aggregation step has been pending since {open_since:.3f}: "
+                f"{machine.waiting_for()}"
+            )
     if len(machine.statistics) > policy.max_lag + 2:
         raise ViolationError(f"statistics of {len(machine.statistics)} versions are kept")
     oldest = min(machine.open.groups, default=machine.checkpoint.version)

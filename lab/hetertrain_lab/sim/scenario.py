@@ -404,7 +404,7 @@ def _changed(preset: P, changes: dict[str, Any]) -> P:
     unknown = sorted(changes.keys() - known)
     if unknown:
         hint = suggestion(unknown[0], known) or f"; known: {', '.join(sorted(known))}"
-        raise SettingsError(f"{unknown[0]!r} is no rule of a policy{hint}")
+        raise SettingsError(f"{unknown[0]!r} is not a policy setting{hint}")
     try:
         return TypeAdapter(type(preset)).validate_python(asdict(preset) | changes)
     except ValidationError as error:

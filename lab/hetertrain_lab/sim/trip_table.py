@@ -84,7 +84,7 @@ def _parse(row: Row, where: str) -> tuple[str, float, float]:
         raise TableError(f"{where}: 'vehicle' is missing")
     start, seconds = _number(row, "start_s"), _number(row, "seconds")
     if abs(start) > START_SECONDS_MAX:
-        raise TableError(f"{where}: 'start_s' is {start:g}, which is no time in seconds")
+        raise TableError(f"{where}: 'start_s' is {start:g}, which is not a time in seconds")
     if not 0 <= seconds <= TRIP_SECONDS_MAX:
         raise TableError(f"{where}: 'seconds' must be between 0 and a week, not {seconds:g}")
     return vehicle, start, seconds

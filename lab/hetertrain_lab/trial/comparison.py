@@ -41,7 +41,7 @@ def with_compared_option(settings: TrialSettings) -> TrialSettings:
     if name in settings.options:
         raise SettingsError(f"{name} is in both --option and --compare: leave out one")
     if name == "pacing" and settings.days is None:
-        raise SettingsError("--compare pacing needs --days: otherwise vehicles never rest")
+        raise SettingsError("--compare pacing needs --days: otherwise vehicles are never idle")
     return replace(settings, compare=JOB + name)
 
 
@@ -85,7 +85,7 @@ def compare_values(
         timing = plan(list(probes.values()))
         for value, probe in probes.items():
             try:
-                runs[value] = run_fleet(probe, timing, f"trains with {name}={value}")
+                runs[value] = run_fleet(probe, timing, f"Training with {name}={value}")
             except (TaskError, TrainError) as error:
                 rows[value] = _failure(value, error)
     comparison = Comparison(parameter=name, is_job_option=name != settings.compare)

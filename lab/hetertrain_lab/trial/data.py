@@ -40,7 +40,7 @@ class TrialData:
     ignored: dict[str, str] = field(default_factory=dict)
 
 
-@working("deals the table's rows")
+@working("Splitting the table among the vehicles")
 def from_table(table: Path, by: str, num_vehicles: int, directory: Path) -> TrialData:
     """Deal a table's rows into ``directory``; raise as ``deal_table`` does."""
     dealt = deal_table(table, by, num_vehicles, directory)

@@ -51,7 +51,7 @@ class Duration:
 
 
 def _unknown(reason: str) -> Duration:
-    return Duration(None, f"The days are not known, because {reason}.")
+    return Duration(None, f"Convergence time is unknown, because {reason}.")
 
 
 def project_duration(run: FleetRun, costs: Costs, folder: Path) -> Duration:
@@ -66,7 +66,7 @@ def project_duration(run: FleetRun, costs: Costs, folder: Path) -> Duration:
     if run.probe.settings.days == MONTH_DAYS and costs.workload.vehicles == len(run.probe.nodes):
         at, level = time_to_gain(scale)
         days = _widened([at / DAY_SECONDS])
-        return Duration(days, "The days are those of the simulated month.", level)
+        return Duration(days, "Convergence time is measured in the simulated month.", level)
     if costs.trains_continuously:
         return _continuously(run, costs)
     strategy = costs.workload.options.strategy_config()
@@ -92,10 +92,10 @@ def _continuously(run: FleetRun, costs: Costs) -> Duration:
     totals = accumulate(day.continuous_seconds for day in costs.days)
     by_steps = next((day for day, total in enumerate(totals, 1) if total >= needed), None)
     if by_steps is None:
-        return _unknown("vehicles stop training before they have made the steps of the trial")
+        return _unknown("vehicles stop training before they have made as many steps as in this run")
     basis = (
-        "The days are projected from the trial, whose vehicles had 95 % of its gain after "
-        f"{duration(needed)} of training."
+        "Convergence time is projected from this run, whose vehicles reached 95 % of its gain "
+        f"after {duration(needed)} of training."
     )
     by_data = by_steps
     if work.first_examples < work.examples:
@@ -119,22 +119,22 @@ def _in_turns(run: FleetRun, costs: Costs, folder: Path) -> Duration:
     longest = max((day.turn_steps / day.turns for day in month if day.turns), default=1.0)
     budget = max(STEPS_FACTOR * run.result.steps, TURNS_MIN * ceil(longest))
     seconds = CPU_SECONDS / (2 if data_factor > 1 else 1)
-    loop, scale = simulate("simulates turns", 1.0, budget, seconds)
+    loop, scale = simulate("Simulating turns", 1.0, budget, seconds)
     end, turns = scale.curve[-1][0], many(loop.num_turns, "turn")
     if end < MONTH_DAYS and loop.num_turns < TURNS_MIN:
         return _unknown(f"this machine simulated only {turns} of training in {duration(seconds)}")
     if not _has_improved(scale):
         return _unknown(f"{turns} did not improve the model")
     basis = (
-        f"The days refer to the first month's gain. The sample's vehicles took {turns} with real "
-        f"gradients, as many as {work.vehicles:,} vehicles take in {rounded(end)} days, and "
-        f"reached {run.headline.name} {format_number(scale.best())}."
+        f"Convergence time refers to the first month's gain. The sample's vehicles took {turns} "
+        f"with real gradients, as many as {work.vehicles:,} vehicles take in {rounded(end)} days, "
+        f"and reached {run.headline.name} {format_number(scale.best())}."
     )
     if end < MONTH_DAYS:
         basis += " The rest of the month is projected."
     data_gain = 0.0
     if data_factor > 1:
-        _, half = simulate("simulates turns on half of the data", 0.5, loop.num_steps, inf)
+        _, half = simulate("Simulating turns on half of the data", 0.5, loop.num_steps, inf)
         data_gain = max(scale.lead(scale.best(), half.best()), 0.0)
         basis += (
             f" With half of their data they reached {format_number(half.best())}. That difference "

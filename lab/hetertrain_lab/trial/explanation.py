@@ -40,7 +40,7 @@ TEXTS = {
         "no compression, fast links",
         "Updates arrive late or in part. Check that --step-seconds is your vehicles' time, because "
         "slower steps leave the links more time. Share fewer tensors with the task's 'shared', or "
-        "see whether exact updates pay on these links: --compare compression=on,off.",
+        "see whether uncompressed updates do better on these links: --compare compression=on,off.",
     ),
     HARDWARE: (
         "unequal hardware",
@@ -56,8 +56,8 @@ TEXTS = {
         "GroupNorm or LayerNorm, or leave a pretrained network's BatchNorm layers in eval mode.",
     ),
     DATA: (
-        "unlike data",
-        "data dealt evenly",
+        "non-IID data",
+        "data shuffled across vehicles",
         "Between updates, each vehicle drifts towards its own data. That mostly slows the fleet, "
         "so try --steps {steps} first. Then restrain the drift with a lower learning rate, or with "
         "--compare strategy_options.proximal_mu=0,0.01,0.1. If vehicles differ in a way that the "
@@ -146,7 +146,7 @@ class Explanation:
         return Part((title, ("cause", "control", "its result", "share"), rows), tuple(notes))
 
 
-@working("trains a pooled model")
+@working("Training a pooled model")
 def pooled_figure(references: References, *, mixes: bool = True) -> float | None:
     """Train the pooled model in this process, and return its headline metric if it finishes."""
     assert references.headline is not None, "a fleet has run"
@@ -245,7 +245,7 @@ class _Chain:
         return data, self._credit(LENGTH, found.best())
 
     def _try(self, name: str, control: Control) -> Scale | str:
-        run, label = self._run, f"control for {TEXTS[name][0]}"
+        run, label = self._run, f"Testing a cause: {TEXTS[name][0]}"
         try:
             found = run_fleet(run.probe, run.timing, label, control)
         except (TaskError, TrainError) as error:

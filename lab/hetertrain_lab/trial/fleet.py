@@ -46,8 +46,8 @@ NOTES = (
     "model as many as all of them together.",
     "The pooled model draws on each vehicle in proportion to its examples. In the fleet and in the "
     "pooled model, every vehicle has its own personal tensors.",
-    "Each figure is of the best averaged model, and is the vehicles' mean weighted by examples "
-    "unless it says pooled. "
+    "Each result is that of the best averaged model, and is the vehicles' mean weighted by "
+    "examples unless it says pooled. "
     "The held-out data also selects that model, which flatters a vehicle alone on its own data "
     "most, because it has least.",
 )
@@ -149,7 +149,7 @@ class TrialFleet(ExplainedFleet):
 
 
 def run_fleet(
-    probe: Probe, timing: Timing, label: str = "trains the fleet", control: Control | None = None
+    probe: Probe, timing: Timing, label: str = "Training the fleet", control: Control | None = None
 ) -> FleetRun:
     """Train the fleet or a ``control`` of it, under a progress bar with this ``label``.
 
@@ -278,12 +278,12 @@ def fleet_report(fleet: FleetRun, traffic: Traffic) -> Report:
         title=f"{settings.task}: {len(run.vehicles)} vehicles",
         settings={
             "vehicles": len(run.vehicles),
-            "steps of each vehicle": fleet.steps,
-            "seconds a step, on the median vehicle": fleet.timing.step_seconds,
+            "steps per vehicle": fleet.steps,
+            "seconds per step, median vehicle": fleet.timing.step_seconds,
             "best version": best.version,
             "clamped updates": fleet.updates.num_clamped,
             "refused updates": sum(fleet.updates.refused.values()),
-            "megabytes of a vehicle in a month": "–"
+            "traffic per vehicle and month (MB)": "–"
             if traffic.megabytes is None
             else traffic.megabytes,
             "seed": settings.seed,

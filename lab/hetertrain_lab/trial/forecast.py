@@ -80,10 +80,10 @@ class Forecast:
         is_large = work.vehicles * costs.first_megabytes.likely >= 1000
         unit, factor = ("GB", work.vehicles / 1000) if is_large else ("MB", work.vehicles)
         figures = {
-            "MB of a vehicle, first month": costs.first_megabytes,
-            "MB of a vehicle, later months": costs.later_megabytes,
-            f"{unit} of the cloud, first month": costs.first_megabytes.times(factor),
-            f"{unit} of the cloud, later months": costs.later_megabytes.times(factor),
+            "traffic per vehicle (MB), first month": costs.first_megabytes,
+            "traffic per vehicle (MB), later months": costs.later_megabytes,
+            f"cloud traffic ({unit}), first month": costs.first_megabytes.times(factor),
+            f"cloud traffic ({unit}), later months": costs.later_megabytes.times(factor),
             "CPU minutes a day, median vehicle": costs.cpu_minutes,
             "days until 95 % of the gain" + level * bool(self.duration.days): self.duration.days,
         }
@@ -104,14 +104,16 @@ def forecast(run: FleetRun, vehicles: int) -> Forecast:
     work, seed = _workload(run, vehicles), run.probe.settings.seed
     with memory_directory() as folder:
         try:
-            with working("projects the costs"):
+            with working("Forecasting the costs"):
                 share = 1 / (MONTH_DAYS * work.schedule.trips_a_day)
                 first = TurnLoop(run.probe, folder / "first").first_examples(share)
                 costs = estimate(replace(work, first_examples=first), seed)
             found = project_duration(run, costs, folder)
         except HetertrainError as error:
             costs = estimate(work, seed)
-            reason = f"The days are not known, because the task failed as its data grew: {error}"
+            reason = (
+                f"Convergence time is unknown, because the task failed as its data grew: {error}"
+            )
             found = Duration(None, reason)
     # A task that is installed, or cannot be packed, has no package.
     with suppress(OSError, TaskError):

@@ -43,7 +43,10 @@ def read_privacy(given: Mapping[str, Any], vehicles: int) -> PrivacyOptions:
     Raises:
         SettingsError: one is invalid or has no effect here, or the fleet cannot fill a batch.
     """
-    for name, advice in (("vehicles", "use --vehicles"), ("key_holder", "a trial runs its own")):
+    for name, advice in (
+        ("vehicles", "use --vehicles"),
+        ("key_holder", "try runs its own key holder"),
+    ):
         if name in given:
             raise SettingsError(f"--privacy {name}: {advice}")
     try:
@@ -51,7 +54,7 @@ def read_privacy(given: Mapping[str, Any], vehicles: int) -> PrivacyOptions:
     except ValidationError as error:
         raise SettingsError(f"privacy: {explain(error)}") from error
     if options.epsilon is None:
-        raise SettingsError("--privacy needs --epsilon; the trial also runs without noise")
+        raise SettingsError("--privacy needs --epsilon; try also runs without noise")
     if vehicles < options.batch_min:
         raise SettingsError(
             f"a version of a private job needs {options.batch_min} vehicles, not {vehicles}: give "
@@ -79,7 +82,7 @@ class PrivateTrial:
         num_bytes = 2 * sum(each.nbytes for each in self._trainers[0].model.parameters())
         if num_bytes * len(self.nodes) > MEMORY_BYTES_MAX:
             most = MEMORY_BYTES_MAX // num_bytes
-            raise SettingsError(f"only {most} such models fit in a trial: use fewer --vehicles")
+            raise SettingsError(f"only {most} such models fit in one run: use fewer --vehicles")
         self._trainers += map(task.trainer, self.nodes[1:])
         self._has_cloud_data = bool(task.in_cloud(task.initial).metrics)
         name, direction = task.task.headline_metric, task.task.headline_direction
@@ -137,7 +140,7 @@ class PrivateTrial:
         layout, runs = self.task.layout, dict[float, PrivateRun]()
         first = options.step(options.terms(JOB, layout), layout, None).server_rate
         best = rate = min(first, SERVER_RATE_MAX)
-        with track(f"tunes and trains: {label}", RATES_MAX) as tell:
+        with track(f"Tuning and training: {label}", RATES_MAX) as tell:
             while len(runs) < RATES_MAX:
                 runs[rate] = self._run(label, options, rate, lambda done: tell(len(runs) + done))
                 best = max(runs, key=lambda each: (self._score(runs[each].summary), -each))
@@ -206,7 +209,7 @@ class PrivateTrial:
             )
         if not self._has_cloud_data:
             found.append(
-                "these figures are means over the vehicles' held-out data. In a private job they "
+                "these results are means over the vehicles' held-out data. In a private job they "
                 "evaluate only its last version, with noise: to see its progress, install the task "
                 "in the cloud, and give evaluate(model, None) data there"
             )

@@ -49,13 +49,13 @@ class Probe:
         settings = self.settings
         return FleetTask(settings.task, settings.parameters, settings.seed, self.learning.names)
 
-    @working("pools the data")
+    @working("Pooling the data")
     def pool(self) -> Pool:
         """Reload the vehicles' data, and mix it into one stream of batches."""
         task = self.new_task()
         return pool_data(task, [task.trainer(node) for node in self.nodes], self.settings.seed)
 
-    @working("times a step")
+    @working("Timing a step")
     def measure_step(self) -> float:
         """Return the seconds that a step of the typical vehicle takes on this machine."""
         task = self.new_task()
@@ -71,7 +71,7 @@ def probe_task(settings: TrialSettings, data: TrialData) -> Probe:
     Raises:
         TaskError, TrainError: the task fails, no vehicle can train, or none can evaluate.
     """
-    with track("checks the task on each vehicle", data.num_vehicles) as on_progress:
+    with track("Checking the task on each vehicle", data.num_vehicles) as on_progress:
         return _probe(settings, data, on_progress)
 
 

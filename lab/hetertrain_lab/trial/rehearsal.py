@@ -57,10 +57,10 @@ def rehearsal_warnings(
             exports=exports,
         )
         if weak := weaknesses(allow_older_landlock=True):
-            warnings.append(f"the task was rehearsed without a vehicle's sandbox ({weak[0]})")
+            warnings.append(f"the dry run did not use a vehicle's sandbox ({weak[0]})")
             found = rehearse(plain)
         elif not (found := _in_sandbox(plain, folder, original)).trains:
-            sys.stderr.write("rehearsal: again, without the sandbox\n")
+            sys.stderr.write("Dry run: retrying without the sandbox\n")
             if (outside := rehearse(plain)).trains:
                 warnings.append(_refusal(reference, found.failure))
                 found = outside

@@ -125,7 +125,7 @@ def _run_on(
             console.print(terminal_table(comparison.table()))
             has_run = any(row.status is not Status.FAILED for row in comparison.rows)
             kind = TrainError if has_run else TaskError
-            raise kind(f"no value has trained: {'; '.join(comparison.reasons)}")
+            raise kind(f"training failed with every value: {'; '.join(comparison.reasons)}")
         return _conclude(
             best, data, [*warnings, *_rehearse(best.probe, data), *skipped()], console, comparison
         )
@@ -138,7 +138,7 @@ def _run_on(
         f"{settings.task}: {privacy.vehicles:,} vehicles",
         settings.steps or PRIVATE_STEPS,
     )
-    with working("loads the vehicles"):
+    with working("Loading the vehicles"):
         trial = PrivateTrial(probe.new_task(), probe.nodes, steps, settings.seed)
     cost = trial.compare(privacy, title)
     cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *skipped(), *cost.warnings))))
@@ -148,7 +148,7 @@ def _run_on(
     return cost.results() | {"report": str(page.resolve())}
 
 
-@working("rehearses the task")
+@working("Starting dry run")
 def _rehearse(probe: Probe, data: TrialData) -> list[str]:
     """Rehearse the task, and return the warnings about it and its data."""
     settings, sound = probe.settings, probe.sound
@@ -196,7 +196,7 @@ def _conclude(
         lead=None if comparison is None else comparison.lead(),
     )
     references = references_of(run, SECONDS)
-    with track("trains the baselines", len(nodes) + 1) as on_progress, _own_signal_handlers():
+    with track("Training the baselines", len(nodes) + 1) as on_progress, _own_signal_handlers():
         found = references.measure(None, listen_for_interrupts(), on_progress)
     report = references.add_to(report, found)
     pooled, _ = report.figures(report.metric)[POOLED]

@@ -30,7 +30,7 @@ def clip_of(folder: Path, name: str, times: dict[str, float]) -> Clip:
     seconds = np.array([times[each] for each in names], np.float64)
     if (np.diff(seconds) < STEP_SECONDS_MIN).sum() > len(names) / 4:
         raise LogError(
-            "its name does not tell its time from its neighbours': name images by their time with "
+            "its name gives the same time as other images' names: name images by their time with "
             "milliseconds, or pass time_of to read_frames"
         )
     decode = partial(_decode_files, folder, np.array([os.fsencode(each) for each in names]))

@@ -36,8 +36,8 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         "--timeout-seconds",
         type=float,
         metavar="SECONDS",
-        help="time limit for all tests; one answer may take a sixth (default: 60; with --vehicles,"
-        " 300 plus four times --burst-seconds)",
+        help="time limit for all tests; each response may take a sixth of it (default: 60; with "
+        "--vehicles, 300 plus four times --burst-seconds)",
     )
     parser.add_argument("--json", action="store_true", help="print JSON")
     broker_load.add_arguments(parser)
@@ -86,12 +86,12 @@ def _run(arguments: argparse.Namespace) -> int:
     endpoint = settings.endpoint(user)
     check = BrokerCheck(endpoint, user, cell, seconds)
     with Console(stderr=True).status("") as status:
-        results = check.run(lambda name: status.update(f"trying {name}"))
+        results = check.run(lambda name: status.update(f"Testing {name}"))
     if load is not None:
         load = replace(load, packet_bytes_max=check.packet_bytes_max)
         sys.stderr.write(f"{load.text(user)}\n")
         with Console(stderr=True).status("") as status:
-            results |= check.run_load(results, load.trials, lambda n: status.update(f"trying {n}"))
+            results |= check.run_load(results, load.trials, lambda n: status.update(f"Testing {n}"))
     broker = f"{endpoint.host}:{endpoint.port}"
     notes = [] if load is None else broker_load.notes(results)
     if arguments.json:
@@ -128,11 +128,13 @@ def _print_table(broker: str, results: dict[str, Result]) -> None:
         colour = "green" if is_present else "red" if known.is_needed else "yellow"
         needed, advice = "yes" if known.is_needed else "no", "" if is_present else known.if_lacking
         rows.append((name, needed, (result.outcome, colour), printable(result.found), advice))
-    heads, title = ("property", "needed", "outcome", "found", "if lacking"), f"broker {broker}"
+    heads, title = ("property", "required", "outcome", "found", "if missing"), f"broker {broker}"
     stdout_console().print(build_table(heads, rows, title=title, unwrapped=("property", "outcome")))
     absent = ", ".join(missing(results))
     summary = (
-        f"Needed, and lacking or untested: {absent}" if absent else "It has all that is needed"
+        f"Required, but missing or untested: {absent}"
+        if absent
+        else "The broker meets all requirements"
     )
     sys.stdout.write(f"{summary}.\n")
 

@@ -25,7 +25,7 @@ _NUMBERS: dict[str, tuple[type, float, float, str]] = {
     "step_seconds": (float, 1e-6, 3600, "the time of one training step (default: 0.1)"),
     "pace_seconds": (float, 0.01, 86_400, "the job's pace_seconds, if it sets that option"),
     "gateways": (int, 0, 1e5, "how many gateways share the vehicles on this broker (default: 0)"),
-    "burst_seconds": (float, 2, 300, "how long each rate is kept up (default: 10)"),
+    "burst_seconds": (float, 2, 300, "how long each rate is sustained (default: 10)"),
 }
 """The type, least value, greatest value and help of each numeric flag."""
 

@@ -50,7 +50,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         "--offset-seconds",
         type=float,
         metavar="SECONDS",
-        help="what to add to the camera's times to get those of the logs",
+        help="seconds to add to the camera's timestamps to match the logs' clock",
     )
     parser.add_argument(
         "--plot", type=Path, metavar="FILE.png", help="plot the signals to this file"
@@ -161,7 +161,7 @@ def _shown_signals(log: Log, wanted: list[str] | None) -> dict[str, Signal]:
 
 def add_table_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags that settle how an ambiguous table is read."""
-    parser.add_argument("--time-column", metavar="NAME", help="column of a table that has its time")
+    parser.add_argument("--time-column", metavar="NAME", help="name of a table's time column")
     parser.add_argument(
         "--time-unit",
         metavar="UNIT",
@@ -188,7 +188,7 @@ def add_table_arguments(parser: argparse.ArgumentParser) -> None:
         "--trailing-separator",
         action="store_true",
         default=None,
-        help="take empty cells beyond a CSV header's for no sign of shifted columns",
+        help="accept CSV rows that end in an extra separator",
     )
 
 

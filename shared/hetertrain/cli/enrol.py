@@ -76,7 +76,7 @@ def run_enrol(arguments: argparse.Namespace) -> int:
         raise SettingsError(f"--data {data} is not a folder")
     claim = arguments.claim
     if arguments.claim_file is not None:
-        claim = config.read_text(arguments.claim_file, "the claim")
+        claim = config.read_text(arguments.claim_file, "the enrolment token")
     part = arguments.command.partition(" ")[0]
     enrolled = enrol(
         url=arguments.url,
@@ -112,7 +112,9 @@ def _connect_data(place: Path, given: Path | None, earlier: Path | None) -> None
         _link(place, earlier.resolve())
         sys.stderr.write(f"tasks keep reading {earlier.resolve()}, through the link {place}\n")
     elif not place.exists():
-        sys.stderr.write(f"if tasks read files, create or link: {place}\n")
+        sys.stderr.write(
+            f"if tasks read local files, create or link this data directory: {place}\n"
+        )
 
 
 def _link(place: Path, folder: Path) -> None:
@@ -128,4 +130,4 @@ def _link(place: Path, folder: Path) -> None:
 
 
 def _say_waiting() -> None:
-    sys.stderr.write("waits to be approved …\n")
+    sys.stderr.write("Waiting for approval …\n")

@@ -168,7 +168,7 @@ def show(found: dict[str, Any]) -> None:
     )
     sys.stdout.write("\n")
     print_table(
-        ("layers", "rank", "compute, s", "needs MiB", "sends MiB"),
+        ("layers", "rank", "compute, s", "memory, MiB", "sent, MiB"),
         [
             (
                 f"[{stage['start']}:{stage['stop']}]",
@@ -182,7 +182,7 @@ def show(found: dict[str, Any]) -> None:
     )
     sys.stdout.write("\n")
     print_table(
-        ("way to train", "on", "predicted step, s"),
+        ("training mode", "on", "predicted step, s"),
         [
             (way["name"], way["note"], f"{way['step_seconds']:.3g}" if way["step_seconds"] else "–")
             for way in found["alternatives"]
@@ -209,7 +209,7 @@ def _mib(size_bytes: float) -> str:
 
 SITE_PLAN = Command(
     name="multi-machine plan",
-    help="under torchrun: cut a model into stages, and predict step times",
+    help="under torchrun: split a model into stages, and predict step times",
     run=_run,
     add_arguments=_add_arguments,
 )

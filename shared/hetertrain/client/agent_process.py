@@ -55,7 +55,7 @@ class AgentProcess:
             SettingsError: the log cannot be opened.
         """
         if self._process is not None:
-            raise AgentError("a session is used once: join again")
+            raise AgentError("a session cannot be reused: join again")
         self._log, level = self._open_log()
         ours, theirs = Pipe()
         command = [sys.executable, "-P", "-m", "hetertrain", "vehicle", "--log-level", level]

@@ -326,7 +326,7 @@ class Session:
         """
         pipe, order = self._started(), self._order
         if order is None:
-            raise TrainError("publish answers a checkpoint, once: take the next one first")
+            raise TrainError("call publish once per checkpoint: take the next one first")
         if examples < 1 or steps < 0:
             raise TrainError(
                 f"publish takes examples >= 1 and steps >= 0, got {examples} and {steps}"
@@ -396,13 +396,13 @@ class Session:
                 raise self._agent.error()
             if remaining <= 0:
                 raise AgentError(
-                    f"there was nothing to do for {self._timeout_seconds:g} s; the agent says: "
+                    f"there was nothing to do for {self._timeout_seconds:g} s; the agent's status: "
                     f"{self._agent.last_line()}"
                 )
             if now >= notice_at:
                 notice_at = math.inf
                 said = self._agent.last_line()
-                logging.getLogger("hetertrain").warning("waits for a model; agent: %s", said)
+                logging.getLogger("hetertrain").warning("waiting for a model; agent: %s", said)
 
     def _on_waiting(self) -> None:
         """Run at least every ``LOOK_SECONDS`` while there is no order."""

@@ -463,7 +463,9 @@ class Aggregator(Collector):
         if not known:
             return None
         names = ", ".join(dict.fromkeys(node for node, _ in known))
-        refusal = reject(content, Reason.LEFT_OUT, f"it has work that does not count, of {names}")
+        refusal = reject(
+            content, Reason.LEFT_OUT, f"it contains updates of excluded nodes: {names}"
+        )
         return replace(refusal, known=known)
 
     def _admit_nodes(self, content: Content, nodes: Collection[str]) -> Verdict | None:
@@ -688,7 +690,7 @@ class Aggregator(Collector):
         """Say what the machine waits for, for people and programs."""
         if self.members.sync is not None:
             names = ", ".join(self.members.unflushed()) or "nobody"
-            return Waiting("flush", f"sync {self.members.sync}: flush of {names}")
+            return Waiting("flush", f"updates from {names} for sync {self.members.sync}")
         if not self.members.num_active:
             return Waiting("members", "no active node is connected")
         have = self.open.num_nodes

@@ -137,12 +137,12 @@ class ModelDescription:
             prints = {name: (float(a), float(b), float(c)) for name, (a, b, c) in frozen.items()}
             blanks = {place[0]: np.empty(0) for place in _places().validate_python(places)}
         except _MALFORMED as error:
-            raise LayoutError(f"this is no model's description: {error!r:.200}") from error
+            raise LayoutError(f"invalid model description: {error!r:.200}") from error
         if not 0 <= mu < inf:
-            raise LayoutError(f"this is no model's description: proximal_mu is {mu}")
+            raise LayoutError(f"invalid model description: proximal_mu is {mu}")
         layout = ParameterLayout.from_plain(places, blanks)
         if layout.size > SIZE_MAX:
-            raise LayoutError(f"this is no model's description: it has over {SIZE_MAX} values")
+            raise LayoutError(f"invalid model description: it has over {SIZE_MAX} values")
         return cls(replace(layout, constants={}), prints, mu, asks_agreement, torch_version)
 
     def mismatch(self, own: ParameterLayout, *, adapts: bool) -> str:

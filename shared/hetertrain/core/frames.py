@@ -161,7 +161,7 @@ def unpack(frame: bytes | bytearray | memoryview, *, is_verified: bool = False) 
     payload = view[HEAD.size + header_bytes :]
     blank = HEAD.pack(magic, version, kind, header_bytes, payload_bytes, b"")
     if not is_verified and _digest(blank, header, payload) != digest:
-        raise FrameError("digest", "damaged on its way")
+        raise FrameError("digest", "damaged in transit")
     found = _parse(message_class, header, payload)
     if hasattr(message_class, FRAME):
         object.__setattr__(found, FRAME, frame)

@@ -418,11 +418,11 @@ class Gateway(Collector):
             return Waiting("version", "the cloud's next version: it refused the last updates")
         if self.members.sync is not None:
             names = ", ".join(self.members.unflushed()) or "nobody"
-            return Waiting("flush", f"sync {self.members.sync}: flush of {names}")
+            return Waiting("flush", f"updates from {names} for sync {self.members.sync}")
         if not self.members.num_active:
             return Waiting("members", Coded.of(Code.NO_MEMBERS, "no active node is connected"))
         if self.batch_policy is not None:
-            text = f"updates for {self.batch_policy.seconds:g} s, {len(self.waiting)} present"
+            text = f"{self.batch_policy.seconds:g} s of updates, {len(self.waiting)} received"
             return Waiting("updates", text)
         need = self.policy.nodes_for_cut(self.members.num_active)
         return waiting_for_updates(need, len(self.waiting.nodes))

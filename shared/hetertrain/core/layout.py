@@ -199,7 +199,7 @@ class ParameterLayout:
                 p.name: tensors[p.tied_to or p.name] for p in places if p.role is Role.CONSTANT
             }
         except (KeyError, TypeError, ValueError) as error:
-            raise LayoutError(f"this is no model's layout: {error!r}") from error
+            raise LayoutError(f"invalid model layout: {error!r}") from error
         return cls._made_of(places, constants)
 
     def tensors(self) -> tuple[Tensor, ...]:
@@ -339,7 +339,7 @@ def check_patterns(what: str, patterns: Collection[str], names: Collection[str])
             modules = {f"{name.rpartition('.')[0]}.*" for name in names if "." in name}
             near = get_close_matches(pattern, [*names, *modules], 1, cutoff=0.4)
             raise LayoutError(
-                f"no array is named {pattern!r}, which {what} says: "
+                f"no array is named {pattern!r}, which {what} lists: "
                 + (f"did you mean {near[0]!r}?" if near else "correct or remove the pattern")
             )
 
@@ -370,7 +370,7 @@ def _tie(first: TensorPlace, name: str, role: Role) -> TensorPlace:
     """
     if Role.LOCAL in (role, first.role) and role is not first.role:
         raise LayoutError(
-            f"tensors {first.name!r} and {name!r} are tied: both must travel, or neither"
+            f"tensors {first.name!r} and {name!r} are tied: both must be shared, or neither"
         )
     return replace(first, name=name, tied_to=first.name)
 

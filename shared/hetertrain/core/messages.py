@@ -98,9 +98,9 @@ class ReleaseState(Message):
     codes: Count = field(default=0, metadata=SPARSE)
     """The sum of each ``ReasonCode`` that applies. A reader ignores unknown ones."""
     is_good: bool | None = None
-    """What the vehicle found by the release's rule; None: it is too early to say."""
+    """Whether the release has passed its rule in this vehicle; None: it is too early to say."""
     reports: Count = 0
-    """How many the vehicle's own program has made since it uses the release."""
+    """The number of reports that the vehicle's application has made with this release."""
     metrics: Metrics = field(default_factory=dict)
     """The means of those reports."""
     recent: Annotated[bytes, Field(max_length=64)] = field(default=b"", metadata=SPARSE)
@@ -140,13 +140,13 @@ class Mode(StrEnum):
     """It trains at the policy's pace."""
     TURN = "turn"
     """It follows versions until it has the invitation's ``run_id`` and ``version``, a later one, or
-    any whole model. It trains ``steps`` steps, sends one update, and rests with ``mode`` set to
-    ``done``. It answers ``Sync`` with ``Flushed``."""
+    any whole model. It trains ``steps`` steps, sends one update, and is then idle with ``mode`` set
+    to ``done``. It answers ``Sync`` with ``Flushed``."""
     REST = "rest"
-    """It sends what it has, and rests with ``follows`` false, ``active`` 0 and ``doing`` set to
-    ``standby``. If it has no model, a small one may come to its inbox."""
+    """It sends its progress, and is then idle with ``follows`` false, ``active`` 0 and ``doing``
+    set to ``standby``. If it has no model, a small one may come to its inbox."""
     DONE = "done"
-    """A node's word that it has taken its turn."""
+    """The node reports that it has completed its turn."""
 
 
 _shared_peer = cache(Peer)
@@ -169,7 +169,7 @@ class NodeState(_KeepsPeer):
     job: Name
     """It is ``none`` while the node has no job."""
     cell: Name
-    """The cell whose aggregator it speaks to."""
+    """The cell whose aggregator the node reports to."""
     tier: Name
     role: Name
     """It is ``vehicle``, or ``edge`` for a gateway."""
@@ -177,11 +177,11 @@ class NodeState(_KeepsPeer):
     heartbeat_seconds: Seconds = 2.0
     """The time until its next heartbeat."""
     proposed_tier: Annotated[str, Field(max_length=64)] = ""
-    """The tier that its link is in by its own measurement, where that is another one."""
+    """The bandwidth class that the node has measured, if that differs from ``tier``."""
     goodput_bits_per_second: Count = 0
-    """What it measured on its transfers; 0: nothing yet."""
+    """The throughput measured on its transfers, or 0 before the first measurement."""
     active: Count = 1
-    """How many training nodes it stands for: 1 while a vehicle trains, and for a gateway those of
+    """How many training nodes it represents: 1 while a vehicle trains, and for a gateway those of
     its cell."""
     version: Annotated[int, Field(ge=-1)] = -1
     """The version it holds; -1: none."""
@@ -193,9 +193,9 @@ class NodeState(_KeepsPeer):
     """Its activity, such as ``training``, ``loading``, ``standby``, ``not_eligible``,
     ``train_failed``, ``no_job`` or ``offline``."""
     waiting_for: Text = ""
-    """What it waits for, in words."""
+    """What it is waiting for, as text for people."""
     label: Text = ""
-    """What is particular about its data."""
+    """A short description of its data."""
     steps: Count = 0
     """Training steps since its start."""
     step_seconds: Seconds = 0.0
@@ -207,25 +207,25 @@ class NodeState(_KeepsPeer):
     bytes_down: Count = 0
     """Bytes received in the same time."""
     metrics: Metrics = field(default_factory=dict)
-    """Of the newest version that it evaluated on its own held-out data. If ``plan`` is None, they
-    count as an approximate result, unless the job has nodes that sign theirs."""
+    """The metrics of the newest version that it evaluated on its own held-out data. If ``plan`` is
+    None, they count as an approximate result, unless the job has nodes that sign theirs."""
     measured: Annotated[int, Field(ge=-1)] = -1
     """The version of ``metrics``; -1: none."""
     follows: bool = True
-    """Whether it takes versions now. One that rests has no use for them, nor has one in a turn
-    that needs only its first (``Invitation.steps_max``)."""
+    """Whether it receives versions now. An idle node needs none, and some turns need only their
+    first (``Invitation.steps_max``)."""
     budgets: Text = ""
-    """How much of its owner's budgets it has used, in words."""
+    """How much of its owner's budgets it has used, as text for people."""
     month_bytes: Count = 0
     """Bytes sent and received in this calendar month, over all networks."""
     backlog_updates: Count = 0
-    """Updates that it still has to deliver: what waits for a verdict."""
+    """The number of its updates that are not yet acknowledged."""
     backlog_bytes: Count = 0
     """The size of those updates."""
     train_failures: Count = 0
     """How often training has failed since its agent's start."""
     failure: Text = ""
-    """How training failed last; empty: it has not."""
+    """The latest training failure, or empty if there was none."""
     agent: Annotated[str, Field(max_length=64)] = ""
     """The version of its software."""
     rss_mib: Count = 0
@@ -233,17 +233,17 @@ class NodeState(_KeepsPeer):
     refused_jobs: Annotated[dict[Name, ShortText], Field(max_length=ASSIGNED_MAX)] = field(
         default_factory=dict
     )
-    """Jobs that it is wanted for and does not take, and why."""
+    """The assigned jobs that it declines, each with the reason."""
     releases: Annotated[tuple[ReleaseState, ...], Field(max_length=2 * RELEASES_MAX)] = ()
     """The progress of its releases, by which rollouts advance."""
     latitude: Latitude | None = None
-    """In degrees, rounded to about 100 m; None: it does not say where it is."""
+    """In degrees, rounded to about 100 m; None: it does not report its position."""
     longitude: Longitude | None = None
     """In degrees, like ``latitude``."""
     plan: Digest | None = None
     """Digest of the ``EvaluationPlan`` that it holds; empty: none yet; None: it wants no plans."""
     owes: bool = False
-    """Of a gateway: results of its cell are still to come."""
+    """Whether a gateway still has evaluation results of its cell to deliver."""
     invitation: Annotated[int, Field(ge=0, lt=1 << 61)] | None = None
     """Number of the ``Invitation`` that it holds; 0: none yet; None: it wants none."""
     mode: ShortText = ""
@@ -251,13 +251,14 @@ class NodeState(_KeepsPeer):
     need: ShortText | None = None
     """A ``Need``; None: it takes no turns."""
     votes: tuple[Count, Count] | None = None
-    """Of a gateway: how many nodes of its cell can train, and how many of them still improve."""
+    """In a gateway's heartbeat, how many of its nodes can train, and how many of them still
+    improve."""
     awaits: Annotated[int, Field(ge=NO_UPDATE, lt=1 << 62)] | None = None
     """The ``seq`` of its oldest acknowledged update without a ``Receipt``; -1: there is none; None:
     it wants no receipts."""
     older: Count = 0
-    """Of a gateway: how many of its active nodes get no receipts. If the gateway's own ``awaits``
-    is None, all of them count."""
+    """In a gateway's heartbeat, how many of its active nodes get no receipts. If the gateway's own
+    ``awaits`` is None, all of them count."""
     recording: RecordingCodes | None = None
     """A ``Status`` for each plain job; None: it cannot record, or works privately."""
     reasons: Reasons | None = None
@@ -268,10 +269,10 @@ class NodeState(_KeepsPeer):
     received: Annotated[tuple[Count, ...], Field(max_length=16)] = ()
     """The parts of ``bytes_down``, in the order of ``Cause``; further ones are ignored."""
     spans: RecordedSpans | None = None
-    """By plain job, the days that its recordings span, and the days that its owner's bounds can
+    """By plain job, the days that its recordings span, and the days that its owner's limits can
     keep."""
     wants_short_turns: bool = False
-    """Its vote that long turns do not pay."""
+    """Whether the node has found that long turns do not help."""
     moments: Count | None = field(default=None, metadata=SPARSE)
     """The ``version`` of the ``FleetMoments`` that it holds; 0: none yet; None: it wants none."""
     worked_at: Count = field(default=0, metadata=SPARSE)
@@ -283,9 +284,10 @@ class NodeState(_KeepsPeer):
     spent_evaluating: Count = field(default=0, metadata=SPARSE)
     """The bytes in ``spent`` with which it has downloaded models to evaluate."""
     over_budget: Count = field(default=0, metadata=SPARSE)
-    """Of a gateway: how many of the nodes that can train rest because of the job's budget."""
+    """In a gateway's heartbeat, how many nodes that can train are idle because of the job's
+    budget."""
     deferring: Count = field(default=0, metadata=SPARSE)
-    """How many of the nodes that can train leave it to the cloud whether they still learn. A
+    """How many of the nodes that can train let the cloud decide whether they still improve. A
     vehicle does so if it sends ``Update.progress``, and has not much new data."""
     skipped_batches: Count = field(default=0, metadata=SPARSE)
     """How many bad batches its trainers have skipped since its agent's start."""
@@ -347,30 +349,30 @@ class Invitation(Message):
     mode: ShortText
     """A ``Mode``."""
     steps: Count = 0
-    """Of a short turn; 0: the job has no turns."""
+    """The steps of a short turn; 0: the job has no turns."""
     steps_max: Count = 0
-    """Of a long turn. Once the node has the invitation's version, it may set ``follows`` to false,
-    keep ``active`` at 1, and back off its heartbeat to 240 seconds. 0: the turn is short, and the
-    node follows versions, because others may make many meanwhile."""
+    """The most steps of a long turn. Once the node has the invitation's version, it may set
+    ``follows`` to false, keep ``active`` at 1, and back off its heartbeat to 240 seconds. 0: the
+    turn is short, and the node follows versions, because others may make many meanwhile."""
     heartbeat_seconds: Annotated[float, Field(ge=0, le=3600)] = 0.0
     """The shortest period of heartbeats that the aggregator asks for."""
     reason: Text = ""
-    """What a node that rests waits for."""
+    """What an idle node is waiting for, as text for people."""
     run_id: Digest = ""
     """The run of ``version``."""
     version: Count = 0
-    """What a node catches up with before it trains."""
+    """The version that a node must reach before it trains."""
     fleet: Count = 0
-    """To a gateway, the fleet's size. To a vehicle that rests, the nodes online in its cell."""
+    """To a gateway, the fleet's size. To an idle vehicle, the nodes online in its cell."""
     is_together: bool = False
-    """For gateways: whether the whole fleet is together."""
+    """For gateways: whether the whole fleet is mostly online."""
     is_learning: bool = False
     """For gateways: whether the whole fleet still improves."""
     left_out: Annotated[tuple[Name, ...], Field(max_length=LEFT_OUT_MAX)] = ()
     """For gateways: vehicles that get no turn, and whose updates are refused."""
     decayed_at: Count = 0
-    """When the job's release decayed, in seconds since 1970; 0: it has not. Once for each value, a
-    vehicle says ``learning`` again, as if all its data were new."""
+    """When the job's release degraded, in seconds since 1970; 0: it has not. Once for each value, a
+    vehicle reports ``learning`` again, as if all its data were new."""
     able: Count = field(default=0, metadata=SPARSE)
     """For gateways: about how many nodes of the whole fleet can train now. A cell's part of them is
     its share of the turns."""
@@ -378,27 +380,28 @@ class Invitation(Message):
     """The cloud's time, in seconds since 1970; 0: it is not needed, or not known."""
     budget: tuple[Count, Count, bool] | None = field(default=None, metadata=SPARSE)
     """The job's bytes for a vehicle and month, the part reserved for the last turn, and whether
-    they pay for continuous training. A vehicle only has to report ``spent``."""
+    they suffice for continuous training. A vehicle only has to report ``spent``."""
     is_settled: bool = field(default=False, metadata=SPARSE)
-    """The cloud's verdict that the job has stopped improving."""
+    """Whether the cloud has found that the job has stopped improving."""
 
 
 @message(2)
 class Begin(Message):
-    """Announces a transfer of ``size_bytes`` in chunks; repeated to ask how it stands."""
+    """Announces a transfer of ``size_bytes`` in chunks; repeated to ask for its progress."""
 
     node: Name
-    """Who sends."""
+    """The sender."""
     seq: Count
     size_bytes: Annotated[int, Field(ge=1, lt=1 << 62)]
-    """Of the content, which for an update is at most 5 MiB more than its float32 values."""
+    """The size of the content, which for an update is at most 5 MiB more than its float32
+    values."""
     chunk_bytes: Annotated[int, Field(ge=256, le=1 << 20)]
     digest: Digest
     """BLAKE2b-128 of the content."""
     relays: bool = False
-    """The content is of other nodes' work, which is a gateway's right."""
+    """Whether the content has other nodes' updates, which only a gateway may send."""
     signature: Signature = b""
-    """The sender's; with the digest it covers the whole content."""
+    """The sender's signature, which through the digest covers the whole content."""
     certificate: Certificate = b""
 
 
@@ -407,7 +410,7 @@ class Chunk(Message):
     """One chunk of a transfer."""
 
     node: Name
-    """Who sends."""
+    """The sender."""
     seq: Count
     """That of its ``Begin``."""
     index: Count
@@ -474,21 +477,21 @@ class Reason(StrEnum):
 
 @message(5)
 class Verdict(Message):
-    """The application's acknowledgement of what a node sent under a number."""
+    """The aggregator's acknowledgement of a transfer, which accepts or rejects its content."""
 
     node: Name
     seq: Count
     outcome: Outcome
     """An ``Outcome``."""
     reason: ShortText = ""
-    """Of a refusal: a ``Reason``. Later releases may add values, which a node must accept."""
+    """For a refusal, a ``Reason``. Later releases may add values, which a node must accept."""
     detail: Text = ""
-    """The same in words."""
+    """The reason as text for people."""
     known: tuple[tuple[Name, Count], ...] = ()
     """For a gateway's refused partial: the updates in it that were merged before, or are left
     out."""
     base_version: int | None = None
-    """That of what was refused."""
+    """The base version of the refused update."""
     measured: float | None = None
     """The value that exceeded ``limit``; None: nothing did."""
     limit: float | None = None
@@ -546,12 +549,12 @@ class Sync(Message):
 
 @message(8)
 class Pull(Message):
-    """Asks a node for what it has, however little: its last work is old."""
+    """Asks a node to send its progress now, however small, because its last update is stale."""
 
 
 @message(9)
 class TierConfirmed(Message):
-    """The aggregator's answer to a proposal: from now on the node is in this tier."""
+    """Confirms the bandwidth class that a node has proposed, which applies from now on."""
 
     tier: Name
 
@@ -565,7 +568,7 @@ class CodecAccepted(Message):
     starts with 1, and returns to 1 in each new cell and after a verdict with the reason
     ``payload``.
 
-    This answer comes while the node follows versions or is on standby. The node then writes version
+    This answer comes while the node follows versions or is idle. The node then writes version
     3 if the answer names 3 or more, and otherwise 1, which is always accepted. A gateway accepts
     what its cloud accepts. Private jobs and aggregators before 0.5.0 never answer, and use only
     version 1.
@@ -596,12 +599,12 @@ class FleetMoments(Message):
 
 @message(10)
 class JobOrder(Message):
-    """What an operator wants of a job (retained). Until there is an order, its nodes train."""
+    """A job's desired state and rules (retained). Until this message arrives, its nodes train."""
 
     number: Count
-    """A later order has a greater one."""
+    """A later message has a greater number."""
     state: Name
-    """``running``: its nodes train; anything else: they rest."""
+    """``running``: its nodes train; anything else: they are idle."""
     train_when: Rules = ()
     """All must hold for a vehicle to train."""
     send_when: Rules = ()
@@ -617,7 +620,7 @@ class JobOrder(Message):
 
 @message(13)
 class WantedJob(Message):
-    """A job that a vehicle is wanted for."""
+    """A job that is assigned to a vehicle."""
 
     job: Name
     task: Text = ""
@@ -630,12 +633,12 @@ class WantedJob(Message):
 
 @message(14)
 class Assignment(Message):
-    """What the control plane wants of a vehicle (retained). Until the vehicle has accepted a job,
-    its heartbeat names the job ``none``, with ``follows`` false."""
+    """The jobs, releases and recordings that are assigned to a vehicle (retained). Until the
+    vehicle has accepted a job, its heartbeat names the job ``none``, with ``follows`` false."""
 
     node: Name
     number: Count
-    """A later order has a greater one."""
+    """A later message has a greater number."""
     jobs: Annotated[tuple[WantedJob, ...], Field(max_length=ASSIGNED_MAX)] = ()
     """The most important first; it works on the first that neither its owner nor its machine
     refuses.
@@ -652,7 +655,7 @@ class Content(Message):
     """What every content has that goes to an aggregator."""
 
     node: Name
-    """Who sends."""
+    """The sender."""
     seq: Count
     """Rises with each content of the node. A number counts once, unless it returns with a newer
     base version, as after the node was reflashed."""
@@ -668,12 +671,12 @@ class Content(Message):
 
 @message(16)
 class Update(Content):
-    """What a node learnt since it was last heard; the payload is the encoded delta."""
+    """What a node has learnt since its last update; the payload is the encoded delta."""
 
     base_version: Count
     """The version that the node holds."""
     examples: Count
-    """How many it has for training, from 1 to 2^40."""
+    """The number of the node's training examples, from 1 to 2^40."""
     steps: Count
     """The steps in this update, from 1 to 2^32."""
     layout: Digest
@@ -730,7 +733,7 @@ class Bundle(Content):
 
 @message(18)
 class ModelContent(Message):
-    """A version on its way down; the payload is the encoded model or difference."""
+    """A version that is sent to nodes; the payload is the encoded model or difference."""
 
     version: Count
     sync: Count | None
@@ -748,9 +751,9 @@ class ModelContent(Message):
     local: Count = 0
     """Counts the models that a gateway without its cloud makes on a version; 0: the cloud's own."""
     signature: Signature = b""
-    """The aggregator's, over all of this head; empty: it has no key."""
+    """The aggregator's signature over the whole header, or empty if it has no key."""
     certificate: Certificate = b""
-    """Of the aggregator's key, DER."""
+    """The certificate of the aggregator's key, as DER."""
     payload: Payload = field(default=b"", repr=False)
     """The model or the difference, as the codec writes it."""
 

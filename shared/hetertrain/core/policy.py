@@ -47,20 +47,21 @@ _Count = Annotated[int, Field(ge=0, le=1 << 32)]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncPolicy:
-    """When the aggregator makes a version (a cut) and synchronises, and how a node paces its
-    updates. A vehicle can ignore the fields about cuts, and those that time synchronisations and
-    pulls."""
+    """When the aggregator makes a version (``cut_*``) and synchronises, and how a node paces its
+    updates. A vehicle can ignore the fields about aggregation, and those that time synchronisations
+    and pulls."""
 
     name: _Label = "sap"
     """The policy."""
     cut_fraction: float = 0.25
-    """A cut needs updates from this share of the active nodes (at least one)."""
+    """An aggregation step needs updates from this share of the active nodes (at least one)."""
     cut_gather: _Factor = 0.5
-    """A cut that has enough waits for this share of the time since the last one, or for all active
-    nodes. Nodes pace themselves by the versions, so those that are alike fall into step, and fewer
-    versions are broadcast. A gateway waits for this share of its last batch's flight."""
+    """An aggregation step with enough updates waits for this share of the time since the last one,
+    or for all active nodes. Nodes pace themselves by the versions, so those that are alike fall
+    into step, and fewer versions are broadcast. A gateway waits for this share of its last batch's
+    flight."""
     cut_seconds: _Seconds = 2.0
-    """A cut comes at the latest this long after the first update of a version."""
+    """An aggregation step comes at the latest this long after the first update of a version."""
     sync_seconds: _Seconds | None = 20.0
     """Time between global synchronisations; None: never."""
     sync_deadline_seconds: _Seconds = 1.0
@@ -71,7 +72,8 @@ class SyncPolicy:
     """A node whose last work started from a version so far back is asked to send what it has
     (urgent pull, as in Port, Su and Li 2022); None: never."""
     max_lag: _Count = 64
-    """Updates of a larger lag are refused; their node puts them back into its unsent progress."""
+    """Updates with a higher staleness are refused; their node puts them back into its unsent
+    progress."""
     pace_seconds: _Seconds | None = 1.0
     """A node publishes at the latest this long after its last update, if its link is free."""
     pace_steps: _Count | None = None
@@ -83,7 +85,7 @@ class SyncPolicy:
     evaluate_on_nodes: bool = False
     """Nodes evaluate versions on their own held-out data."""
     is_dense: bool = False
-    """Updates and versions travel as float32, whatever the tier (uncompressed baselines)."""
+    """Updates and versions travel as float32, in every bandwidth class (uncompressed baselines)."""
     parameters: str = "{}"
     """What the job sets of its task's ``Parameters``, as JSON. Nodes take it up with the next
     version; older agents only with one that ends a synchronisation."""
@@ -184,8 +186,9 @@ class SyncPolicy:
 
 @dataclass(frozen=True, slots=True)
 class Statistics:
-    """What is usual in the fleet, frozen at a cut, so that a weight never depends on the order of
-    arrival. An update is weighed by the statistics of its base version, everywhere alike."""
+    """The fleet's typical values, frozen at each version, so that a weight never depends on the
+    order of arrival. An update is weighed by the statistics of its base version, everywhere
+    alike."""
 
     examples_cap: Annotated[int, Field(ge=1, le=1 << 42)] = EXAMPLES_CAP_FIRST
     """C: the most examples that a node counts for."""
@@ -218,10 +221,10 @@ class WeightPolicy:
     lag_exponent: _Factor = RECIPE.weighing.lag_exponent
     """a in s(lag) = (1 + lag)^-a, as in FedAsync and FedBuff."""
     server_rate: _Factor = 1.0
-    """η: how far a cut moves the checkpoint along the weighted mean."""
+    """η: how far an aggregation step moves the checkpoint along the weighted mean."""
     fleet_share: _Factor = RECIPE.server_step.fleet_share
-    """φ: a cut of a smaller share of the fleet moves it less, in proportion. Where nodes' data
-    differ, the model must not follow a few of them all the way."""
+    """φ: an aggregation step with a smaller share of the fleet moves it less, in proportion. Where
+    nodes' data differ, the model must not follow a few of them all the way."""
 
     def discount(self, lag: int) -> float:
         """Return s(lag) before it is normalised by its running mean."""
@@ -242,7 +245,7 @@ class JobConfig:
     statistics: dict[int, Statistics]
     """For gateways: those of each version that updates may start from."""
     num_nodes: _Count = 0
-    """How many train."""
+    """The number of nodes that train."""
 
     @property
     def terms(self) -> str:

@@ -55,12 +55,13 @@ class PrivateState(NodeState):
     epsilon_spent: Epsilon | None = None
     """In the vehicle's life, at its owner's δ; None: unknown, or a report had no noise."""
     epsilon_left: Epsilon | None = None
-    """Of the costliest further plan that its owner's budgets admit; None: unknown, or no limit."""
+    """The ε of the costliest further plan that its owner's budgets admit; None: unknown, or no
+    limit."""
 
 
 @message(81)
 class Call(Message):
-    """Tells a node a private job's plan, and how many reports are wanted of it.
+    """Tells a node a private job's plan, and how many reports are requested from it.
 
     An aggregator gives out as many places as its batch lacks reports. They go to the vehicles that
     have been ready for the most batches, and at random among equals. A place is given to another
@@ -73,7 +74,7 @@ class Call(Message):
     """
 
     node: Name
-    """Whom it is for."""
+    """The recipient."""
     number: Count
     """A later one has a greater number."""
     plan: Annotated[bytes, Field(max_length=2048)] = b""

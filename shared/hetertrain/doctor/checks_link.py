@@ -58,7 +58,7 @@ def link_check(
         except SettingsError as error:
             if "broker_ca_file" not in str(error):
                 return []  # The key cannot be read: the certificate's check says so.
-            return [*[skipped("tls comes first")] * 2, failed(str(error), "check broker_ca_file")]
+            return [*[skipped("requires tls")] * 2, failed(str(error), "check broker_ca_file")]
 
     return Check(
         tuple(prefix + layer for layer in LAYERS),
@@ -82,14 +82,14 @@ def check_link(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]
         ok(
             f"{host}:{endpoint.port} accepts connections" + " through the proxy" * dialer.uses_proxy
         ),
-        ok(f"the certificate is of {host}")
+        ok(f"the certificate is valid for {host}")
         if endpoint.ca_file
         else skipped("not used: tls_ca_file is not set"),
         ok(f"{path} is MQTT over WebSocket")
         if path
         else skipped("not used: broker_websocket_path is not set"),
-        ok("the broker accepts our credential"),
-        ok(f"we may subscribe to {len(hears)} topics and publish on {len(says)}"),
+        ok("the broker accepts this node's credential"),
+        ok(f"this node may subscribe to {len(hears)} topics and publish on {len(says)}"),
     ]
     if fault is None:
         return findings
@@ -172,7 +172,7 @@ def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...], dial
                 case mqtt.Delivered(token) | mqtt.Denied(token=token, is_fault=True):
                     waiting.discard(token)
                 case mqtt.Denied(what, reason, token):
-                    verb = f"hear {what}" if token is None else f"publish on {says[token]}"
+                    verb = f"subscribe to {what}" if token is None else f"publish on {says[token]}"
                     denied.append(f"{verb}: {reason}")
                     waiting.discard(token)
                 case mqtt.Disconnected() if denied:
@@ -184,7 +184,7 @@ def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...], dial
     finally:
         connection.stop(STOP_SECONDS)
     if denied:
-        raise LinkError("acl", "we may not " + "; ".join(denied), RIGHTS_ADVICE)
+        raise LinkError("acl", "this node may not " + "; ".join(denied), RIGHTS_ADVICE)
 
 
 def _web_status(endpoint: Endpoint) -> str:

@@ -98,7 +98,7 @@ def check_clock(settings: BrokerSettings) -> Finding:
         with suppress(CredentialError):
             begins = read_certificate(Path(settings.tls_certificate_file)).not_valid_before_utc
     if begins is not None and now < begins:
-        return failed(f"{now:%F %T} UTC is before our certificate's {begins:%F %T}", advice)
+        return failed(f"{now:%F %T} UTC is before the certificate's start, {begins:%F %T}", advice)
     offset = control_offset_seconds(settings.control_url) if settings.control_url else None
     if offset is None:
         finding = skipped if begins is None else ok
@@ -189,11 +189,12 @@ def check_certificate(settings: BrokerSettings, node: str) -> Finding:
     names = [str(n.value) for n in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
     if settings.authority_file is not None and names != [node]:
         advice = "set node to the name that was enrolled"
-        return failed(f"{file} is of {', '.join(names)}, not of {node}", advice)
+        return failed(f"{file} is issued to {', '.join(names)}, not to {node}", advice)
     role = certified_role(certificate)
     if settings.authority_file is not None and role not in (None, settings.section):
         return failed(f"{file} is for the role {role}, not {settings.section}", again)
-    return ok(f"of {', '.join(names)}, for {(ends - now).days} more days, until {ends:%F}{where}")
+    days = (ends - now).days
+    return ok(f"issued to {', '.join(names)}, for {days} more days, until {ends:%F}{where}")
 
 
 def _unreadable(error: CredentialError, again: str) -> Finding:

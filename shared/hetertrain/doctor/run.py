@@ -111,7 +111,7 @@ def examine(checks: Sequence[Check]) -> dict[str, Finding]:
         findings |= zip(check.layers, found, strict=False)
         blockers = [name for name, each in findings.items() if each.status is Status.FAILED]
         for layer in check.layers[len(found) :]:
-            findings[layer] = skipped(f"{blockers[-1]} comes first")
+            findings[layer] = skipped(f"requires {blockers[-1]}")
     return findings
 
 
@@ -184,8 +184,8 @@ def _examine_part(
         checks = make_checks(settings)
     except HetertrainError as error:
         part = arguments.command.partition(" ")[0]
-        advice = f"fix it; hetertrain config show {part} shows them all"
-        needs = skipped("settings come first")
+        advice = f"correct the setting; hetertrain config show {part} lists all settings"
+        needs = skipped("requires settings")
         return dict.fromkeys(EXIT_CODES, needs) | {"settings": failed(str(error), advice)}
     return {"settings": ok("complete")} | examine(checks)
 

@@ -27,7 +27,7 @@ class GatewayFigures(BaseModel):
 
     job: Name = Field(description="`none`: it serves the vehicles that have no job")
     is_up: bool = False
-    sessions: Count = Field(0, description="vehicles that it hears")
+    sessions: Count = Field(0, description="vehicles that report to it")
     backlog_updates: Count = Field(0, description="acknowledged here, and not yet by the cloud")
     backlog_bytes: Count = 0
 
@@ -55,7 +55,7 @@ class CellJob(BaseModel):
 
     name: Name
     is_running: bool
-    certificate: Pem | None = Field(description="of the cell's gateway for it; null: it has none")
+    certificate: Pem | None = Field(description="of the shard's gateway for this job; null: none")
 
 
 class Instructions(BaseModel):
@@ -67,5 +67,5 @@ class Instructions(BaseModel):
     broker_port: Annotated[int, Field(ge=1, le=65535)]
     broker_websocket_path: Text | None
     broker_ca: BrokerCa | None = Field(None, description="PEM, of that broker's own CA, if any")
-    certificate: Pem = Field(description="PEM, of the cell's broker")
-    rights: AclFiles | None = Field(description="of the cell's broker; null: no change")
+    certificate: Pem = Field(description="PEM, of the shard's broker")
+    rights: AclFiles | None = Field(description="of the shard's broker; null if unchanged")

@@ -114,7 +114,7 @@ class _Token:
 def _read_token(claim: str) -> _Token:
     found = re.fullmatch(rf"({CLAIM_PREFIX}\.[^.]*\.[^.]*\.([^.]*))(?:\.([0-9a-f]{{64}}))?", claim)
     if found is None:
-        raise CredentialError(f"a claim looks like {CLAIM_PREFIX}.….….…: copy all of it")
+        raise CredentialError(f"an enrolment token looks like {CLAIM_PREFIX}.….….…: copy all of it")
     return _Token(found[1], found[2], found[3])
 
 
@@ -405,7 +405,7 @@ def _certificate(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except (OSError, ValueError) as error:
-        raise CredentialError(f"{path} is no certificate: {error}; enrol again") from error
+        raise CredentialError(f"{path} is not a certificate: {error}; enrol again") from error
 
 
 class Renewer(threading.Thread):

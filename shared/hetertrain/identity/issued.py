@@ -56,7 +56,7 @@ def pinned_authority(pem: object, fingerprint: str) -> str:
     certificate = _parse(pem)
     if certificate.fingerprint(hashes.SHA256()).hex() != fingerprint.replace(":", "").lower():
         raise CredentialError(
-            "the server has another authority than the claim or fingerprint says: check the address"
+            "the server's CA does not match the enrolment token or fingerprint: check the address"
         )
     return to_pem(certificate)
 

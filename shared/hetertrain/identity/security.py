@@ -314,6 +314,6 @@ def _check_dates(
     what = f"begins {begins:%Y-%m-%d %H:%M}" if now < begins else f"ended {ends:%Y-%m-%d %H:%M}"
     raise FrameError(
         "signature",
-        f"our clock says {now:%Y-%m-%d %H:%M}, the certificate of {signer} {what} (UTC): set the "
-        "clock, or renew the certificate",
+        f"the local clock shows {now:%Y-%m-%d %H:%M}, the certificate of {signer} {what} (UTC): "
+        "set the clock, or renew the certificate",
     )

@@ -59,7 +59,7 @@ class Prediction:
     reason: str = ""
     """Why the status is not ``"ok"``, as text for people."""
     release: Released | None = field(default=None, repr=False)
-    """The active release, with its ``version`` and its signed figures."""
+    """The active release, with its ``version`` and its signed metrics."""
     outputs: Mapping[str, Any] = field(default_factory=dict)
     """The model's outputs by name, as finite NumPy values. They have a batch axis only if a
     runner's inputs had one. The mapping is empty unless the status is ``"ok"``."""

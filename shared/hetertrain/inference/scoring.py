@@ -28,7 +28,7 @@ def default_score(outputs: Arrays, truth: Any, watched: Collection[str], warn: W
         if truth.dtype.hasobject:  # As from pandas.
             truth = np.asarray(truth.tolist())
         if truth.dtype.hasobject or not truth.size:
-            raise TypeError("it is no array of numbers or strings")
+            raise TypeError("it is not an array of numbers or strings")
         if (output.dtype.kind == "U") != (truth.dtype.kind == "U"):
             raise TypeError("only one of them has strings")
         return _score(output, truth, watched, warn)
@@ -54,7 +54,10 @@ def _score(output: Any, truth: Any, watched: Collection[str], warn: Warnings) ->
     is_binary = has_classes and bool(np.isin(truth, (0, 1)).all())
     if kinds[0] == "f" and is_binary:
         if output.min() < 0 or output.max() > 1:
-            warn("threshold_assumed", f"the output is no probability, but is cut at 0.5: {ADVICE}")
+            warn(
+                "threshold_assumed",
+                f"the output is not a probability, but is thresholded at 0.5: {ADVICE}",
+            )
         score |= _classified(output > 0.5, truth, is_binary=True)
     elif kinds[0] != "f":
         score |= _classified(output, truth, is_binary=is_binary and is_detector)

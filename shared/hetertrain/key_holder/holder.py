@@ -201,7 +201,7 @@ class KeyHolder:
     def _earlier_answer(self, entry: Entry, plan: Plan, batch: str, seen: int) -> Answer | None:
         """Return the stored answer to a batch; None: it is new, and the plan still takes one."""
         if seen > entry.batches:
-            text = f"the cloud has had batch {seen}, but the ledger ends at {entry.batches}"
+            text = f"the cloud has received batch {seen}, but the ledger ends at {entry.batches}"
             raise PrivacyError("ledger_behind", f"{text}: it was rolled back, so end the plan")
         for kept in entry.replies:
             if batch in (kept.batch, kept.original):

@@ -242,7 +242,7 @@ class SignalTask(Task):
     def evaluate(self, model: nn.Module, node: Node | None) -> Mapping[str, SupportsFloat]:
         """Compute the model's error on the node's held-out windows.
 
-        The fleet's figures are those of all nodes' windows together.
+        The fleet metrics are pooled over all nodes' windows.
 
         Args:
             model: the model to evaluate.

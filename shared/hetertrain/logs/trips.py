@@ -24,7 +24,7 @@ Rows = NDArray[np.float32]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Trip:
-    """An evenly sampled stretch of one log in which every requested signal has a value.
+    """An evenly sampled segment of one log in which every requested signal has a value.
 
     ``len(trip)`` is the number of rows. ``trip["Speed"]`` is one signal's column, of shape (rows,),
     and raises ``SignalError`` for an unknown name.

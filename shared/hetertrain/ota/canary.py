@@ -155,10 +155,10 @@ class _Evidence:
 def _describe(rule: WatchRule, found: Difference) -> str:
     vehicles = f"{found.vehicles:,} vehicle{'s' * (found.vehicles != 1)}"
     if rule.limit is not None:
-        asked = f"the rule asks for {rule.sign} {rule.limit_for(0):.4g}"
+        asked = f"the rule requires {rule.sign} {rule.limit_for(0):.4g}"
         return f"the pooled {rule.metric} of {vehicles} is {found.value:.4g}, and {asked}"
     text = (
         f"on {vehicles}, the ratio of its {rule.metric} to the previous model's is "
-        f"{found.describe()}, and the rule asks for {rule.sign} {rule.factor:g}"
+        f"{found.describe()}, and the rule requires {rule.sign} {rule.factor:g}"
     )
     return f"{text}; {WEATHER}" if found.unpaired else text

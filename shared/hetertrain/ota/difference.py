@@ -1,4 +1,4 @@
-"""Files of numbers, packed small for their way: as a difference to a file that the receiver has.
+"""Files of numbers, compressed for transfer as a difference to a file that the receiver has.
 
 Both files are combined by exclusive or, so what is the same becomes zeros, such as a model's frozen
 layers. Of what remains, the first bytes of all numbers of four bytes stand together, then the

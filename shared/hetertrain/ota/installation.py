@@ -303,7 +303,7 @@ class Installation:
         current, unfit = self.disk.current, self.order.unfit if self.order else None
         stays = self._is_usable(current) and unfit is not None and current not in unfit
         if stays and offer.manifest.rank < self.disk.whole[current].rank:
-            return Why("a newer release is in use, which nobody has taken back")
+            return Why("a newer release is in use, and has not been rolled back")
         return offer.refusal
 
     def _wanted(self) -> Offer | None:

@@ -39,8 +39,8 @@ class TaskPackage(Message):
     publishers: bytes
     """The frame of the ``Publishers`` that has its key."""
     signature: Signature = b""
-    """The publisher's, over ``hetertrain package``, a line feed, and the payload's SHA-256 in
-    hexadecimal."""
+    """The publisher's signature, over ``hetertrain package``, a line feed, and the payload's
+    SHA-256 in hexadecimal."""
     payload: Payload = field(default=b"", repr=False)
     """An uncompressed ZIP archive of Python code. The first entry may be
     ``.hetertrain/outline.json``, with ``libraries`` (the modules that the task needs),
@@ -55,7 +55,7 @@ class TaskPackage(Message):
 
 @message(23)
 class Release(Message):
-    """A model that may go to work in a vehicle. For each file that it lacks, the vehicle fetches an
+    """A model that a vehicle may activate. For each file that it lacks, the vehicle fetches an
     entry of ``packed`` whose base is a file that it has, or else None. It reports its progress in a
     ``ReleaseState``."""
 
@@ -66,7 +66,7 @@ class Release(Message):
     """The frame of the ``Publishers`` that has its key; empty: this is a placeholder for older
     agents, and is skipped."""
     signature: Signature = b""
-    """The publisher's, over ``hetertrain release``, a line feed, and the manifest."""
+    """The publisher's signature, over ``hetertrain release``, a line feed, and the manifest."""
     packed: Annotated[
         tuple[tuple[FileName, FileName | None, FileName], ...], Field(max_length=2 * FILES_MAX)
     ] = ()
@@ -77,7 +77,7 @@ class Release(Message):
 
 @message(62)
 class Recall(Message):
-    """The releases that a vehicle is to leave. It travels inside a signed ``Assignment``."""
+    """The releases that a vehicle must roll back. It travels inside a signed ``Assignment``."""
 
     releases: Annotated[tuple[tuple[Name, FileName], ...], Field(max_length=RECALLED_MAX)] = ()
     """The releases that were rolled back for good, each as its job and its manifest's SHA-256."""

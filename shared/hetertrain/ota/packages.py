@@ -218,13 +218,15 @@ def unpack_archive(content: bytes | memoryview | Path, folder: Path) -> dict[str
         ) as source:
             entries = source.infolist()
             if len(entries) > FILES_MAX or sum(e.file_size for e in entries) > BYTES_MAX:
-                raise TaskError("the package unpacks to too much")
+                raise TaskError("the unpacked package is too large")
             for entry in entries:
                 path = PurePosixPath(entry.filename)
                 kind = stat.S_IFMT(entry.external_attr >> 16)
                 is_plain = kind in (0, stat.S_IFREG) and entry.compress_type == zipfile.ZIP_STORED
                 if path.is_absolute() or ".." in path.parts or "\\" in str(path) or not is_plain:
-                    raise TaskError(f"the package has {entry.filename!r}, which is no plain file")
+                    raise TaskError(
+                        f"the package has {entry.filename!r}, which is not a regular file"
+                    )
                 target = temporary / path
                 target.parent.mkdir(parents=True, exist_ok=True)
                 digest = hashlib.sha256()
@@ -349,7 +351,7 @@ def _check(signed: TaskPackage | Release, data: bytes, what: str, fleet_key: str
     publishers = check_publishers(signed.publishers, fleet_key)
     key = publishers.keys.get(signed.publisher)
     if key is None:
-        raise CredentialError(f"{signed.publisher} is no publisher of this fleet")
+        raise CredentialError(f"{signed.publisher} is not a publisher of this fleet")
     _verify(key, signed.signature, data, what)
     return publishers
 

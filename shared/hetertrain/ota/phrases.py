@@ -1,6 +1,7 @@
 """Translates the sentences of agents up to 0.6.0, which send neither reason codes nor comparisons.
 
-Newer agents still write the same phrases, because older gateways drop the codes.
+Newer agents still write the same phrases, because older gateways drop the codes. ``reworded`` gives
+these and the heartbeat's other fixed sentences the manual's words where people read them.
 """
 
 from __future__ import annotations
@@ -39,6 +40,28 @@ _NUMBER = r"(-?\d+(?:\.\d+)?(?:e[-+]\d+)?)"
 _FIGURES = re.compile(rf" is {_NUMBER}, {CHECKED} [<>]=? {_NUMBER}")
 _ELAPSED = re.compile(r"; (\d{1,3}(?:\.\d+)?)% of the time")
 _KNOWN = int(~NO_CODE)
+_REWORDINGS = (
+    (f", {CHECKED} ", ", and the rule requires "),
+    (RECALLED, "the control plane rolled it back"),
+    (f"; {DEFERRED}", "; the fleet's result decides"),
+    (r"(?<=\d%) of the time", " of the canary period"),
+    (r"^updates of (\d+) nodes?, (\d+) present", r"updates, \2/\1 received"),
+    ("^a job that it is wanted for", "an eligible job"),
+    ("^the cloud's verdict on the updates in flight", "the cloud to acknowledge its updates"),
+    ("^the trainer, which loads the task", "the trainer to load the task"),
+    ("^the node, which went over to", "the node, which has switched to"),
+    (
+        "most of the fleet is away, and is to be heard first",
+        "the fleet is mostly offline, and other vehicles go first",
+    ),
+)
+
+
+def reworded(text: str) -> str:
+    """Return a node's ``why`` or ``waiting_for`` for display. Never send or parse the result."""
+    for pattern, replacement in _REWORDINGS:
+        text = re.sub(pattern, replacement, text)
+    return text
 
 
 def codes_of(why: str, codes: int = 0) -> ReasonCode:

@@ -250,7 +250,7 @@ class Trial(BaseModel):
         ):
             return Judgement(False, f"no report of {rule.metric} for {self.dead_seconds:.0f} s")
         if self.quiet_seconds > overdue_seconds:
-            text = f"{SILENT}{here.num} of {manifest.reports} of {rule.metric}"
+            text = f"{SILENT}{here.num} of {manifest.reports} reports of {rule.metric}"
             if self.dead_seconds < self.quiet_seconds / 2:
                 text += "; the application runs, and may await true values"
             return Judgement(None, text, ReasonCode.SILENT)

@@ -37,13 +37,26 @@ class Stage(StrEnum):
 
     BUILD = "build the model"
     TRAIN = "train"
-    VERSION = "take a version"
+    VERSION = "load new weights"
     RESTART = "restart"
     EVALUATE = "evaluate"
     EXAMINE = "examine the model for a private job"
     INSPECT = "inspect the training"
     EXPORT = "export"
     COMPARE = "compare the export"
+
+
+_ACTIVITIES: dict[str, str] = {
+    Stage.BUILD: "building the model",
+    Stage.TRAIN: "training",
+    Stage.VERSION: "loading weights",
+    Stage.RESTART: "restarting",
+    Stage.EVALUATE: "evaluating",
+    Stage.EXAMINE: "examining the model for a private job",
+    Stage.INSPECT: "inspecting the training",
+    Stage.EXPORT: "exporting",
+    Stage.COMPARE: "comparing the export",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +104,7 @@ class Rehearsed:
 
 def show_stage(stage: str) -> None:
     """Show a rehearsal's progress on standard error."""
-    sys.stderr.write(f"rehearsal: {printable(stage)} …\n")
+    sys.stderr.write(f"Dry run: {_ACTIVITIES.get(stage) or printable(stage)} …\n")
 
 
 def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) -> Rehearsed:
@@ -116,9 +129,9 @@ def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) ->
     if advice := _left_out(plan, cause):
         cause = f"{without_remedy(cause)}. {advice}"
     if found.trains and not (outcome.is_certain and outcome.stage == Stage.EXPORT):
-        warning = f"a release may fail: the rehearsal could not {outcome.stage} here: {cause}"
+        warning = f"a release may fail: the dry run could not {outcome.stage} here: {cause}"
         return replace(found, warnings=(*found.warnings, warning))
-    return replace(found, failure=f"the rehearsal failed to {outcome.stage or 'start'}: {cause}")
+    return replace(found, failure=f"the dry run failed to {outcome.stage or 'start'}: {cause}")
 
 
 def _left_out(plan: Rehearsal, cause: str) -> str:
@@ -150,7 +163,7 @@ def fetch_hub_files(
     Raises:
         TaskError: it does not work.
     """
-    on_stage("fetch hub files, outside the sandbox")
+    on_stage("fetching hub files, outside the sandbox")
     plan.scratch.mkdir(parents=True, exist_ok=True)
     log = plan.scratch.absolute() / "hub-files"
     question = _question(plan) | {"hub_log": str(log)}

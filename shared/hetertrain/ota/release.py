@@ -181,7 +181,7 @@ class WatchRule:
 
 def _number(text: str) -> float:
     if not any(map(str.isdigit, text)):  # As nan and inf.
-        raise ValueError(f"{text!r} is no number")
+        raise ValueError(f"{text!r} is not a number")
     return float(text.strip())
 
 
@@ -256,7 +256,7 @@ class Basis(BaseModel):
     """What a metric rests on."""
 
     nodes: int
-    examples: int = Field(description="0: the task does not say")
+    examples: int = Field(description="0 if the task does not report it")
     text: str
 
 
@@ -269,8 +269,8 @@ class NoisyBasis(Basis):
 
 
 class Manifest(BaseModel):
-    """What a release is, as ``manifest.json`` in its folder says it. The publisher has signed these
-    bytes, and with them all files.
+    """The description of a release, stored as ``manifest.json`` in its folder. The publisher has
+    signed these bytes, and with them all files.
 
     A later release has a greater ``serial`` and ``number``, compared in this order; a missing
     ``serial`` is 0. ``files`` has the ``sha256`` and ``bytes`` of each file name. If ``trained_by``
@@ -285,31 +285,39 @@ class Manifest(BaseModel):
     model_config = ConfigDict(frozen=True)
 
     job: Name = Field(description="the model's name in vehicles; by default that of its job")
-    number: int = Field(ge=1, description="counts the releases under this name")
+    number: int = Field(ge=1, description="the release's sequence number under this name")
     serial: int = Field(
-        default=0, ge=0, description="grows with time, even where a restore repeats a number"
+        default=0, ge=0, description="increases with time, even where a restore repeats a number"
     )
-    version: int = Field(ge=0, description="the job's version that it is made of")
+    version: int = Field(ge=0, description="the job's version that was released")
     files: dict[Annotated[str, Field(pattern=f"^{NAME_PATTERN}$")], ReleaseFile] = Field(
         min_length=1, max_length=FILES_MAX
     )
     watch: Annotated[ShortText, AfterValidator(check_watch)] = Field(
-        "", description="the rule by which vehicles keep it; empty: none"
+        "", description="the rule that the release must pass in vehicles; empty if it has none"
     )
-    reports: int = Field(20, ge=1, description="minimum number of reports for a vehicle's verdict")
+    reports: int = Field(
+        20, ge=1, description="the reports that a vehicle needs to pass or fail it"
+    )
     metrics: Metrics = Field(
-        default_factory=dict, description="of exactly this model, on held-out data"
+        default_factory=dict, description="this model's metrics on held-out data"
     )
-    basis: dict[str, NoisyBasis | Basis] = Field(default_factory=dict, description="by metric")
-    headline: dict[str, str] | None = Field(None, description="its name, and direction")
+    basis: dict[str, NoisyBasis | Basis] = Field(
+        default_factory=dict, description="what each metric was measured on"
+    )
+    headline: dict[str, str] | None = Field(
+        None, description="the headline metric's name and direction"
+    )
     caveat: str = Field("", description="why there are no metrics, or approximate ones")
     parameters: dict[str, bool | int | float | str] = Field(
-        default_factory=dict, description="the job's, with which the model was built"
+        default_factory=dict, description="the job's parameters, with which the model was built"
     )
     input: Annotated[SignalInput | None, BeforeValidator(unpack_input)] = Field(
         None, description="the signals that the task declares"
     )
-    runtime: str = Field("", description="what verified its graph, as 'onnxruntime 1.20.1'")
+    runtime: str = Field(
+        "", description="the runtime that verified its graph, such as 'onnxruntime 1.20.1'"
+    )
     trained_by: str = Field("", description="the job, if its name is not the model's")
     facts: str = Field("", description="the digest of the facts on its card")
 

@@ -88,7 +88,7 @@ def _standing(
     if name == disk.current:
         if name in disk.whole:
             return Standing.IN_USE, why
-        return Standing.DAMAGED, failure or Why("its files are not what the manifest says")
+        return Standing.DAMAGED, failure or Why("its files do not match the manifest")
     if offer is None or name != offer.name:
         return Standing.REPLACED, why
     if refusal := machine.refusal_of(offer):

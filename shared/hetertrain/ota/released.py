@@ -92,7 +92,7 @@ class Released:
         if name not in metrics:
             has = f"it has {', '.join(metrics)}" if metrics else self.manifest.get("caveat")
             raise SettingsError(
-                f"the release of version {self.version} has no figure {name!r} ({has or 'none'}): "
+                f"the release of version {self.version} has no metric {name!r} ({has or 'none'}): "
                 "release a version for which the task's evaluate has returned it"
             )
         return float(metrics[name])
@@ -114,7 +114,8 @@ class Released:
 
         Call this method at any time. The agent sends the means to the cloud, and uses them to
         decide whether the vehicle keeps the release. NaN and infinity are left out of the means,
-        but fail a release on trial if they are more than a tenth of the watched metric's reports.
+        but fail a release in its canary period if they are more than a tenth of the watched
+        metric's reports.
 
         Args:
             metrics: numbers by name, such as ``mae=0.4``. A call without metrics says that the
@@ -259,7 +260,7 @@ def _append(folder: Path, report: Mapping[str, object]) -> None:
         if file.tell() < REPORTS_BYTES_MAX:
             file.write(line)
         else:
-            logging.getLogger("hetertrain").warning("report dropped: does the agent run?")
+            logging.getLogger("hetertrain").warning("report dropped: is the agent running?")
 
 
 def release(

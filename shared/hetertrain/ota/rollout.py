@@ -27,9 +27,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, replace
 
 from hetertrain.core.messages import ReleaseState
+from hetertrain.labels import label
 from hetertrain.moved import forward_names
 from hetertrain.ota.field_error import FRESH_SECONDS, Window
 from hetertrain.ota.lifecycle import OFFERED, Phase
+from hetertrain.ota.phrases import reworded
 from hetertrain.ota.record import Record, after_heartbeat
 from hetertrain.ota.release import WatchRule
 from hetertrain.ota.rollout_state import LAST_PLACE, Fleet, Rollout, place_of
@@ -40,8 +42,8 @@ STALL_SECONDS = 86_400.0
 KEPT = 5
 """How many of a job's releases are kept of each kind: complete ones for each set of labels, those
 that were taken back, and discarded shadows."""
-UNPROVEN = "passed without finite figures; a gateway before 0.5.0 drops them"
-UNSTAGE = "undisclosed vehicles give no verdict: take it back, and release without --share"
+UNPROVEN = "passed without finite metrics; a gateway before 0.5.0 drops them"
+UNSTAGE = "undisclosed vehicles report no result: roll it back, and release without --share"
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +208,7 @@ def _step_stage(stage: Stage, fleet: Fleet, why_keep: Callable[[], str], now: fl
         return _on_failure(stage, found.why, why_keep, now)
     if needed > 0:
         able = {node: labels for node, labels in fleet.items() if node not in stage.unchecked}
-        waiting = _wait(rollout, able, records, needed, now)
+        waiting = _wait(stage, able, needed, now)
         if num := stage.num_unproven:
             return replace(waiting, reason=f"{waiting.reason.rstrip('; ')}; {num} {UNPROVEN}")
         return waiting
@@ -306,29 +308,30 @@ def _why_none_takes_part(records: Mapping[str, Record]) -> str:
     return "the owners of all its vehicles decline it"
 
 
-def _wait(
-    rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], needed: int, now: float
-) -> Step:
+def _wait(stage: Stage, fleet: Fleet, needed: int, now: float) -> Step:
+    rollout, records, num_passed = stage.rollout, stage.records, stage.num_passed
     counts, examples, num_able = Counter[str](), dict[str, str](), 0
     for node in sorted(n for n, own in fleet.items() if rollout.fits(own) and rollout.reaches(n)):
         record = records.get(node)
         if record is None:
-            counts["not heard"] += 1
+            counts["not reporting yet"] += 1
             num_able += 1
         elif record.is_good is None and not record.is_against:
-            kind = "failing" if record.is_failing else record.state.replace("_", " ")
+            kind = "failing" if record.is_failing else record.state
             counts[kind] += 1
-            examples.setdefault(kind, f" ({node}: {record.why or kind})")
+            examples.setdefault(kind, f" ({node}: {reworded(record.why) or label(kind)})")
             num_able += (
                 kind not in ("failing", Standing.REFUSED, Standing.UNDISCLOSED)
                 and not record.is_declined
             )
-    others = ", ".join(f"{n} {kind}{examples.get(kind, '')}" for kind, n in counts.most_common())
+    others = ", ".join(
+        f"{n} {label(kind)}{examples.get(kind, '')}" for kind, n in counts.most_common()
+    )
     if Standing.UNDISCLOSED in counts and num_able < needed and not rollout.is_last_stage:
         others += f"; {UNSTAGE}"
     return Step(
         rollout,
-        reason=f"{needed} more good verdict{'s' * (needed != 1)} needed; {others}",
+        reason=f"{num_passed}/{num_passed + needed} required passes; {others}",
         is_stalled=num_able < needed or _is_idle(rollout, records, now),
     )
 

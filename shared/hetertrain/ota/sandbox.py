@@ -84,7 +84,7 @@ def kernel_refusal(*, allow_older_landlock: bool) -> str:
     if weak := weaknesses(allow_older_landlock=True):
         return f"this kernel lacks sandbox support: {weak[0]}"
     if weak := weaknesses(allow_older_landlock=allow_older_landlock):
-        return f"this kernel's sandbox leaves open {weak[0]}; see allow_older_landlock"
+        return f"this kernel's sandbox does not restrict {weak[0]}; see allow_older_landlock"
     return ""
 
 

@@ -11,7 +11,7 @@ from math import ceil, log
 
 from hetertrain.ota.canary import OUTVOTING_VEHICLES, judge_stage
 from hetertrain.ota.lifecycle import Phase
-from hetertrain.ota.phrases import comparison_in
+from hetertrain.ota.phrases import comparison_in, reworded
 from hetertrain.ota.probation import EARLY_ERRORS, EARLY_NOISE_MIN
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import Judgement, WatchRule
@@ -68,7 +68,9 @@ class Stage:
         record = self.records[nodes[0]]
         # What delays a vehicle's rollback will pass, but the reason stays.
         why = record.why.rpartition("; ")[2] if record.state == Standing.WAITING else record.why
-        return f"{len(nodes)} of {num} vehicle{'s' * (num != 1)} {what}; {nodes[0]}: {why}"
+        return (
+            f"{len(nodes)} of {num} vehicle{'s' * (num != 1)} {what}; {nodes[0]}: {reworded(why)}"
+        )
 
     def verdicts_needed(self) -> int:
         """Return how many more passes the stage needs: a share of its vehicles that disclose their

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 
 class Standing(StrEnum):
-    """A release's state in a vehicle. The agent derives it from its disk and its newest order, so
-    a heartbeat can skip any state.
+    """A release's state in a vehicle. The agent derives it from its disk and its newest assignment,
+    so a heartbeat can skip any state.
     """
 
     DOWNLOADING = "downloading"
@@ -51,7 +51,7 @@ class ReasonCode(IntFlag):
     SILENT = 2
     """The application has not reported for a long time."""
     RECALLED = 4
-    """An order has rolled the release back."""
+    """An assignment has rolled the release back."""
     DECLINED = 8
     """The owner's settings refuse the release."""
     LACKS_SIGNAL = 16
@@ -61,7 +61,7 @@ class ReasonCode(IntFlag):
     CHECKED = 64
     """The vehicle has compared the release with the rule's limit."""
     DEFERRED = 128
-    """The release misses the limit here, but not grossly. The pass counts only with its figures."""
+    """The release misses the limit here, but not grossly. The pass counts only with its metrics."""
 
 
 NO_CODE = ReasonCode(0)

@@ -47,8 +47,8 @@ class ColumnFigures(Record):
     name: str
     low: float
     high: float
-    vehicles: Figure = Field(description="that have a value in it")
-    rows: Figure = Field(description="with a value, counted up to rows_cap in each vehicle")
+    vehicles: Figure = Field(description="vehicles that have a value in this column")
+    rows: Figure = Field(description="rows with a value, counted up to rows_cap in each vehicle")
     mean: Figure
     std: Figure = Field(description="the standard deviation, within and between vehicles")
     histogram: tuple[Bin, ...]
@@ -61,7 +61,7 @@ class MetricFigures(Record):
     low: float
     high: float
     answers: int
-    vehicles: Figure = Field(description="those of them that had a value")
+    vehicles: Figure = Field(description="the reporting vehicles that had a value")
     mean: Figure
 
 
@@ -76,7 +76,7 @@ class ExpectedError(Record):
     mean: float
     std: float
     share: float
-    swamped: tuple[str, ...] = Field(description="the figures that the noise would swamp")
+    swamped: tuple[str, ...] = Field(description="the statistics that the noise would swamp")
 
 
 def estimate(

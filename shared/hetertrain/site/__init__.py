@@ -1,8 +1,9 @@
-"""Training on a site: several machines that act as one node, through ``torch.distributed``.
+"""Training on a multi-machine node: several machines that act as one, through
+``torch.distributed``.
 
 Start the same script on every machine with ``torchrun``. Each process is a rank, and all ranks must
 make the same calls in the same order. ``pipeline`` splits a model over the ranks, ``data_parallel``
-splits the batches, and ``join`` connects the site to a job.
+splits the batches, and ``join`` connects the node to a job.
 """
 
 from hetertrain.site import devices

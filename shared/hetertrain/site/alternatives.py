@@ -61,7 +61,7 @@ def compare(profile: Profile, plan: Plan, first: int | None = None) -> list[Alte
 
 def _pipeline(profile: Profile, plan: Plan) -> Alternative:
     if len(plan.stages) == 1:
-        return Alternative(PIPELINE, None, "no cut that fits is faster than one device")
+        return Alternative(PIPELINE, None, "no split that fits is faster than one device")
     ranks = " → ".join(str(stage.rank) for stage in plan.stages)
     return Alternative(PIPELINE, step_seconds(profile, plan), f"ranks {ranks}")
 

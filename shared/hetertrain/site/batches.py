@@ -92,6 +92,6 @@ def concatenated(own: list[Value]) -> Value:
     """
     parts = [part for each in ranks.all_gather(own) for part in each]
     if not parts:
-        raise NoDataError("evaluate got no batch: a site without held-out data gives no metrics")
+        raise NoDataError("evaluate got no batch: a node without held-out data gives no metrics")
     columns = tuple(torch.cat(column) for column in zip(*map(as_tuple, parts), strict=True))
     return columns[0] if isinstance(parts[0], Tensor) else columns

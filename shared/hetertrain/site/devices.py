@@ -32,11 +32,14 @@ class Choice(NamedTuple):
 def check_torch() -> None:
     """Raise ``SettingsError`` if this build of PyTorch cannot run a site."""
     if torch.__version__ < TORCH_MIN:  # This string compares as a version.
-        raise SettingsError(f"a site needs PyTorch {TORCH_MIN} or later, not {torch.__version__}")
+        raise SettingsError(
+            f"a multi-machine node needs PyTorch {TORCH_MIN} or later, not {torch.__version__}"
+        )
     if not (dist.is_available() and dist.is_gloo_available()):
         raise SettingsError(
-            f"a site needs torch.distributed with Gloo, and PyTorch {torch.__version__} was built "
-            "without it: install a build with USE_DISTRIBUTED=1 and USE_GLOO=1"
+            "a multi-machine node needs torch.distributed with Gloo, and PyTorch "
+            f"{torch.__version__} was built without it: install a build with USE_DISTRIBUTED=1 and "
+            "USE_GLOO=1"
         )
 
 

@@ -59,7 +59,7 @@ def init(
 
     Args:
         step_timeout_seconds: how long a rank waits for another rank before it fails; 60 by default,
-            and at least 2. It must exceed the longest step. Time in which the job rests does not
+            and at least 2. It must exceed the longest step. Time in which the node is idle does not
             count.
         device: this rank's device, such as ``"cpu"`` or ``"cuda:1"``. By default a rank takes GPU
             number ``LOCAL_RANK``, modulo the number of GPUs, or the CPU if there is none.
@@ -87,7 +87,7 @@ def init(
             f"got {seconds}"
         )
     if "RANK" not in os.environ:
-        raise SettingsError("RANK is not set: start a site's script with torchrun")
+        raise SettingsError("RANK is not set: start this script with torchrun")
     choice = devices.choose(device)
     with watched():
         meeting = timedelta(seconds=MEETING_SECONDS)

@@ -80,7 +80,7 @@ def _check_shards(module: nn.Module) -> None:
     if any(found := ranks.all_gather(lacks_backend)):
         raise SettingsError(
             f"rank {found.index(True)} has its shards on a GPU, so FSDP2 needs NCCL and a separate "
-            "GPU on every rank: use site.pipeline or DistributedDataParallel on this site"
+            "GPU on every rank: use site.pipeline or DistributedDataParallel on these machines"
         )
 
 

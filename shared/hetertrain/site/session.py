@@ -50,16 +50,16 @@ def join(
     agent_log: Path | str | None = None,
     **settings: object,
 ) -> SiteSession:
-    """Join a job with all ranks of a site, as one node. Call this function on every rank.
+    """Join a job with all ranks, as one node. Call this function on every rank.
 
     Args:
         job: the job's name.
         part: this rank's part of the model: the result of ``pipeline`` or ``data_parallel``, or a
             DDP or FSDP2 module.
         config: the settings file of the agent, which runs on the machine of rank 0 and connects the
-            site to the fleet.
-        local: name patterns of tensors that never leave the site.
-        label: a short description of the site's data.
+            node to the fleet.
+        local: name patterns of tensors that never leave the node.
+        label: a short description of the node's data.
         timeout_seconds: the longest wait for a checkpoint, after which the iteration raises
             ``AgentError``. By default the session waits for as long as the job has nothing to do.
         agent_log: a file to which the agent appends its log.
@@ -136,7 +136,7 @@ class _RankZero(Session):
 
 
 class SiteSession:
-    """A site's connection to a job, which ``site.join`` returns.
+    """A multi-machine node's connection to a job, which ``site.join`` returns.
 
     Open the session in a ``with`` statement, iterate over it, and answer each ``Checkpoint`` with
     ``publish``. The iteration is endless. Every rank makes the same calls in the same order, and
@@ -235,8 +235,8 @@ class SiteSession:
     def is_due(self) -> bool:
         """Whether the loop should stop training early and call ``publish``. Read it on every rank.
 
-        It stays false until the site has trained four times as long as the ranks take to exchange
-        their tensors. Otherwise a busy fleet would leave the site no time to train.
+        It stays false until the node has trained four times as long as the ranks take to exchange
+        their tensors. Otherwise a busy fleet would leave the node no time to train.
         """
         is_early = time.monotonic() - self._began < self._training_seconds_min
         is_due = self._is_rank_zero and not is_early and self._session.is_due
@@ -261,7 +261,7 @@ class SiteSession:
         taken from rank 0.
 
         Args:
-            examples: the size of the whole site's training set. In a pipeline, only the first
+            examples: the size of the whole node's training set. In a pipeline, only the first
                 stage's rank needs to know it.
             steps: the number of optimiser steps since the checkpoint; may be 0.
             metrics: the metrics of the checkpoint's model, if the checkpoint ``wants_metrics``.
@@ -275,11 +275,11 @@ class SiteSession:
                 disagree on ``examples``, or there is no checkpoint to answer.
         """
         if self._checkpoint is None:
-            raise TrainError("publish answers a checkpoint, once: take the next one first")
+            raise TrainError("call publish once per checkpoint: take the next one first")
         self._hooks.close()
         counts = ranks.all_gather(examples)
         if self._stage is None and len(set(counts)) > 1:
-            raise TrainError(f"examples is the whole site's number on every rank, got {counts}")
+            raise TrainError(f"examples must be the whole node's count on every rank, got {counts}")
         began = time.monotonic()
         is_trained = not self._checkpoint.wants_metrics
         arrays = self._weights.gather() if is_trained else None

@@ -47,7 +47,7 @@ def pipeline(
     memory_bytes: float | None = None,
     plan: Plan | None = None,
 ) -> Stage:
-    """Cut a model into pipeline stages for the ranks of a site. Call this function on every rank.
+    """Split a model into pipeline stages for the ranks. Call this function on every rank.
 
     The tensors of other ranks' stages are freed: in ``model`` they move to the meta device. A model
     that is built on the meta device takes all its weights from the job.
@@ -136,7 +136,7 @@ def _check_plan(plan: Plan, num_layers: int, micro_batches: int | None, first: i
     if (covered := plan.stages[-1].stop) != num_layers:
         raise SettingsError(f"the plan has {covered} layers, and the model {num_layers}")
     if max(used) >= size:
-        raise SettingsError(f"the plan uses rank {max(used)}, and the site has {size} ranks")
+        raise SettingsError(f"the plan uses rank {max(used)}, and the node has {size} ranks")
     if first not in (None, used[0]):
         raise SettingsError(f"first is {first}, but the plan begins on rank {used[0]}")
     if micro_batches not in (None, plan.micro_batches):

@@ -92,8 +92,8 @@ class Weights:
             # Its rounding would be sent as progress.
             if entry.dtype.is_floating_point and entry.dtype.itemsize < FLOAT_BYTES:
                 raise LayoutError(
-                    f"tensor {entry.names[0]!r} is {entry.dtype}: a site keeps shared tensors in "
-                    "float32, and computes in lower precision with torch.autocast"
+                    f"tensor {entry.names[0]!r} is {entry.dtype}: a multi-machine node keeps "
+                    "shared tensors in float32, and computes in lower precision with torch.autocast"
                 )
         shared = {name for entry in self._shared for name in entry.names}
         for name in without_values:

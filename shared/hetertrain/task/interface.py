@@ -220,7 +220,7 @@ class Task(ABC):
     def evaluate(self, model: nn.Module, node: Node | None) -> Mapping[str, SupportsFloat]:
         """Compute the model's metrics on held-out data.
 
-        The fleet's figure for a plain number is a weighted mean over the nodes. A value from
+        The fleet metric for a plain number is a weighted mean over the nodes. A value from
         ``hetertrain.metrics`` is pooled over all nodes' examples instead, and counts its own
         examples.
 

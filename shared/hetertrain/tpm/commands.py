@@ -15,8 +15,8 @@ DEVICE = "device:/dev/tpmrm0"
 TCTI_VARIABLE = "TPM2OPENSSL_TCTI"
 INSTALL = "install the packages openssl, tpm2-openssl and tpm2-tools"
 ENROL_AGAIN = (
-    "enroll again: stop the agent, and run hetertrain vehicle enroll --tpm with a claim from "
-    "hetertrain enrolment-token create --node NAME"
+    "enroll again: stop the agent, and run hetertrain vehicle enroll --tpm with an enrolment token "
+    "from hetertrain enrolment-token create --node NAME"
 )
 _FOREIGN_KEY = re.compile(r"Esys_Load\(.*0x000001df|FromTPMPublic.*0x0000018b")
 """The key was wrapped under another seed (TPM_RC_INTEGRITY), or its parent is gone (_HANDLE)."""

@@ -87,7 +87,7 @@ class BrokerCheck:
             "subscribe_refusal": self._subscribe_refusal,
         }
         results: Results = {}
-        obstacle = "an earlier trial failed"
+        obstacle = "an earlier test failed"
         try:
             for name, step in steps.items():
                 on_progress(name)
@@ -96,7 +96,7 @@ class BrokerCheck:
                     obstacle = results[name].found
                     break
                 if name in ("mqtt5", "qos1") and results[name].outcome is not Outcome.PRESENT:
-                    obstacle = f"{name} comes first"
+                    obstacle = f"requires {name}"
                     break
         finally:
             if self._has_retained:
@@ -119,10 +119,10 @@ class BrokerCheck:
         for name, trial in trials.items():
             required = "receive_rate" if trial.pauses else "large_frames"
             if known[required].outcome is not Outcome.PRESENT:
-                known[name] = Result(Outcome.UNTESTED, f"{required} comes first")
+                known[name] = Result(Outcome.UNTESTED, f"requires {required}")
             elif name != "send_rate" and known["send_rate"].outcome is Outcome.LACKING:
                 # The limit on this burst's senders would look like one on its receiver.
-                known[name] = Result(Outcome.UNTESTED, "send_rate comes first")
+                known[name] = Result(Outcome.UNTESTED, "requires send_rate")
             elif time.monotonic() + trial.load.seconds >= self._ends_at:
                 known[name] = TIME_IS_UP
             else:
@@ -174,7 +174,7 @@ class BrokerCheck:
     def _drain(self, client: TrialClient) -> None:
         """Return when all has arrived that the broker had for a client; a later message tells."""
         if not self._echo(client):
-            raise LinkError("tcp", "a message to ourselves did not arrive", "try again")
+            raise LinkError("tcp", "a test message did not arrive", "try again")
 
     def _connect(self) -> Results:
         with self._client() as client:
@@ -183,7 +183,7 @@ class BrokerCheck:
         found = f"connected with a client id of {CLIENT_ID_CHARACTERS} characters"
         return {
             "mqtt5": Result(Outcome.PRESENT, found),
-            "tls": _judged("its certificate is valid", "this port is plain", holds=is_tls),
+            "tls": _judged("its certificate is valid", "this port has no TLS", holds=is_tls),
         }
 
     def _anonymous(self) -> Results:
@@ -222,11 +222,13 @@ class BrokerCheck:
         with self._client(self._topic) as client:
             size = min(client.connection.packet_bytes_max or PACKET_BYTES, PACKET_BYTES)
             if size < PACKET_BYTES_MIN:
-                found = f"its limit is {size:,} bytes, and orders need {PACKET_BYTES_MIN:,}"
+                found = f"its limit is {size:,} bytes, and assignments need {PACKET_BYTES_MIN:,}"
                 return {"large_frames": Result(Outcome.LACKING, found)}
             holds = self._echo(client, num_bytes=size - len(self._topic) - mqtt.PACKET_HEAD_BYTES)
         shrunk = (
-            ", its announced limit: chunks shrink, orders do not" if size < PACKET_BYTES else ""
+            ", its announced limit: chunks shrink to fit, but assignments cannot"
+            if size < PACKET_BYTES
+            else ""
         )
         found = f"delivered a packet of {size:,} bytes{shrunk}"
         return {"large_frames": _judged(found, f"{size:,} bytes did not arrive", holds=holds)}
@@ -255,7 +257,9 @@ class BrokerCheck:
         return {
             "takeover": Result(Outcome.PRESENT, "the older connection of a client id is closed"),
             "takeover_reason": _judged(
-                "it is told why", f"it is told: {end.reason}", holds=end.is_final
+                "the closed client gets the reason",
+                f"the closed client gets: {end.reason}",
+                holds=end.is_final,
             ),
         }
 
@@ -279,7 +283,9 @@ class BrokerCheck:
                 self._has_retained = True
                 dying.connection.abort()
             holds = watcher.hear(will.frame) is not None
-        return {"wills": _judged("published when a socket closed", "none came", holds=holds)}
+        return {
+            "wills": _judged("published when a socket closed", "no last will arrived", holds=holds)
+        }
 
     def _publish_refusal(self) -> Results:
         """Publish as a node that cannot exist. A closing counts once it has been repeated."""
@@ -291,7 +297,9 @@ class BrokerCheck:
         match answer:
             case mqtt.Delivered():
                 return {
-                    "access_rules": Result(Outcome.LACKING, "it took a publish as another node"),
+                    "access_rules": Result(
+                        Outcome.LACKING, "it accepted a publish as another node"
+                    ),
                     "publish_refusal": Result(Outcome.UNTESTED, "nothing was refused"),
                 }
             case mqtt.Denied(_, reason, is_fault=False):

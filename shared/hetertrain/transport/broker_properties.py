@@ -32,23 +32,29 @@ class Result:
 
 
 PROPERTIES = {
-    "mqtt5": Property(True, "no part can connect"),
-    "qos1": Property(True, "no message is known to have reached the broker; transfers stall"),
-    "wildcards": Property(True, "aggregators, gateways and the control plane hear no node"),
+    "mqtt5": Property(True, "nothing can connect"),
+    "qos1": Property(True, "deliveries to the broker are never confirmed; transfers stall"),
+    "wildcards": Property(
+        True, "aggregators, gateways and the control plane receive nothing from nodes"
+    ),
     "large_frames": Property(
-        True, "models, updates or orders are lost; raise the limit to 256 KiB, and announce it"
+        True, "models, updates or assignments are lost; raise the limit to 256 KiB, and announce it"
     ),
     "dots": Property(
-        True, "a node, job or gateway with a dot in its name is not heard, nor a gateway's NAME.own"
+        True, "messages are lost for names with a dot, including a gateway's NAME.own"
     ),
-    "retained": Property(True, "a vehicle that was off misses its jobs, orders and releases"),
+    "retained": Property(
+        True, "a vehicle that was off misses its assignments, job states and releases"
+    ),
     "takeover": Property(
         True, "a process that was paused and replaced keeps running beside its successor"
     ),
     "takeover_reason": Property(
         False, "a replaced node does not exit: it and its successor keep evicting each other"
     ),
-    "wills": Property(False, "a node that loses power counts as online until it is missed"),
+    "wills": Property(
+        False, "a node that loses power counts as online until its heartbeat is overdue"
+    ),
     "sessions": Property(False, "agents up to 0.5.0 catch up more slowly after a break"),
     "retained_wildcards": Property(
         False, "after a restart, the cloud learns of each node only with its next heartbeat"
@@ -57,17 +63,18 @@ PROPERTIES = {
     "no_anonymous": Property(False, "anybody who reaches the broker can join it"),
     "access_rules": Property(False, "a node can publish on the topics of other nodes"),
     "publish_refusal": Property(
-        False, "a missing right costs reconnects until the client has found and suspended the topic"
+        False,
+        "a missing permission causes reconnects until the client has found and suspended the topic",
     ),
     "subscribe_refusal": Property(
-        False, "a missing right costs a reconnect each time that the client asks again"
+        False, "a missing permission causes a reconnect each time that the client asks again"
     ),
     "retained_deletion": Property(False, "this check leaves a retained message behind"),
 }
 """By their names in ``--json``, which are part of the interface."""
 
 LOAD_PROPERTIES = {
-    "send_rate": Property(True, "versions, verdicts and releases are late or lost"),
+    "send_rate": Property(True, "versions, acknowledgements and releases are late or lost"),
     "receive_rate": Property(True, "updates are late or lost, and vehicles count as offline"),
     "queue": Property(
         True,
@@ -82,7 +89,7 @@ RATE_REMEDIES = (
     "Raise the broker's limits for one connection, or run Mosquitto (hetertrain cloud --broker"
     " managed).",
     "Send fewer updates: set the job option pace_seconds, together with pacing = adaptive.",
-    "Move vehicles to cells, which have their own brokers (hetertrain shard --forward encoded).",
+    "Move vehicles to shards, which have their own brokers (hetertrain shard --forward encoded).",
     "Send fewer bytes: train fewer parameters, or run vehicles with --tier t1 --limit-link.",
 )
 

@@ -63,8 +63,10 @@ def link_error(error: Exception, endpoint: Endpoint) -> LinkError:
 
 def revoked() -> LinkError:
     """Return what it means that the broker has our certificate on its revocation list."""
-    reason = "the broker says that our certificate is revoked"
-    return LinkError("tls", reason, "enroll again, with a claim for this node", is_refusal=True)
+    reason = "the broker reports that this node's certificate is revoked"
+    return LinkError(
+        "tls", reason, "enroll again, with a new enrolment token for this node", is_refusal=True
+    )
 
 
 def unanswered(endpoint: Endpoint) -> LinkError:
@@ -72,7 +74,7 @@ def unanswered(endpoint: Endpoint) -> LinkError:
     reason = "the broker closed the connection before it answered"
     if endpoint.certificate_file is not None:
         # With TLS 1.3 a server refuses our certificate after the handshake.
-        advice = "does the broker know our certificate's authority? Check its log"
+        advice = "does the broker trust the CA of this node's certificate? Check its log"
         return LinkError("tls", reason, advice)
     needs_tls = "" if endpoint.ca_file else "; does it require TLS (tls_ca_file)?"
     return LinkError("mqtt", reason, f"check the broker's log{needs_tls}")
@@ -82,7 +84,7 @@ def closed_at(verb: str, topics: Collection[str], code: str) -> LinkError:
     """Return what it means that the broker ends connections when we ``verb`` these topics."""
     first, *others = sorted(topics)
     where = f"{first} or {len(others)} other topics" if others else first
-    reason = f"the broker closed the connection ({code}) when we tried to {verb} {where}"
+    reason = f"the broker closed the connection ({code}) on an attempt to {verb} {where}"
     advice = "some brokers do so where a right is missing: check the broker's log and rights"
     return LinkError("acl", reason, advice)
 
@@ -96,7 +98,7 @@ def _verify_advice(code: int, endpoint: Endpoint) -> str:
         return f"the broker's certificate is not for {endpoint.host}: check broker_host"
     if code in _UNKNOWN:
         return (
-            f"{endpoint.ca_file} is not of the broker's authority: check tls_ca_file, or the "
+            f"{endpoint.ca_file} is not the broker's CA: check tls_ca_file, or the "
             "cloud's broker_ca_file if the broker has its own CA"
         )
     return "check tls_ca_file, and whether this is the right broker"

@@ -230,7 +230,7 @@ class Mosquitto(ChildProcess[Program]):
                     process.kill()  # An orderly shutdown would walk over the corrupt list.
                 if _UNLOGGED.match(line):
                     continue
-                self._log.info("broker_said", text=line)
+                self._log.info("broker_output", text=line)
                 if not is_decided.is_set():
                     said.append(line)
                 if _says_running(line):

@@ -533,7 +533,7 @@ class Connection(threading.Thread):
             advice = CREDENTIAL_ADVICE if is_refusal else "check the broker's log"
             if code.value in MISSING_FEATURES:
                 advice = f"use a broker that supports {MISSING_FEATURES[code.value]}"
-            reason = f"the broker refused us: {code}"
+            reason = f"the broker refused the connection: {code}"
             self._fail(LinkError("mqtt", reason, advice, is_refusal=is_refusal))
             return
         before, self.dialect, will = self.dialect, dialect_of(properties), self._will
@@ -594,7 +594,7 @@ class Connection(threading.Thread):
         if self._is_ready or self._asked or self._client.socket() is None:
             return
         if refused and not self._hears_any:
-            reason = "the broker refused all of our subscriptions"
+            reason = "the broker refused all subscriptions"
             self._fail(LinkError("acl", reason, RIGHTS_ADVICE, is_refusal=True))
             self._client.disconnect()
             return

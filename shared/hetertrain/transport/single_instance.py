@@ -100,7 +100,7 @@ class SingleInstance:
                     ends_at = began + max(self.seconds, 3 * listener.dialer.round_trip_seconds)
                     listener.publish(probes)
                 case mqtt.Denied(what, reason, is_fault=False):
-                    reason = f"we must read {what} to see whether another process lives: {reason}"
+                    reason = f"{what} must be readable to detect a second process: {reason}"
                     advice = f"{RIGHTS_ADVICE} Upgrade the cloud if it is older than this node."
                     raise LinkError("acl", reason, advice, is_refusal=True)
                 case mqtt.Disconnected(reason, error=error):

@@ -22,25 +22,25 @@ Spread = Annotated[float, Field(ge=0, le=SPREAD_SECONDS_MAX)]
 
 @message(44)
 class CellAddress(Message):
-    """Where a cell's broker is."""
+    """The address of a shard's broker."""
 
     name: Name
     host: Annotated[str, Field(pattern=f"^{HOST_PATTERN}$", max_length=253)]
     port: Annotated[int, Field(ge=1, le=65535)]
     """For MQTT over TLS."""
     epoch: Count = 0
-    """Changes whenever the cell begins to serve: vehicles that gave it up try it again."""
+    """Changes whenever the shard begins to serve: vehicles that gave it up try it again."""
     is_draining: bool = False
     """Vehicles must not choose it."""
 
 
 @message(45)
 class CellList(Message):
-    """The cells that vehicles choose from (retained); the control plane signs it.
+    """The shards that vehicles choose from (retained); the control plane signs it.
 
-    A vehicle keeps the list with the greatest ``number``. It ranks the cells that are not draining
+    A vehicle keeps the list with the greatest ``number``. It ranks the shards that are not draining
     by the SHA-256 of ``NAME NODE``, smallest first, and connects to the first with its usual
-    credential. In a cell, it subscribes to the list only while ``CellPresence.list_number`` is
+    credential. On a shard, it subscribes to the list only while ``CellPresence.list_number`` is
     greater than its own.
 
     ``CELL`` in topics and signatures is then ``NAME_JOB``, or ``NAME`` for the job ``none``. If
@@ -59,11 +59,11 @@ class CellList(Message):
 
 @message(46)
 class CellPresence(Message):
-    """Whether a cell's gateway serves its job (retained, and as its last will).
+    """Whether a shard's gateway serves its job (retained, and as its last will).
 
-    A vehicle goes to the next cell if this says ``is_draining``, or does not say ``is_serving`` for
-    15 seconds. After three cells, it uses the cloud's broker. It offers an unacknowledged update in
-    the new place with the same ``seq``.
+    A vehicle goes to the next shard if this says ``is_draining``, or does not say ``is_serving``
+    for 15 seconds. After three shards, it uses the cloud's broker. It offers an unacknowledged
+    update in the new place with the same ``seq``.
     """
 
     is_serving: bool = False
@@ -73,7 +73,7 @@ class CellPresence(Message):
     list_number: Count = 0
     """Of the ``CellList`` that this broker retains."""
     spread_seconds: Spread = 0.0
-    """Vehicles leave a draining cell, or fetch a newer list, after a random time of up to this."""
+    """Vehicles leave a draining shard, or fetch a newer list, after a random time of up to this."""
 
 
 def gateway_name(cell: str, job: str) -> str:

@@ -59,7 +59,7 @@ class Candidate:
     blob: FileName
     """The file with the exact model: the float32 vector, then the int64 vector."""
     parameters: str = "{}"
-    """The task's, as JSON, with which it was trained."""
+    """The task's parameters with which it was trained, as JSON."""
 
 
 @message(25)

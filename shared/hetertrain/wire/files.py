@@ -53,7 +53,7 @@ class FileChunk(Message):
     start: Count
     """Where the payload begins in the file, in bytes."""
     size_bytes: Count
-    """Of the whole file."""
+    """The size of the whole file."""
     payload: Payload
     """The bytes from ``start``."""
     is_zstd: bool = field(default=False, metadata=SPARSE)

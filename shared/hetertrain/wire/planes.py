@@ -58,8 +58,8 @@ Part = tuple[
 class PlaneRequest(Message):
     """Asks for parts of a model, on the topic of updates. One frame in the inbox answers each part.
 
-    A node keeps one request open, each answer within its tier's chunk size, and all answers within
-    its window. It asks again after the last answer, or after a timeout with backoff.
+    A node keeps one request open, each answer within the chunk size of its bandwidth class, and all
+    answers within its window. It asks again after the last answer, or after a timeout with backoff.
 
     A request gets no answer if its model is not on offer, or if the aggregator does not count the
     node as online. Nor does it if a part selects no segment or one beyond the model, if a part's
@@ -68,7 +68,7 @@ class PlaneRequest(Message):
 
     node: Name
     model: Digest
-    """The digest of a tier's model, or the name of a candidate's blob."""
+    """The digest of a bandwidth class's model, or the name of a candidate's blob."""
     is_candidate: bool
     parts: Annotated[tuple[Part, ...], Field(max_length=PARTS_MAX)]
     """Each is ``[stage, first, mask]``. Bit i of the mask, from the lowest bit of the first byte,
@@ -77,7 +77,7 @@ class PlaneRequest(Message):
 
 @message(91)
 class Planes(Message):
-    """One part of a tier's model."""
+    """One part of a bandwidth class's model."""
 
     model: Digest
     """As requested."""

@@ -17,7 +17,7 @@ UPGRADE_NOTICE = TierConfirmed(tier="this-job-is-private.upgrade-this-node-to-ta
 NOTICE_SECONDS = 7.0
 """Each heartbeat gets it for so long. An older ``join`` shows only its agent's last line, which
 would be about the first broadcast that it cannot read."""
-TOO_OLD = "its software knows no private jobs, so it gets no model: upgrade it"
+TOO_OLD = "its software does not support private jobs, so it gets no model: upgrade it"
 
 
 def is_too_old(state: NodeState) -> bool:

@@ -20,16 +20,16 @@ EVALUATION_REPEAT_SECONDS = 3600.0
 
 @message(70)
 class Question(Message):
-    """Asks a vehicle about a table or a model, whatever its job; the control plane signs it.
+    """Queries a vehicle about a table or a model, whatever its job; the control plane signs it.
 
-    The vehicle stores its report, and sends the same ``Reply`` on the log topic whenever the
-    question is repeated. It never makes a second report. An agent that ignores questions gets each
-    a few times per connection, and counts as silent.
+    The vehicle stores its report, and sends the same ``Reply`` on the log topic whenever the query
+    is repeated. It never makes a second report. An agent that ignores queries gets each a few times
+    per connection, and counts as silent.
     """
 
     node: Name
     name: Name
-    """The question's."""
+    """The query's name."""
     definition: Annotated[bytes, Field(max_length=32768)]
     """What is asked. A vehicle refuses a definition that it does not know."""
     plan: Annotated[bytes, Field(max_length=2048)]
@@ -44,7 +44,7 @@ class Reply(Message):
 
     node: Name
     name: Name
-    """The question's."""
+    """The query's name."""
     report: Annotated[bytes, Field(max_length=8192)] = b""
     """The masked report, or empty."""
     refusal: Text = ""
@@ -55,7 +55,7 @@ class Reply(Message):
 
 @message(72)
 class ReplyTaken(Message):
-    """The control plane needs a report no more, so the vehicle may delete its copy."""
+    """The control plane no longer needs a report, so the vehicle may delete its copy."""
 
     node: Name
     plan: Digest

@@ -48,7 +48,7 @@ class LogLines(Message):
 
     node: Name
     number: Count
-    """The request's."""
+    """The request's number."""
     is_shared: bool
     """False: its owner keeps the log private."""
     lines: Annotated[

@@ -312,7 +312,7 @@ class Receiver:
         self._is_missing[damaged or slice(None)] = True
         self._num_missing = len(damaged) or self.num_chunks
         if damaged:
-            return FrameError("digest", f"damaged on their way: {len(damaged)} of its chunks")
+            return FrameError("digest", f"damaged in transit: {len(damaged)} of its chunks")
         return FrameError("content", "the chunks are not what was announced")
 
     def missing(self) -> Missing:

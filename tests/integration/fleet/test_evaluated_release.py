@@ -63,7 +63,7 @@ def test_a_packaged_private_job_ends_in_a_release_with_its_metric(fleet) -> None
 
     wait_until(lambda: "job_completed" in fleet.logs("cloud"), "the job's end")
     for car in CARS:
-        wait_until(lambda car=car: "question_answered" in fleet.logs(car), "its answer")
+        wait_until(lambda car=car: "query_answered" in fleet.logs(car), "its answer")
     fleet.run("release", "create", "slope", "--wait-seconds", "60")
 
     releases = states["direct"] / "releases" / "slope"

@@ -179,7 +179,7 @@ def test_a_healthy_vehicle_and_gateway_are_well_in_every_layer(fleet: Production
     for findings in (vehicle, edge):
         # Where nothing is not used, nothing is skipped.
         assert [n for n, f in findings.items() if f.status is not Status.OK] == ["websocket"]
-    assert "we may subscribe to 5 topics and publish on 2" in vehicle["acl"].found
+    assert "node may subscribe to 5 topics and publish on 2" in vehicle["acl"].found
     assert "more days" in vehicle["certificate"].found
 
 
@@ -194,7 +194,7 @@ def as_revoked(scene: Scene) -> Changes:
 FAULTS: list[tuple[str, str, Callable[[Scene], Changes]]] = [
     ("disk", "cannot be created", lambda s: {"state_directory": s.directory / "file" / "state"}),
     ("clock", "NTP", lambda s: {"control_url": f"http://127.0.0.1:{s.web()}"}),
-    ("clock", "before our certificate's", lambda s: s.certificate(1, 9)),
+    ("clock", "before the certificate's", lambda s: s.certificate(1, 9)),
     ("certificate", "expired", lambda s: s.certificate(-9, -1)),
     ("certificate", "not of car-1", lambda s: s.certificate(-1, 9, "car-7")),
     ("certificate", "role edge", lambda s: s.certificate(-1, 9, role="edge")),
@@ -211,7 +211,7 @@ FAULTS: list[tuple[str, str, Callable[[Scene], Changes]]] = [
         "check tls_ca_file",
         lambda s: {"tls_ca_file": s.certificate(-1, 9)["tls_certificate_file"]},
     ),
-    ("tls", "our certificate's authority", lambda s: s.certificate(-1, 9)),
+    ("tls", "the CA of this node's", lambda s: s.certificate(-1, 9)),
     ("tls", "revoked", as_revoked),
     ("acl", "publish on ht/1/another/cloud/up", lambda _: {"job": "another"}),
     ("control", "control_url", lambda _: {"control_url": f"https://127.0.0.1:{reserve_port()}"}),
@@ -256,7 +256,7 @@ def test_a_revocation_is_named_though_the_broker_hangs_up_before_the_first_packe
 
     findings = diagnose(enrolled(fleet), **as_revoked(Scene(fleet, tmp_path, servers)))
 
-    assert "our certificate is revoked" in first_failed(findings)[1]
+    assert "node's certificate is revoked" in first_failed(findings)[1]
 
 
 def plain(**changes: object) -> VehicleSettings:

@@ -454,7 +454,7 @@ def test_a_jobs_mistaken_rule_cuts_no_vehicle_off_for_longer_than_until_it_looks
             return monitor.nodes()["car-1"]
 
         def num_heard() -> int:
-            return (tmp_path / "vehicle.log").read_text().count("job_ordered")
+            return (tmp_path / "vehicle.log").read_text().count("job_state_changed")
 
         wait_until(lambda: "car-1" in monitor.nodes() and state().version > 0, "a version of it")
         order(1, "Vehicle.Sped < 1")
@@ -533,7 +533,7 @@ def test_what_is_learnt_while_the_link_is_closed_is_sent_after_a_restart(
         with running(tmp_path, broker, vehicle):
             wait_until(lambda: not kept.exists(), "the update that has it")
     log = (tmp_path / "vehicle.log").read_text()
-    assert re.search(rf"progress_taken_up.*steps.*{head.steps}\b", log)
+    assert re.search(rf"progress_restored.*steps.*{head.steps}\b", log)
 
 
 @pytest.mark.slow

@@ -84,7 +84,7 @@ class Terminal:
         with (self.folder / "terminal.log").open("a") as transcript:
             transcript.write(f"$ {line}\n{said}")
         assert process.returncode in codes, f"{line}: {said}"
-        assert "rehearsal: " not in said or not INSPECTED.search(said), f"{line}: {said}"
+        assert "Dry run: " not in said or not INSPECTED.search(said), f"{line}: {said}"
         return said
 
     def check(self, command, flags=""):

@@ -161,7 +161,7 @@ def the_job_gets_the_metrics_of_its_model_and_a_refused_publish_can_be_repeated(
         with with_slow_exchanges():
             assert not session.is_due
 
-        with pytest.raises(TrainError, match="whole site's number"):
+        with pytest.raises(TrainError, match="whole node's count"):
             session.publish(examples=1 + dist.get_rank(), steps=1)
         bias = model[5].bias.detach()
         bias.fill_(torch.nan if dist.get_rank() == 2 else 0)

@@ -120,7 +120,7 @@ def test_job_create_prints_the_estimate_for_the_enrolled_fleet(tmp_path, capsys)
     [
         ({}, 0, 10, "until vehicles are enrolled"),
         ({}, 5, None, "without --task"),
-        ({"megabytes_per_month": 1}, 5, RESNET, "does not pay"),
+        ({"megabytes_per_month": 1}, 5, RESNET, "is too low"),
         ({"privacy": {}}, 5, 10, "private job"),
         ({"policy": "of a newer cloud"}, 5, 10, "does not know"),
     ],

@@ -84,10 +84,10 @@ def test_a_gateway_with_too_few_readings_says_so(download):
 @pytest.mark.parametrize(
     ("name", "content", "gateways", "text"),
     [
-        ("adj_mx.pkl", pickle.dumps(print), 2, "builtins.print, which is no array"),
+        ("adj_mx.pkl", pickle.dumps(print), 2, "builtins.print, which is not an array"),
         ("adj_mx.pkl", b"cnumpy.ma.core\nndarray\n.", 2, "numpy.ma.core.ndarray, which is no"),
         ("los_speed.csv", b"99\n60\n", 2, "disagree on a sensor.*99"),
-        ("README", b"", 6, "5 sensors cannot be dealt to 6 gateways"),
+        ("README", b"", 6, "5 sensors cannot be split among 6 gateways"),
     ],
 )
 def test_the_converter_names_what_is_wrong_and_writes_nothing(

@@ -121,7 +121,7 @@ def test_the_live_view_renders_before_any_message_and_shows_hostile_names_as_tex
         waiting_for="updates of 3 nodes, 1 present",
     )
     shown = render(view.render(9.0, {"": make_state(node="[red]n0", label="[x]")}, status))
-    for text in ("[red]n0", "[x]", "in 4 s", "updates of 3 nodes", "quarantined 2", "0.500"):
+    for text in ("[red]n0", "[x]", "in 4 s", "1/3 received", "quarantined 2", "0.500"):
         assert text in shown
     both = replace(status, metrics={"r2": 0.5, "mae": 7.0})
     assert "7.000" in render(FleetView("test", 60.0, "mae").render(9.0, {}, both))

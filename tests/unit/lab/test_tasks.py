@@ -161,8 +161,8 @@ def test_a_model_on_a_graphics_card_receives_the_fleets_weights(
 @pytest.mark.parametrize(
     ("metrics", "reason"),
     [
-        ({"r2": torch.ones(2)}, "'r2' is no number"),
-        ({"r2": "good"}, "'r2' is no number"),
+        ({"r2": torch.ones(2)}, "'r2' is not a number"),
+        ({"r2": "good"}, "'r2' is not a number"),
         ({"r" * 65: 1.0}, "at most 64"),
         ({2: 1.0}, "called 2"),
         ({f"r{number}": 1.0 for number in range(33)}, "33 metrics are too many"),

@@ -218,7 +218,7 @@ def test_a_full_disk_costs_nothing_of_what_was_learnt_and_the_fleet_is_told(
     beats = [
         unpack(sent.frame) for sent in wire.sent if sent.topic == topics.state("n0", "job", "cloud")
     ]
-    assert beats[-1].waiting_for.startswith("the disk, to send what it learns: cannot write")
+    assert beats[-1].waiting_for.startswith("the disk, before it can send updates: cannot write")
 
     train_until(200.0)
     pending = outbox.pending()

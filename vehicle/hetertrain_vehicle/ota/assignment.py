@@ -268,7 +268,7 @@ class Choice(StoredAssignment):
             try:
                 reason = job_refusal(self._settings, wanted) or self._failed.get(wanted.job, "")
             except ValueError as error:  # The order is kept, so this would end every start.
-                reason = f"its order is malformed: {error}"
+                reason = f"its assignment is malformed: {error}"
             if not reason and self._is_intact.get(wanted.package):
                 reason = InstalledPackage(self._packages / wanted.package).against_task(wanted.task)
             if reason:

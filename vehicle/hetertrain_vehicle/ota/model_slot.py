@@ -103,7 +103,7 @@ class ModelSlot:
 
         Raises:
             OSError: the disk is full or broken.
-            PayloadError: a file is not what the manifest says.
+            PayloadError: a file does not match the manifest.
         """
         if MANIFEST in wanted.offer.manifest.files:
             # The manifest would be written through a hard link, into a file of the release in use.
@@ -150,7 +150,7 @@ class ModelSlot:
                     raise PayloadError(f"the base of {name} is missing")
                 unpack_file(fetched / source, known, path, file.bytes)
             if sha256_of(path) != file.sha256:
-                raise PayloadError(f"{name} is not what the manifest says")
+                raise PayloadError(f"{name} does not match the manifest")
             path.chmod(READABLE)
             sync(path)
         (target / MANIFEST).write_bytes(wanted.offer.text)

@@ -50,9 +50,9 @@ def check_trust(
         publishers = check_package(signed, fleet_key)
     newest, is_intact = _newest(known, fleet_key)
     if publishers.number < newest and not was_accepted:
-        raise CredentialError("its list of publishers is an old one")
+        raise CredentialError("its list of publishers is outdated")
     if not _accepts(settings, signed.publisher):
-        raise CredentialError(f"its owner takes nothing of {signed.publisher}")
+        raise CredentialError(f"its owner does not accept the publisher {signed.publisher}")
     if publishers.number > newest or not is_intact:
         text = str(max(publishers.number, newest))
         try:

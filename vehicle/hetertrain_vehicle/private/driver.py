@@ -52,7 +52,7 @@ BALANCE_SECONDS = 600.0
 LOADING_SECONDS = 60.0
 """A fixed turn waits for no trainer. So after a rest that may have ended one, none begins for so
 long, however the next one fares."""
-UNTOLD = "the vehicle's own log says why"
+UNTOLD = "see the vehicle's own log"
 DAMAGED_PACKAGE = "package_damaged"
 LEDGER_FAILED = "its privacy ledger cannot be used: see hetertrain vehicle inspect"
 _DOING = {
@@ -184,7 +184,7 @@ class PrivateDriver(Driver):
         """Train only while ``refusal`` is empty. Its text, which may quote a signal, stays here."""
         if self._is_forbidden != bool(refusal):
             self._is_forbidden = bool(refusal)
-            self._log.info("rests" if refusal else "works", reason=refusal)
+            self._log.info("training_paused" if refusal else "training_resumed", reason=refusal)
             self._advance(now)
 
     def await_code(self, has_code: bool, now: float) -> None:
@@ -274,7 +274,7 @@ class PrivateDriver(Driver):
                 self.machine.take_call(event)
                 self.needs_driver_switch = self._is_plain and not self._plain_refusal
             case JobOrder():
-                self._log.info("job_ordered", state=event.state)
+                self._log.info("job_state_changed", state=event.state)
                 self.job_rules = (event.train_when, event.send_when)
                 self._is_ordered_to_rest = not event.trains
             case Assignment():
@@ -420,7 +420,7 @@ class PrivateDriver(Driver):
         """Say what the vehicle does, and what it waits for, in words that quote no data."""
         machine = self.machine
         if machine.job == topics.NO_JOB:
-            return NO_JOB, "a job that it is wanted for"
+            return NO_JOB, "an eligible job"
         if machine.stage is Stage.SENDING:
             return _DOING[machine.stage]
         if not self._has_code:

@@ -45,8 +45,8 @@ def rows_of(described: dict[str, Any]) -> dict[str, str]:
         "masked delta, and the mask's seed, encrypted to the key holder",
         "each evaluation": "one clamped metric and whether it has a value, both masked",
         "the heartbeat": ", ".join(described["heartbeat"]),
-        "withheld from it": ", ".join(described["withheld"]),
-        "releases": "state, metrics and verdict, which no budget counts"
+        "withheld from the heartbeat": ", ".join(described["withheld"]),
+        "releases": "state, metrics and pass or fail result, outside any privacy budget"
         if described["shares_verdicts"]
         else "only which ones were offered",
     }

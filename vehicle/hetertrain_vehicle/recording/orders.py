@@ -58,7 +58,7 @@ class RecordOrders:
         except FileNotFoundError:
             pass
         except (OSError, FrameError) as error:
-            self._log.error("record_order_not_read", error=str(error))
+            self._log.error("record_plan_not_read", error=str(error))
 
     def start(self, job: str) -> None:
         """Begin to record, before a task of the present ``job`` runs.
@@ -119,14 +119,14 @@ class RecordOrders:
         try:
             write_whole(self._settings.directory / FILE, (pack(order),))
         except StoreError as error:
-            self._log.error("record_order_not_kept", error=str(error))
+            self._log.error("record_plan_not_saved", error=str(error))
 
     def _read(self, order: Assignment) -> None:
         self._order, plans = order, {}
         try:
             plans = unpack_as(RecordPlans, order.releases[0]).plans if order.releases else {}
         except FrameError as error:
-            self._log.error("record_order_refused", reason=str(error))
+            self._log.error("record_plan_refused", reason=str(error))
         wanted = [each for each in order.jobs if each.job in plans]
         self.plans = {each.job: plans[each.job] for each in wanted}
         self.refusals = {each.job: why for each in wanted if (why := self._refusal(each))}

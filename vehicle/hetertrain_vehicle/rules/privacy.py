@@ -250,7 +250,7 @@ class PrivacyBudget:
         if rules.fingerprint not in (None, plan.fingerprint):
             return f"its owner has pinned another key holder than {plan.fingerprint[:16]}"
         if terms.scope != scope:
-            return "the plan is for another purpose, job, layout or question"
+            return "the plan is for another purpose, job, layout or query"
         if account is None and len(accounts) >= PLANS_MAX:
             return f"its privacy ledger is full, with {PLANS_MAX} plans"
         # The key holder keeps the gap between a vehicle's batches by its name.

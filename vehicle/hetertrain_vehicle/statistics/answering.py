@@ -225,7 +225,7 @@ def _report(
     """Return the pending report, or charge a new one; empty: that needs ``compute``."""
     plan, budget = read_plan(question.plan), settings.privacy_budget()
     if (plan.terms.size, plan.terms.reports) != (size, 1):
-        raise PrivacyError("plan_refused", "the plan does not fit the question")
+        raise PrivacyError("plan_refused", "the plan does not fit the query")
     scope = Scope(purpose="statistics", subject=question.name, digest=sha256(question.definition))
     if reason := budget.refusal(plan, scope):
         raise PrivacyError("plan_refused", reason)

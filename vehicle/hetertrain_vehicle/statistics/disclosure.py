@@ -19,8 +19,8 @@ FILES_SHOWN = 20
 COLUMNS_SHOWN = 8
 """Of a file whose pattern is shown too; its other columns are only in JSON."""
 CONTENT = (
-    "for each column that is asked about: whether it has numbers, how many, their mean and mean "
-    "square within the question's bounds, and a histogram. All of it is masked"
+    "for each queried column: whether it has numbers, how many, their mean and mean "
+    "square within the query's bounds, and a histogram. All of it is masked"
 )
 
 
@@ -36,7 +36,7 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
         "statistics_files": list(patterns),
         "statistics_dbc": list(map(str, settings.statistics_dbc)),
         "statistics_signals": list(signals),
-        "answer": CONTENT if patterns or signals else "none: questions about tables are refused",
+        "answer": CONTENT if patterns or signals else "none: queries about tables are refused",
         "files": [
             *(_file(settings, name) for name in islice(names, FILES_SHOWN)),
             *(_recordings(settings, folder.name) for folder in jobs),
@@ -88,7 +88,7 @@ def _answer(name: str, numbers: Numbers, refused: str = "") -> dict[str, Any]:
 
 def rows_of(described: dict[str, Any]) -> dict[str, str]:
     """Return what ``describe`` returned as rows of a table."""
-    rows = {"may be asked about": ", ".join(described["statistics_files"]) or "no file"}
+    rows = {"may be queried": ", ".join(described["statistics_files"]) or "no file"}
     if described["statistics_dbc"]:
         rows["CAN frames are decoded with"] = ", ".join(described["statistics_dbc"])
     rows["recorded signals"] = ", ".join(described["statistics_signals"]) or "none"
@@ -97,7 +97,10 @@ def rows_of(described: dict[str, Any]) -> dict[str, str]:
         is_recorded, columns = recording_job(file["file"]) is not None, file["columns"]
         is_listed = is_recorded or file["file"] in described["statistics_files"]
         if not is_listed and len(columns) > COLUMNS_SHOWN:
-            rows[file["file"]], columns = f"{len(columns)} columns; --json has their figures", []
+            rows[file["file"]], columns = (
+                f"{len(columns)} columns; --json lists their statistics",
+                [],
+            )
         if file["problem"]:
             rows[file["file"]] = (
                 f"{'refused' if file['is_refused'] else 'zeros'}: {file['problem']}"

@@ -67,7 +67,7 @@ class Evaluations:
             try:
                 return job_refusal(settings, evaluation.wanted)
             except ValueError as error:
-                return f"the question is malformed: {error}"
+                return f"the query is malformed: {error}"
         if settings.job != evaluation.job:
             return "its owner has set another job"
         return "" if settings.task else "it trains in a loop of its own: hetertrain.join"

@@ -210,13 +210,13 @@ class Questions:
         if self._evaluations is not None and self._keeps(work, answered, self._evaluations):
             return ()
         if answered.failure:
-            self._log.error("question_failed", error=answered.failure[:300])
+            self._log.error("query_failed", error=answered.failure[:300])
         if answered.failure or isinstance(work, ReplyTaken):
             return ()
         try:
             return self._send(unpack_as(Reply, answered.output))
         except FrameError as error:
-            self._log.error("question_failed", error=str(error))
+            self._log.error("query_failed", error=str(error))
             return ()
 
     def _keeps(self, work: Work, answered: Answered, evaluations: Evaluations) -> bool:
@@ -251,7 +251,7 @@ class Questions:
 
     def _send(self, reply: Reply) -> tuple[Outgoing, ...]:
         self._num_unsettled += bool(reply.report)
-        self._log.info("question_answered", question=reply.name, refusal=reply.refusal)
+        self._log.info("query_answered", query=reply.name, refusal=reply.refusal)
         self._replies.add(reply)
         return self._signed_replies()
 

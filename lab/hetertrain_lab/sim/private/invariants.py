@@ -200,7 +200,9 @@ class ReportLedger:
         """Check that each report charged before a time has had its verdict."""
         for each in self.charges.values():
             if each.at < before and not (each.is_answered or each.is_forgiven):
-                raise ViolationError(f"report {each.key[1]} of {each.key[0]} gets no verdict")
+                raise ViolationError(
+                    f"report {each.key[1]} of {each.key[0]} gets no acknowledgement"
+                )
 
     def forgive(self, nodes: Collection[str]) -> None:
         """Let these vehicles' reports so far be lost, as with a disk that held them."""

@@ -202,7 +202,7 @@ class Gate:
         if lag < 0:
             return reject(update, Reason.BASE_AHEAD, f"base version {base} is ahead of {version}")
         if lag > self.max_lag or base not in statistics:
-            detail = f"lag {lag} is over {self.max_lag}"
+            detail = f"staleness {lag} is over {self.max_lag}"
             return reject(update, Reason.LAG, detail, measured=lag, limit=self.max_lag)
         return None
 

@@ -545,9 +545,9 @@ class Worker:
             case State.TRAINING:
                 return Waiting("nothing", f"trains on version {self.version}")
             case State.FLUSHING:
-                return Waiting("flush", f"sync {self._sync}: the flush of its progress")
+                return Waiting("flush", f"the upload of its progress for sync {self._sync}")
             case State.HOLDING if self._sync is not None:
-                return Waiting("sync", f"sync {self._sync}: the synchronisation's model")
+                return Waiting("sync", f"the model of sync {self._sync}")
             case _:
                 return Waiting("version", f"the version after {self.version}")
 

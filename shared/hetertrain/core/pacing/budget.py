@@ -53,7 +53,7 @@ class Budget:
         """Return the budget for a model of ``size`` values.
 
         Raises:
-            SettingsError: it does not pay for the first model and one turn.
+            SettingsError: it is too low for the first model and one turn.
         """
         rules, model, total = recipe.compression, 4 * size, round(megabytes * 1e6)
         enough = max(rules.enough_bytes * size, rules.enough_bytes_min)
@@ -62,7 +62,7 @@ class Budget:
         reserve = ceil(model + update + evaluates * CANDIDATES * candidate) + CONTROL_BYTES
         if total < reserve + CONTROL_BYTES:
             raise SettingsError(
-                f"megabytes_per_month = {megabytes:g} does not pay for the first model and one "
+                f"megabytes_per_month = {megabytes:g} is too low for the first model and one "
                 f"turn{', with an evaluation' * evaluates}: give at least "
                 f"{ceil((reserve + CONTROL_BYTES) / 1e4) / 100:g}, or train fewer parameters"
             )

@@ -332,10 +332,10 @@ class Turns:
         if not self.steps or not able or not are_well:
             return None
         if self._plateau_at is not None:
-            return Waiting("turns", "the job has stopped improving: nodes rest between turns")
-        text = f"nodes take turns: {able} of the {size} of the last week can train now"
+            return Waiting("turns", "the job has stopped improving: nodes are idle between turns")
+        text = f"nodes take turns: {able} of the {size} seen in the last week can train now"
         if budget is not None and not budget.pays_continuous and algorithm.are_together(able, size):
-            text = "nodes take turns: megabytes_per_month does not pay for continuous training"
+            text = "nodes take turns: megabytes_per_month is too low for continuous training"
         return None if self._meeting.is_together else Waiting("turns", text)
 
     def due(self, now: float) -> Iterator[tuple[str, Invitation]]:

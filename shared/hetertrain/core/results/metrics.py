@@ -72,7 +72,7 @@ def check_metrics(metrics: Mapping[str, SupportsFloat]) -> dict[str, float]:
     are that number, and a ``Poolable`` is its reading.
 
     Raises:
-        TrainError: a name is too long, a value is no number, or there are too many or their
+        TrainError: a name is too long, a value is not a number, or there are too many or their
             statistics may grow too large.
     """
     if not hasattr(metrics, "items"):
@@ -98,7 +98,7 @@ def check_metrics(metrics: Mapping[str, SupportsFloat]) -> dict[str, float]:
         try:
             found[name] = value.reading() if isinstance(value, Poolable) else float(value)
         except (TypeError, ValueError, OverflowError, RuntimeError) as error:  # the last is torch's
-            raise TrainError(f"metric {name!r} is no number: {error}") from error
+            raise TrainError(f"metric {name!r} is not a number: {error}") from error
     return found
 
 

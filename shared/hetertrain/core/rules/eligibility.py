@@ -199,7 +199,7 @@ def version_number(text: str) -> float:
     """
     found = re.match(r"\s*(\d{1,4})\.(\d{1,3})", text)
     if found is None:
-        raise ValueError(f"{text!r} is no version: write it as 2.4")
+        raise ValueError(f"{text!r} is not a version: write it as 2.4")
     return int(found[1]) + int(found[2]) / 1000
 
 

@@ -31,7 +31,7 @@ Trips = Annotated[int, Field(ge=1, le=1000)]
 
 
 class Status(StrEnum):
-    """How recording for a job stands in a vehicle; stable, for programs."""
+    """The status of a job's recording in a vehicle; stable, for programs."""
 
     ENOUGH = "enough"
     COLLECTING = "collecting"
@@ -60,7 +60,7 @@ class RecordPlan(Message):
     is_active: bool = True
     """False: the vehicle records no more, and keeps the recordings for the task."""
     instance: Count = 0
-    """Tells the job from an earlier one of its name."""
+    """Distinguishes the job from an earlier one of the same name."""
     hold_seconds: Holds | None = field(default=None, hash=False)
     """How long a value stays valid, by signal. Unless this is None, the other signals expire as
     they do in a log, from any source."""
@@ -87,7 +87,7 @@ class RecordPlan(Message):
 
 @message(64)
 class RecordPlans(Message):
-    """What a vehicle's jobs want recorded. It travels inside a signed ``Assignment``, and one
+    """The signals that a vehicle's jobs request. It travels inside a signed ``Assignment``, and one
     without it asks for no recordings. An agent that does not record skips it, and leaves
     ``NodeState.recording`` None."""
 

@@ -41,7 +41,7 @@ def _read(path: Path, file: parquet.ParquetFile, selection: Selection) -> Log:
     units = [(each.metadata or {}).get(b"unit", b"").decode(errors="replace") for each in fields]
     head = Head(names, units, lambda n: _sample(file, names[n]) if contents[n] else [], unsampled)
     if selection.table.header_line or selection.table.trailing_separator:
-        sentence = "header_line and trailing_separator are not applied: it is no CSV file."
+        sentence = "header_line and trailing_separator are not applied: it is not a CSV file."
         head.assume(sentence, is_harmful=True)
     layout = Layout(head, selection)
     if contents[layout.time] not in ("number", "text", "time"):

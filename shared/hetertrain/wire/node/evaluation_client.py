@@ -206,7 +206,7 @@ class EvaluationClient:
         # Unless all is well, it begins again after a pause: a node pays for each attempt.
         self._download = Download(download.file, ask_at=now + RETRY_SECONDS_MAX), Blob(blob.vector)
         if blob.name() != download.file:
-            raise FrameError("digest", f"blob {download.file} was damaged on its way")
+            raise FrameError("digest", f"blob {download.file} was damaged in transit")
         if download.file == plan.description:
             described = ModelDescription.from_bytes(blob.tail)
             try:

@@ -624,7 +624,7 @@ class Uplink:
         """Go over to the tier that the aggregator has confirmed."""
         tier = self.tiers.get(confirmed.tier)
         if tier is None:
-            raise FrameError("tier", f"unknown tier {confirmed.tier!r}")
+            raise FrameError("tier", f"unknown bandwidth class {confirmed.tier!r}")
         if tier == self.tier:
             return
         self._reassembly.clear()

@@ -468,7 +468,7 @@ class Broadcaster:
         """
         tier = self.tiers.get(state.proposed_tier)
         if tier is None:
-            raise FrameError("tier", f"unknown tier {state.proposed_tier!r}")
+            raise FrameError("tier", f"unknown bandwidth class {state.proposed_tier!r}")
         left = self.feeds.get(state.tier)
         if left is not None and left.held is not None and tier.name not in self.feeds:
             if left.after(state.model) is not None and now < left.free_at:

@@ -484,7 +484,7 @@ class Downlink:
             return
         for tier in (state.tier, state.proposed_tier or state.tier):
             if tier not in self.tiers:
-                raise FrameError("tier", f"unknown tier {tier!r}")
+                raise FrameError("tier", f"unknown bandwidth class {tier!r}")
         before = self.nodes.get(state.node)
         presence = self._present.setdefault(state.node, _Presence(now))
         presence.heard_at = now

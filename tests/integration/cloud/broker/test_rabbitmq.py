@@ -179,7 +179,7 @@ def test_a_fleet_with_dots_enrols_trains_and_loses_a_revoked_vehicle(site: Site)
     assert "revoke the node's rights there" in site.json("node", "revoke", "car.2")["warning"]
     with site.client("car.2", topics.inbox("car.2"), client_id="still-admitted"):
         site.rabbit.control("delete_user", "car.2")
-    wait_until(lambda: "the broker refused us" in site.logs("car.2"), "the end of its session")
+    wait_until(lambda: "refused the connection" in site.logs("car.2"), "the end of its session")
     for node in ("car.2", "van.1", "edge.1"):
         site.processes[node].terminate()
 

@@ -299,7 +299,7 @@ FAULTS = {
         "KeyError: 'speed'",
         "data as a vehicle has it",
     ),
-    "take a version": (
+    "load new weights": (
         """
 def local_step(self, model, optimizer, batches, step):
     optimizer.param_groups[0]["lr"] = [0.1][step.version]  # here
@@ -329,7 +329,7 @@ def test_a_failure_names_its_stage_the_tasks_line_and_a_remedy(plan, stage):
     body, cause, remedy = FAULTS[stage]
     made, place = plan(body)
     failure = rehearse(made).failure
-    assert failure.startswith(f"the rehearsal failed to {stage}: ")
+    assert failure.startswith(f"the dry run failed to {stage}: ")
     assert all(part in failure for part in (cause, place, remedy)), failure
 
 
@@ -419,7 +419,7 @@ def test_try_goes_on_with_data_outside_the_sandbox_and_still_checks_the_export(p
     made, place = plan(reads + TOO_WIDE)
     sandbox, export = rehearsal_warnings(f"{made.code}/mine.py:Mine", {}, made.node)
     assert all(part in sandbox for part in ("only outside a sandbox", place, "data_directory"))
-    assert "job create would refuse this task: the rehearsal failed to export" in export
+    assert "job create would refuse this task: the dry run failed to export" in export
 
 
 @pytest.mark.parametrize(

@@ -145,7 +145,7 @@ def test_the_table_says_what_follows_from_a_lack(
 
     printed = capsys.readouterr().out
     assert PROPERTIES["retained"].if_lacking in printed
-    assert printed.endswith("Needed, and lacking or untested: retained.\n")
+    assert printed.endswith("Required, but missing or untested: retained.\n")
 
 
 @pytest.mark.parametrize(

@@ -104,14 +104,14 @@ def test_a_limited_broker_fails_with_remedies(start: Start, capsys: Capture) -> 
     assert command(start(Limit(0.1, action="refuse"))) == TransportError.exit_code
 
     printed = capsys.readouterr().out
-    assert "lacking or untested: send_rate, receive_rate, queue." in printed
+    assert "missing or untested: send_rate, receive_rate, queue." in printed
     assert all(remedy in printed for remedy in RATE_REMEDIES)
 
 
 @pytest.mark.parametrize(
     ("settings", "flags", "reason"),
     [
-        ("message_size_limit 20000", (), "large_frames comes first"),
+        ("message_size_limit 20000", (), "requires large_frames"),
         ("", ("--timeout-seconds", "300", "--burst-seconds", "300"), "raise --timeout-seconds"),
         (
             f"acl_file {ROOT / 'broker_cfg' / 'edge-acl'}",

@@ -206,7 +206,7 @@ def test_a_gateway_at_work_is_shown_with_its_cell_and_what_it_waits_for() -> Non
         "tone": "good",
         "note": "trains too; waiting for the cloud, out of reach for 40 s",
     }
-    assert gateways.status(gateway(waiting_for="updates of 2 nodes"))["note"] == "trains too"
+    assert gateways.status(gateway(waiting_for="updates, 1/2 received"))["note"] == "trains too"
     assert gateways.backlog(gateway()) == "1 update, 52 kB"
     assert gateways.uplink(gateway()) == "t3, 48 Mbit/s"
     assert gateways.version(gateway()) == "17, and 3 models of its own"

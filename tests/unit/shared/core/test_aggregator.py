@@ -100,7 +100,7 @@ def test_bounded_staleness_an_update_over_max_lag_is_rejected_with_a_reason() ->
     late = aggregator.handle(make_update("n0", 9, base_version=1), 2.0).verdict
     timely = aggregator.handle(make_update("n0", 8, base_version=2), 2.0).verdict
     assert (late.outcome, timely.outcome) == (Outcome.REJECTED, Outcome.MERGED)
-    assert "lag 3 is over 2" in late.detail
+    assert "staleness 3 is over 2" in late.detail
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,7 @@ def test_what_needs_a_failed_layer_is_skipped_and_all_else_is_looked_at() -> Non
         "tls": Status.SKIPPED,
         "control": Status.OK,
     }
-    assert findings["tls"].found == "dns comes first"
+    assert findings["tls"].found == "requires dns"
     assert exit_code(findings) == EXIT_CODES["dns"]
 
 

@@ -48,7 +48,9 @@ def test_a_certificate_that_is_not_valid_by_our_clock_is_refused_with_both_dates
     verifier = Verifier(tmp_path / "ours" / "authority.crt")
     for days, what in ((-400, "ended"), (400, "begins")):
         signature = signer(tmp_path, ours, "aggregator", NOW + days * DAY).sign(b"data")
-        with pytest.raises(FrameError, match=rf"our clock says 2\d+.* of aggregator {what} 2\d+"):
+        with pytest.raises(
+            FrameError, match=rf"local clock shows 2\d+.* of aggregator {what} 2\d+"
+        ):
             verifier.check("aggregator", None, b"data", *signature)
         assert not verifier.check("aggregator", None, b"other data", *signature)
 

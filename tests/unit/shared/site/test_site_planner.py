@@ -265,7 +265,7 @@ def test_the_table_says_when_no_pipeline_pays(capsys) -> None:
     found = report(site([1, 10], rate=8e3, output=MB), 8, first=0)
     show(found)
     assert json.loads(json.dumps(found))["fastest"] == "one device"
-    assert "no cut that fits is faster than one device" in capsys.readouterr().out
+    assert "no split that fits is faster than one device" in capsys.readouterr().out
 
 
 def test_the_command_asks_for_torchrun(monkeypatch, capsys) -> None:

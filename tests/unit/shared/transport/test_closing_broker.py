@@ -173,7 +173,7 @@ def test_a_frame_that_closes_the_connection_is_given_up_and_the_others_arrive(ru
     assert world.taken == ["before", "after"]
     assert world.tried.count(frames[1]) == suspects.SUSPENDED_AFTER
     assert len(world.connects) == suspects.SUSPENDED_AFTER + 1
-    assert any(reason.endswith("tried to publish on bad") for reason in world.reasons())
+    assert any(reason.endswith("attempt to publish on bad") for reason in world.reasons())
     assert [e.what for e in world.events if isinstance(e, mqtt.Denied)] == ["publish on bad"]
 
 
@@ -201,7 +201,7 @@ def test_a_node_works_without_a_refused_subscription_until_it_is_granted(
     assert len(world.connects) < 15
     assert world.taken.count("state") > 0.6 * HOUR / BEAT_SECONDS
     assert {e.what for e in world.events if isinstance(e, mqtt.Denied)} == {"bad"}
-    assert any(reason.endswith("tried to subscribe to bad") for reason in world.reasons())
+    assert any(reason.endswith("attempt to subscribe to bad") for reason in world.reasons())
     assert world.subscribed == set(heard)
 
 

@@ -82,7 +82,7 @@ def test_code_is_installed_and_an_old_list_of_publishers_is_refused(
     made.take(order(2, "air", package=digest_of(old)))
     file.write_bytes(old)
     made.install(file)
-    assert "old one" in made.refused["air"]
+    assert "outdated" in made.refused["air"]
 
 
 def test_no_code_comes_to_a_vehicle_that_knows_no_fleet_key(tmp_path: Path) -> None:
@@ -123,5 +123,5 @@ def test_each_fleet_key_counts_its_own_lists_of_publishers(tmp_path):
 
     check(FLEET, 9)
     check(STRANGER, 2)
-    with pytest.raises(CredentialError, match="old one"):
+    with pytest.raises(CredentialError, match="outdated"):
         check(STRANGER, 1)

@@ -206,7 +206,7 @@ def test_inspect_shows_what_may_be_asked_about_and_why_a_file_gives_zeros(tmp_pa
     words = ["vehicle", "inspect", "--statistics", "--node", "car"]
     words += ["--state-directory", str(tmp_path)]
     assert main(words) == 0
-    assert "questions about tables are refused" in capsys.readouterr().out
+    assert "queries about tables are refused" in capsys.readouterr().out
 
     words += ["--statistics-files", "tr*.csv", "--statistics-files", "gone.csv", "--json"]
     assert main(words) == 0

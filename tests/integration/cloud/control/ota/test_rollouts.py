@@ -57,7 +57,8 @@ def test_a_take_backs_reason_leaves_out_what_a_vehicle_was_waiting_for(cloud):
     cloud.release()
     why = "mae is 2, asked for is <= 1"
     cloud.say(1, 0, 1, is_good=False, state="waiting", why=f"it has not switched back yet; {why}")
-    assert cloud.show(1)["reason"] == f"2 of 2 vehicles failed its rule; car-0: {why}"
+    shown = "mae is 2, and the rule requires <= 1"
+    assert cloud.show(1)["reason"] == f"2 of 2 vehicles failed its rule; car-0: {shown}"
 
 
 def test_the_first_verdict_after_an_upgrade_does_not_decide_alone(cloud):
@@ -105,7 +106,7 @@ def test_a_rollout_is_stalled_after_a_day_without_progress(cloud):
         cloud.say(1, 0, why=f"{day} of 20 reports")
         assert cloud.alerts() == {}
         cloud.bench.clock.move(hours=25)
-    assert "4 not heard, 1 in use (car-0: 2 of 20" in cloud.alerts()["release_stalled"]
+    assert "4 not reporting yet, 1 in use (car-0: 2 of 20" in cloud.alerts()["release_stalled"]
 
 
 def test_a_rollout_that_cannot_end_is_stalled_at_once(cloud):

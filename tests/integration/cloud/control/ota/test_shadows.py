@@ -69,7 +69,7 @@ def test_unchecked_vehicles_neither_end_a_stage_nor_outvote_failures(fleet, run)
     run(f"release create fleet {RULE}")
     fleet.say(2, CARS[:8], why=f"mae is 9; {UNCHECKED}")
     fleet.say(2, CARS[:8], is_good=True)  # An older agent no longer says why.
-    assert fleet.show(2)["waiting_for"] == "1 more good verdict needed; 2 not heard"
+    assert fleet.show(2)["waiting_for"] == "0/1 required passes; 2 not reporting yet"
     fleet.say(2, CARS[8:9], "taken_back", is_good=False, why="mae is 9, asked for is <= 1.05")
     assert (fleet.show(2)["state"], fleet.show(2)["unchecked"]) == ("taken_back", 8)
 
