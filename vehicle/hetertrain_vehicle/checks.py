@@ -146,7 +146,7 @@ def _check_task(settings: VehicleSettings, choice: Choice | None, seconds: float
     if declined and choice is not None and choice.job is None:
         return declined
     if task is None:
-        advice = "run the doctor again once it has a job; a loop of your own cannot be tested"
+        advice = "run the doctor again once it has a job; your own training loop cannot be tested"
         return warning("not tested: the vehicle has no task yet", advice)
     if choice is not None and choice.code is not None and choice.lacks:
         installed = InstalledPackage(choice.code)

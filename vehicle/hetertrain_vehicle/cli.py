@@ -19,7 +19,7 @@ from hetertrain.config import Settings, flag_name, flags_of, forget_secrets
 from hetertrain.doctor.run import Check, doctor_command
 from hetertrain.errors import LayoutError, SettingsError, TrainError, install_advice
 from hetertrain.storage.outputs import check_file
-from hetertrain.text import epsilon_text
+from hetertrain.text import epsilon_text, many
 from hetertrain_vehicle.predict_command import PREDICT
 
 if TYPE_CHECKING:
@@ -379,7 +379,7 @@ def _show(report: dict[str, Any]) -> None:
         _print("The update's first values", rows)
     _print(f"The heartbeat, every {HEARTBEAT_SECONDS:g} s", report["heartbeat"])
     rows = {
-        f"{row['kind']} on {row['topic']}": f"{row['count']} frames, {row['bytes']} bytes"
+        f"{row['kind']} on {row['topic']}": f"{many(row['count'], 'frame')}, {row['bytes']} bytes"
         for row in report["frames"]
     }
     _print("All messages published for the update and the heartbeat", rows)

@@ -106,11 +106,11 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     )
     cells: dict[str, str] = Field(
         {},
-        description="brokers of the cells that the vehicle passes, as cell=HOST:PORT; it connects "
-        "to the one that the signal 'cell' names, and to the next when it has no link",
+        description="brokers of the gateways that the vehicle passes, as cell=HOST:PORT; it "
+        "connects to the one that the signal 'cell' names, and to the next when it has no link",
     )
     cell_patience_seconds: float = Field(
-        15.0, ge=1, description="how long without a link before the next of the cells is tried"
+        15.0, ge=1, description="how long without a link before the next entry of cells is tried"
     )
     tier: str = Field(
         "t2", description="initial bandwidth class of this node's link: t0 (slowest) to t4"

@@ -234,6 +234,8 @@ def run_fleet(
         ends.callback(fleet.stop, cloud_seconds=CLOUD_END_SECONDS)
         fleet.start()
         ends.enter_context(machine.over(plan.directory, fleet.pids))
+        if not (console.is_terminal or settings.is_quiet):
+            ends.callback(console.line)  # Outside a terminal, Live leaves its last line open.
         live = ends.enter_context(
             Live(console=console, auto_refresh=False, transient=settings.is_quiet)
         )

@@ -120,7 +120,7 @@ class FleetView:
             table.add_column(name, no_wrap=True, max_width=width)
         for name in ("ms/step", "version", "updates", "up / down"):
             table.add_column(name, justify="right", no_wrap=True)
-        table.add_column("waiting for", overflow="ellipsis", no_wrap=True, ratio=1)
+        table.add_column("doing / waiting for", overflow="ellipsis", no_wrap=True, ratio=1)
         for state in sorted(self._nodes.values(), key=lambda s: (s.role != "edge", s.node)):
             table.add_row(*map(plain, self._row(state)), style="" if state.is_online else "dim red")
         return table

@@ -85,7 +85,7 @@ class SyncPolicy:
     evaluate_on_nodes: bool = False
     """Nodes evaluate versions on their own held-out data."""
     is_dense: bool = False
-    """Updates and versions travel as float32, in every bandwidth class (uncompressed baselines)."""
+    """Updates and versions travel as float32 in every bandwidth class (uncompressed baselines)."""
     parameters: str = "{}"
     """What the job sets of its task's ``Parameters``, as JSON. Nodes take it up with the next
     version; older agents only with one that ends a synchronisation."""

@@ -244,7 +244,7 @@ class TableTimes:
             other = "days" if is_doubtful else "milliseconds" * (step > _DOUBTFUL_STEP)
             doubt = f", although it may be {other}" if other else ""
             self._head.assume(
-                f"{sentence}seconds{doubt}; time_unit settles it.", is_harmful=bool(doubt)
+                f"{sentence}seconds{doubt}; time_unit sets the unit.", is_harmful=bool(doubt)
             )
             return "s"
         raise LogError(

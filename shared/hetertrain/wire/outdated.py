@@ -18,7 +18,7 @@ REPEAT_SECONDS = 300.0
 NODES_MAX = 1000
 """Reported in that time."""
 OUTDATED = ProtocolError(FIRST_PROTOCOL, is_newer=False)
-NOTICE = pack(TierConfirmed(tier="upgrade this node: its aggregator uses a newer protocol"))
+NOTICE = pack(TierConfirmed(tier="upgrade this node: its aggregator speaks a newer protocol"))
 """Such a node has no message for this, but it logs the name of an unknown tier."""
 
 

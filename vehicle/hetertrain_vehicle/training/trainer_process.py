@@ -92,7 +92,7 @@ class TrainerProcess:
         peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss // 1024
         code = process.exitcode
         if code == REFUSED_EXIT_CODE and self._is_sandboxed:
-            return "the sandbox cannot be entered: hetertrain vehicle doctor says why"
+            return "the sandbox cannot be entered: hetertrain vehicle doctor shows why"
         if code == -signal.SIGKILL:
             return f"killed, perhaps because memory ran out; children had up to {peak} MiB"
         return f"ended with code {code}; children had up to {peak} MiB"

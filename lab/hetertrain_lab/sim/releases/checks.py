@@ -53,7 +53,7 @@ class CarWatch:
         car, models, withdrawn = self.car, self._cloud.models, self._cloud.withdrawn
         require(not car.drives, "a switch waits for the owner's rule", car.name)
         require(new not in self._cloud.unpromoted, "a shadow is never activated", car.name)
-        require(new not in self._barred, "what was taken back never returns", car.name)
+        require(new not in self._barred, "what was rolled back never returns", car.name)
         require(not new or car.is_whole(new), "only a whole model goes to work", car.name)
         num = sum(path.name in models for path in car.folder.iterdir())
         require(num <= FOLDERS_MAX, "releases take bounded room", car.name)
@@ -61,14 +61,14 @@ class CarWatch:
             return
         is_ordered = old in withdrawn or car.is_bad(old)
         if not new:
-            require(is_ordered, "only an explicit order removes a model", car.name)
+            require(is_ordered, "only an explicit rollback removes a model", car.name)
             # A good successor may have become the working model just before a power cut.
             is_lost = self._working in {"", *withdrawn, *car.flipped} or not car.is_bad(old)
             require(is_lost, "a car that had a working model has one", car.name)
             self._working = ""
         elif models[new].serial < models[old].serial:
             has_reason = is_ordered or old in car.flipped | self.unfit
-            require(has_reason, "only an explicit order brings an older model", car.name)
+            require(has_reason, "only an explicit assignment brings an older model", car.name)
 
     def check_settled(self) -> None:
         """Check what must hold some time after the last fault."""
@@ -86,7 +86,7 @@ class CarWatch:
             return
         model, rollout = cloud.models[current], cloud.stored.rollouts.get(current)
         is_back = rollout is not None and rollout.state == Phase.TAKEN_BACK
-        require(not is_back, "a take-back reaches every car", car.name)
+        require(not is_back, "a rollback reaches every car", car.name)
         said = next(each for each in car.states if each.release == current)
         if not car.is_whole(current):
             require(not due and said.state == Standing.DAMAGED, "damage is repaired", car.name)
@@ -104,14 +104,14 @@ def check_cloud(cloud: Cloud, steps: Sequence[Step]) -> None:
         rollout = step.rollout
         told, records = cloud.stored.told[rollout.digest], cloud.records_of(rollout.digest)
         kept = {node: each.is_good for node, each in records.items() if each.is_good is not None}
-        require(kept == told, "verdicts are durable", rollout.name)
+        require(kept == told, "results are durable", rollout.name)
         good = sum(told.values())
         if rollout.state == Phase.COMPLETE:
             require(2 * good >= rollout.num_vehicles, "silence completes nothing", rollout.name)
         is_back = rollout.state == Phase.TAKEN_BACK or rollout.digest in cloud.withdrawn
         failures = len(told) - good
         if failures > 1 and 5 * failures > max(len(records), rollout.num_vehicles):
-            require(is_back or step.why_kept, "verdicts count, after completion too", rollout.name)
+            require(is_back or step.why_kept, "results count, after completion too", rollout.name)
         if step.why_kept:
             require(
                 rollout.state == Phase.COMPLETE, "only a complete release is kept", rollout.name

@@ -477,7 +477,9 @@ class Downlink:
 
     def _handle_state(self, state: NodeState, now: float) -> None:
         if (state.job, state.cell) != (self.job, self.cell):
-            raise FrameError("identity", f"{state.node} says here that it is in {state.cell}")
+            raise FrameError(
+                "identity", f"{state.node} reports another cell than its topic's: {state.cell}"
+            )
         if not state.is_online:
             if state.node in self.nodes:
                 self._forget(state.node, now)
@@ -538,7 +540,7 @@ class Downlink:
         """Return for how many training nodes a node counts: itself, or a gateway for its cell."""
         if state.role != GATEWAY_ROLE:
             if state.active > 1:
-                text = f"{state.node} says that it is {state.active} nodes, and is no gateway"
+                text = f"{state.node} reports {state.active} active nodes, but is not a gateway"
                 self._events.append(FrameRefused("frame_identity", text, state.node))
             return min(state.active, 1)
         if self.check is not None and state.node not in self._certified:
