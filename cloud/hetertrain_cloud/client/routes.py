@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     import hetertrain_cloud.schemas.nodes
     import hetertrain_cloud.schemas.questions
     import hetertrain_cloud.schemas.releases
+    import hetertrain_cloud.schemas.spread
     import hetertrain_cloud.schemas.system
     import hetertrain_cloud.schemas.users
     import hetertrain_cloud.schemas.versions  # noqa: F401  # `schemas` loads them on first use
@@ -106,6 +107,7 @@ show_version = Route(
 list_groups = Route(
     "GET", "/jobs/{job}/versions/{version}/groups", lambda: Page[schemas.versions.Group]
 )
+show_spread = Route("GET", "/jobs/{job}/versions/{version}/spread", lambda: schemas.spread.Spread)
 list_results = Route(
     "GET", "/jobs/{job}/versions/{version}/results", lambda: Page[schemas.versions.ResultShown]
 )
@@ -117,6 +119,7 @@ promote_version = Route(
 roll_back = Route("POST", "/jobs/{job}/versions/{version}/rollback", lambda: schemas.jobs.JobShown)
 
 list_releases = Route("GET", "/releases", lambda: Page[schemas.releases.ReleaseShown])
+list_models_in_use = Route("GET", "/fleet/models", lambda: schemas.releases.ModelsInUse)
 create_release = Route("POST", "/releases", lambda: schemas.releases.ReleaseStory)
 show_release = Route("GET", "/releases/{name}", lambda: schemas.releases.ReleaseStory)
 list_vehicles = Route(

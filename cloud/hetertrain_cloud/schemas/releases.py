@@ -19,15 +19,18 @@ from hetertrain_cloud.schemas.shadows import ShadowStatus, VehicleComparison
 VERSIONS_COUNTED = 500
 """Of these, up to the released one, contributors' shares are counted."""
 CONTRIBUTORS_MAX = 200
+IN_USE_MAX = 100
 
 
 class StageEnded(Body):
     """How a stage ended."""
 
     share: float
-    num_vehicles: int = Field(description="that were in it")
+    num_vehicles: int = Field(description="the vehicles in the stage")
     ended_at: str
-    vehicles: dict[str, int] = Field(description="by state, of all that were heard by then")
+    vehicles: dict[str, int] = Field(
+        description="by state, of all vehicles that had reported by then"
+    )
     good: int
     worse: int
     unchecked: int = 0
@@ -36,7 +39,9 @@ class StageEnded(Body):
 class DownloadShown(Body):
     """What a vehicle downloads of a release."""
 
-    having: str = Field(description="what it has: nothing, the job's package, or a release's name")
+    having: str = Field(
+        description="what the vehicle already has: nothing, the job's package, or a release's name"
+    )
     bytes: int = Field(description="of all files")
     formats: dict[str, int] = Field(description="bytes, if it takes only this format")
 
@@ -58,7 +63,7 @@ class Promotion(Body):
 
 
 class Origin(Body):
-    """What a released version was made of."""
+    """The provenance of a released version."""
 
     digest: str = Field(description="of the model as it was evaluated, an average of versions")
     package: str | None = Field(
@@ -102,7 +107,7 @@ class ReleaseShown(Body):
     """A release."""
 
     name: str = Field(examples=["driving-3"])
-    job: str = Field(description="that trained it")
+    job: str = Field(description="the job that trained it")
     model: str = Field("", description="its name in vehicles, under which it has its number")
     number: int
     version: int
@@ -112,13 +117,13 @@ class ReleaseShown(Body):
         examples=["rolling_out"],
     )
     state_at: datetime = Field(description="since when")
-    reason: str = Field(description="why it was taken back, or failed")
+    reason: str = Field(description="why it was rolled back, or failed")
     labels: dict[str, str]
     shares: list[float] = Field(description="of the vehicles, stage by stage")
     stage: int = Field(description="the current stage; 0: the first")
     num_vehicles: int = Field(description="in the current stage")
     vehicles: dict[str, int] = Field(
-        description="by what they say: downloading, ready, waiting for a rule or a signal, "
+        description="by reported state: downloading, ready, waiting for a rule or a signal, "
         "in_use, damaged, replaced, taken_back, refused, undisclosed, shadow, no_shadow; offered: "
         "nothing yet",
         examples=[{"in_use": 3, "waiting": 2}],
@@ -135,11 +140,11 @@ class ReleaseShown(Body):
     created_at: datetime
     approved_by: str | None
     revision: int
-    field: FieldStatus = Field(default_factory=FieldStatus, description="its recent error")
+    field: FieldStatus = Field(default_factory=FieldStatus, description="its production error")
 
 
 class ReleaseStory(ReleaseShown):
-    """A release, and all that is known of it."""
+    """A release with all its details."""
 
     manifest: str = Field(description="what a publisher signs; empty: it is not exported yet")
     publisher: str | None = Field(description="who signed it")
@@ -151,9 +156,9 @@ class ReleaseStory(ReleaseShown):
     warnings: list[str] = Field(
         description="concerns about its version, and gaps in its protection"
     )
-    fallback: str = Field("", description="what a take-back would leave its vehicles with")
-    aftermath: str = Field("", description="once it is taken back: what its vehicles run now")
-    shadow: ShadowStatus | None = Field(None, description="null: it has been no shadow")
+    fallback: str = Field("", description="what its vehicles would run after a rollback")
+    aftermath: str = Field("", description="once it is rolled back: what its vehicles run now")
+    shadow: ShadowStatus | None = Field(None, description="null: it was never a shadow")
     canary: ShadowStatus | None = Field(
         None, description="the comparison that decides its stages; null: no vehicle has sent one"
     )
@@ -162,16 +167,52 @@ class ReleaseStory(ReleaseShown):
     )
 
 
+class HeldOut(Body):
+    """One metric of a release on held-out data, as of the release's creation."""
+
+    metric: str = Field(
+        description="that of the production error if there is one, else the headline"
+    )
+    value: float
+    direction: str | None = Field(description="min: lower is better; max: higher; null: unknown")
+    basis: str = Field(description="its nodes and examples in words; empty: unknown")
+    poor_coverage: str = Field(description="the coverage in words if it is poor; else empty")
+
+
+class ReleaseInUse(Body):
+    """A release that vehicles run, or are getting."""
+
+    name: str = Field(examples=["driving-3"])
+    model: str = Field(description="its name in vehicles")
+    job: str
+    state: str = Field(description="as in the list of releases")
+    vehicles: int = Field(description="active ones that last reported running it, even as a shadow")
+    undisclosed: int = Field(description="further ones, whose owners do not share what they run")
+    held_out: HeldOut | None = Field(description="null: it has no metrics")
+    field: FieldStatus = Field(description="its production error")
+
+
+class ModelsInUse(Body):
+    """What the fleet's vehicles run."""
+
+    items: list[ReleaseInUse] = Field(description=f"by model, newest first; at most {IN_USE_MAX}")
+    total: int = Field(description="how many such releases there are")
+    vehicles: int = Field(description="all active vehicles")
+    with_model: int = Field(description="those of them that report an active release")
+
+
 class RecentShown(Body):
     """A vehicle's last window of a release's metric."""
 
     value: float | None = Field(description="null: too many reports were not finite")
-    limit: float | None = Field(description="what the rule allows it; null: there is no rule")
+    limit: float | None = Field(
+        description="the limit that the rule sets for it; null: there is no rule"
+    )
     at: datetime
 
 
 class VehicleShown(Body):
-    """How a release is getting on in a vehicle."""
+    """A release's state on one vehicle."""
 
     name: str
     state: str
@@ -180,7 +221,9 @@ class VehicleShown(Body):
         description="whether it keeps the release; null: too early to tell"
     )
     is_unchecked: bool = Field(
-        False, description="it has nothing to compare the release with, so `is_good` is no pass"
+        False,
+        description="it has nothing to compare the release with, so `is_good` does not count as a "
+        "pass",
     )
     change: float | None = Field(
         None, description="of the error under the shadow, as a share of the active release's"

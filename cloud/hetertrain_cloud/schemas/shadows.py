@@ -7,6 +7,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from hetertrain_cloud.schemas.fields import Body
+from hetertrain_cloud.schemas.spread import NAMED_MAX, Bin
 
 HARMED_NAMED = 10
 Verdict = Literal["waiting", "failing", "undecided", "better", "worse", "lower", "higher"]
@@ -21,7 +22,7 @@ class DifferenceShown(Body):
         "over a fifth of them; undecided: the interval includes 1; lower and higher: neither a "
         "rule nor the metric's name says which is better"
     )
-    vehicles: int = Field(description="that have compared the two")
+    vehicles: int = Field(description="vehicles that have compared the two")
     failing: int = Field(description="further vehicles, in which the release has failed")
     seconds: float = Field(description="the powered time that all their comparisons cover")
     value: float | None = Field(
@@ -30,7 +31,7 @@ class DifferenceShown(Body):
     active: float | None = Field(
         description="the same for the old model, whose median vehicle can be another one"
     )
-    change: float | None = Field(description="the ratio less 1", examples=[-0.05])
+    change: float | None = Field(description="the ratio minus 1", examples=[-0.05])
     margin: float | None = Field(description="from the ratio to its interval's end that faces 1")
     ratio: float | None = Field(
         None,
@@ -48,7 +49,7 @@ class DifferenceShown(Body):
     num_outliers: int = Field(0, description="those that the ratio leaves out")
     ratio_with_outliers: float | None = None
     lacks: Literal["time", "vehicles"] | None = Field(
-        None, description="what an undecided comparison has too little of"
+        None, description="what an undecided comparison needs more of"
     )
     is_pooled: bool = Field(False, description="the scores come from a detector's summed counts")
     has_limit: bool = Field(False, description="`active` is the rule's fixed limit")
@@ -59,6 +60,14 @@ class HarmedVehicle(Body):
 
     name: str
     ratio: float | None = Field(description="null: the models differ only in false alarms")
+
+
+class ComparedVehicle(Body):
+    """One vehicle's values of a release and of the model that it replaces."""
+
+    name: str
+    value: float | None = Field(description="null: the release has failed")
+    active: float = Field(description="the old model's value, or the rule's fixed limit")
 
 
 class ShadowStatus(DifferenceShown):
@@ -74,10 +83,16 @@ class ShadowStatus(DifferenceShown):
     num_excused: int = Field(
         0, description="older agents that rolled it back for a miss which two drives can explain"
     )
+    compared: list[ComparedVehicle] = Field(
+        [], description=f"all vehicles, if they are at most {NAMED_MAX}; a stored one names none"
+    )
+    ratios: list[Bin] = Field(
+        [], description="a histogram of the vehicles' ratios; a stored comparison has none"
+    )
 
     def to_store(self) -> dict[str, Any]:
         """Return what is kept of it once it has ended."""
-        return self.model_dump(exclude={"harmed", "is_open"})
+        return self.model_dump(exclude={"harmed", "is_open", "compared", "ratios"})
 
 
 class VehicleComparison(Body):

@@ -10,6 +10,7 @@ from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, P
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import (
     creation,
+    in_use,
     release_view,
     signing,
 )
@@ -18,6 +19,7 @@ from hetertrain_cloud.control.ota.signing import NewPromotion, NewSignature
 from hetertrain_cloud.schemas.fields import Body, LongLine, Name, like
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.releases import (
+    ModelsInUse,
     ReleaseShown,
     ReleaseStory,
     VehicleShown,
@@ -47,6 +49,12 @@ def list_releases(
     return release_view.page(plane.database, job, limit, cursor or 0)
 
 
+@router.get("/fleet/models", dependencies=READ)
+def list_models_in_use(plane: Plane) -> ModelsInUse:
+    """List the releases that vehicles run, each with its held-out and its production error."""
+    return in_use.models_in_use(plane.database)
+
+
 @router.post("/releases", status_code=201, dependencies=WRITE)
 def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> ReleaseStory:
     """Create a release. It is exported next, and then waits for a publisher's signature."""
@@ -56,7 +64,7 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
 
 @router.get("/releases/{name}", dependencies=READ)
 def show_release(name: ReleaseName, plane: Plane) -> ReleaseStory:
-    """Show a release: what it is made of, who approved it, and how it does."""
+    """Show a release: its origin, its approvals and its results."""
     release = plane.database.find(Release, name)
     return release_view.story(plane.stores, release)
 
@@ -65,7 +73,7 @@ def show_release(name: ReleaseName, plane: Plane) -> ReleaseStory:
 def list_vehicles(
     name: ReleaseName, plane: Plane, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[VehicleShown]:
-    """List the vehicles that have said how a release is getting on in them."""
+    """List the vehicles that have reported on a release, with their states."""
     return release_view.vehicles(plane.database, name, limit, cursor)
 
 
@@ -73,7 +81,7 @@ def list_vehicles(
 def sign_release(
     name: ReleaseName, body: NewSignature, caller: Caller, plane: Plane
 ) -> ReleaseStory:
-    """Give a release its publisher's signature, with which it begins, or waits for approval."""
+    """Add the publisher's signature. The release then begins, or waits for approval."""
     with plane.change(caller.name) as change:
         release = signing.sign(change, name, body, needs_approval=plane.needs_second_approval)
     return release_view.story(plane.stores, release)
@@ -102,7 +110,7 @@ def approve_release(name: ReleaseName, caller: Caller, plane: Plane) -> ReleaseS
 def take_back_release(
     name: ReleaseName, body: WhyBack, caller: Caller, plane: Plane
 ) -> ReleaseStory:
-    """Take a release back. Its ``fallback`` says beforehand what its vehicles will then run."""
+    """Roll a release back. Its ``fallback`` shows beforehand what its vehicles will then run."""
     with plane.change(caller.name) as change:
         release = change.find(Release, name)
         rules.take_back(change, release, f"{caller.name}: {body.reason}")

@@ -8,6 +8,7 @@ from typing import Annotated
 from fastapi import APIRouter, Path, Query
 from fastapi.responses import FileResponse
 
+from hetertrain.core.messages import MetricName
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
@@ -25,9 +26,11 @@ from hetertrain_cloud.control.questions.evaluation_view import measurements
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.training import versions
 from hetertrain_cloud.control.training.groups import read_groups
+from hetertrain_cloud.control.training.spread import read_spread
 from hetertrain_cloud.schemas.fields import LabelKey
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.schemas.pages import Page
+from hetertrain_cloud.schemas.spread import Spread
 from hetertrain_cloud.schemas.versions import (
     Group,
     ResultShown,
@@ -46,7 +49,7 @@ VersionNumber = Annotated[int, Path(ge=0, lt=1 << 62, description="the version")
 def list_versions(
     name: JobName,
     plane: Plane,
-    is_kept: Annotated[bool, Query(description="only versions whose model is kept")] = False,
+    is_kept: Annotated[bool, Query(description="only versions whose model is available")] = False,
     is_best: Annotated[bool, Query(description="only the best version")] = False,
     limit: Limit = 50,
     cursor: NumberCursor = None,
@@ -60,22 +63,30 @@ def list_metrics(
     name: JobName,
     plane: Plane,
     limit: Annotated[
-        int, Query(ge=1, le=METRICS_MAX, description="how many, the newest; without points")
+        int,
+        Query(
+            ge=1, le=METRICS_MAX, description="how many of the newest to return; not with points"
+        ),
     ] = 500,
     points: Annotated[
         int | None,
         Query(
             ge=2,
             le=METRICS_MAX,
-            description="all of the job's, thinned evenly to at most this many; without limit",
+            description="return the whole history, thinned evenly to at most this many; not with "
+            "limit",
         ),
     ] = None,
     after: Annotated[
         int | None,
-        Query(ge=-1, lt=1 << 62, description="the oldest above this version; -1: from the first"),
+        Query(
+            ge=-1,
+            lt=1 << 62,
+            description="return the oldest ones after this version; -1: from the first",
+        ),
     ] = None,
 ) -> list[Measurement]:
-    """List a job's measurements, oldest first, to be drawn."""
+    """List a job's measurements, oldest first, for charts."""
     job = plane.database.find(Job, name)
     history = JobResults(plane.stores, job)
     if after is not None:
@@ -101,7 +112,7 @@ def list_groups(
         LabelKey | None, Query(description="only groups by this label", examples=["region"])
     ] = None,
 ) -> Page[Group]:
-    """List what nodes measured of a version, by their labels."""
+    """List a version's metrics, grouped by the nodes' labels."""
     plane.database.find(Job, name)
     found = read_groups(plane.database, plane.history(name), name, version)
     items = [
@@ -110,6 +121,20 @@ def list_groups(
         if by is None or label.startswith(f"{by}=")
     ]
     return Page(items=items, next_cursor=None)
+
+
+@router.get("/jobs/{name}/versions/{version}/spread", dependencies=READ)
+def show_spread(
+    name: JobName,
+    version: VersionNumber,
+    plane: Plane,
+    metric: Annotated[MetricName | None, Query(description="default: the headline metric")] = None,
+) -> Spread:
+    """Show how a version's metric is spread over the vehicles that have evaluated it. It counts
+    none for a private job, or for a version whose model is no longer kept.
+    """
+    plane.database.find(Job, name)
+    return read_spread(plane.history(name), version, metric)
 
 
 @router.get("/jobs/{name}/versions/{version}/results", dependencies=READ)
@@ -130,8 +155,8 @@ def list_results(
     "/jobs/{name}/versions/{version}/model", response_class=FileResponse, dependencies=READ
 )
 def ready_model(name: JobName, version: VersionNumber, plane: Plane) -> FileResponse:
-    """Make a version's model ready to be downloaded or rolled back to; it stays while eight others
-    are asked for.
+    """Prepare a version's model for a download or a rollback. It stays available while up to eight
+    others are requested.
     """
     return download_model(name, version, plane)
 
@@ -162,7 +187,7 @@ def download_model(name: JobName, version: VersionNumber, plane: Plane) -> FileR
 def promote_version(
     name: JobName, version: VersionNumber, caller: Caller, plane: Plane
 ) -> JobShown:
-    """Keep a version's model for good."""
+    """Keep a version's model permanently."""
     return job_shown(plane, versions.keep(plane.stores, caller.name, name, version))
 
 

@@ -24,8 +24,10 @@ from hetertrain_cloud.control.db.tables import Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.ota.field import by_label
 from hetertrain_cloud.control.ota.releases import active_vehicles, rollout_of
+from hetertrain_cloud.control.training.spread import histogram
 from hetertrain_cloud.schemas.shadows import (
     HARMED_NAMED,
+    ComparedVehicle,
     DifferenceShown,
     Direction,
     HarmedVehicle,
@@ -33,6 +35,7 @@ from hetertrain_cloud.schemas.shadows import (
     VehicleComparison,
     Verdict,
 )
+from hetertrain_cloud.schemas.spread import NAMED_MAX
 
 _DIRECTIONS: dict[int, Direction] = {1: "min", -1: "max"}
 
@@ -117,12 +120,19 @@ def _status(results: Mapping[str, Paired], fleet: Fleet, metric: str, worse: int
     groups = by_label({node: each for node, each in results.items() if node in fleet}, fleet)
     harmed = [(node, each) for node, each in results.items() if worse * _side(each) > 0]
     harmed.sort(key=lambda pair: (-worse * pair[1].contrast, -_added_mistakes(pair[1])))
+    named = results.items() if len(results) <= NAMED_MAX else ()
+    ratios = [ratio_of(each.contrast) for each in results.values() if not each.has_failed]
     return ShadowStatus(
         **dict(_shown(results.values(), len(fleet), worse)),
         metric=metric,
         groups={label: _shown(own, sizes[label], worse) for label, own in groups.items()},
         direction=_DIRECTIONS.get(worse),
         harmed=[HarmedVehicle(name=n, ratio=_ratio(each)) for n, each in harmed[:HARMED_NAMED]],
+        compared=[
+            ComparedVehicle(name=node, value=None if e.has_failed else e.value, active=e.active)
+            for node, e in named
+        ],
+        ratios=histogram(ratios, are_ratios=True),
     )
 
 
