@@ -104,7 +104,7 @@ class Studio:
             self.start(f"python app.py {car}/hetertrain.toml")
 
     def release(self) -> None:
-        """Release an early version, and wait until its rule holds in the field."""
+        """Release an early version, and wait until its rule holds in production."""
 
         def is_good() -> bool:
             best = self.ask("/jobs/battery")["best_metrics"]
@@ -115,7 +115,7 @@ class Studio:
         self.await_field("holds")
 
     def await_field(self, state: str) -> None:
-        """Wait until the release has a state in the field."""
+        """Wait until the release has a state in production."""
         wait_for(lambda: self.ask("/releases/battery-1")["field"]["state"] == state, state)
 
     def open(self, path: str, theme: str = "light") -> None:
@@ -148,7 +148,7 @@ class Studio:
         self.keep(directory / "new-job.png")
 
     def take_winter(self, directory: Path) -> None:
-        """Let the release decay, and take the pictures of that."""
+        """Let the release degrade, and take the pictures of that."""
         (self.folder / "winter").touch()
         self.await_field("decayed")
         self.open("/", "dark")

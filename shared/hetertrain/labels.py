@@ -3,9 +3,34 @@
 from __future__ import annotations
 
 _LABELS = {
+    "cell": "shard",
+    "cell_added": "shard added",
+    "cell_drained": "shard drained",
+    "cell_lost": "shard lost",
+    "cell_removed": "shard removed",
+    "cell_resumed": "shard resumed",
+    "claim": "enrolment token",
+    "claim_created": "enrolment token created",
+    "claim_expiring": "enrolment token expiring",
+    "claim_revoked": "enrolment token revoked",
+    "claims": "enrolment tokens",
+    "decayed": "degraded",
+    "edge": "gateway",
+    "question": "query",
+    "question_cancelled": "query cancelled",
+    "question_closed": "query closed",
+    "question_created": "query created",
+    "question_deleted": "query deleted",
+    "question_done": "query done",
+    "question_failed": "query failed",
+    "question_opened": "query opened",
+    "release_decayed": "release degraded",
+    "release_taken_back": "release rolled back",
     "resting": "idle (job not running)",
     "standby": "idle",
     "taken_back": "rolled back",
+    "tier_changed": "bandwidth class changed",
+    "version_promoted": "version kept",
 }
 
 

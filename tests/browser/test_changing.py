@@ -158,7 +158,7 @@ def test_a_job_is_paused_and_goes_on(page: Page, fleet: Production) -> None:
     heading = page.get_by_role("main")
     page.get_by_role("button", name="Pause").click()
     expect(heading.get_by_text("paused", exact=True).first).to_be_visible()
-    expect(heading.get_by_text("resting").first).to_be_visible()
+    expect(heading.get_by_text("idle (job not running)").first).to_be_visible()
     paused_at = fleet.version()
     page.get_by_role("button", name="Start").click()
     expect(heading.get_by_text("running", exact=True).first).to_be_visible()

@@ -24,9 +24,9 @@ def test_a_node_joins_with_a_claim_made_here_and_both_sides_see_it(
         form = page.get_by_role("dialog", name="Add a node")
         form.get_by_label("Name").fill("car-new")
         form.get_by_label("Labels, one per line").fill("site=yard")
-        form.get_by_role("button", name="Create the claim").click()
+        form.get_by_role("button", name="Create the token").click()
         dialog = page.get_by_role("dialog", name="Add car-new")
-        expect(dialog.get_by_role("img", name="The claim as a QR code")).to_be_visible()
+        expect(dialog.get_by_role("img", name="The enrolment token as a QR code")).to_be_visible()
         expect(dialog.get_by_text("Waiting for car-new")).to_be_visible()
         found = re.search(r"htc\.\S+", dialog.inner_text())
         assert found is not None

@@ -74,7 +74,7 @@ def test_a_wrong_present_password_changes_nothing_and_is_said_at_its_field(looke
         dialog.get_by_label("Current password").fill("a guess of somebody")
         dialog.get_by_label("New password").fill("another horse battery")
         dialog.get_by_role("button", name="Change password").click()
-        expect(dialog.get_by_text("That is not your present password")).to_be_visible()
+        expect(dialog.get_by_text("That is not your current password")).to_be_visible()
 
 
 def test_who_sets_their_own_password_logs_in_with_it_and_is_back(looker: Looker) -> None:

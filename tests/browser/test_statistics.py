@@ -45,7 +45,7 @@ def test_a_result_has_error_bars_and_says_what_the_noise_hides(page: Page) -> No
 def test_the_expected_errors_come_before_a_question_is_asked(parked: Looker) -> None:
     with parked.page("anna") as page:
         go(page, "questions")
-        page.get_by_role("button", name="Ask the fleet").click()
+        page.get_by_role("button", name="New query").click()
         page.get_by_label("File", exact=True).fill("trips.csv")
         page.get_by_label("Columns, one per line").fill("metres")
         page.get_by_role("button", name="Show the expected errors").click()
@@ -57,9 +57,9 @@ def test_the_expected_errors_come_before_a_question_is_asked(parked: Looker) -> 
         expect(page.get_by_text("Noise will swamp all but the counts.")).to_be_visible()
         assert parked.ask("GET", "/questions")["items"] == []
 
-        page.get_by_role("button", name="Ask anyway, and spend ε").click()
+        page.get_by_role("button", name="Run anyway, and spend ε").click()
 
         expect(page.get_by_text("have not replied")).to_be_visible()
         page.get_by_role("button", name="Close", exact=True).click()
-        page.get_by_role("button", name="Close the question").click()
+        page.get_by_role("button", name="Close the query").click()
         expect(page.get_by_text("a result needs 20")).to_be_visible()

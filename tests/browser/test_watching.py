@@ -36,9 +36,9 @@ IN_AN_HOUR = """() => {
 VERSION = r"Version\s+([\d,]+)"
 CHANGING = (
     "Approve|Revoke|Decommission|Forget|Labels|Set a label|"
-    "Start|Pause|Stop|Roll back.*|Exclude.*|Take back|Keep permanently|Edit|"
+    "Start|Pause|Stop|Roll back.*|Exclude.*|Keep permanently|Edit|"
     "New job|Add a .*|Create.*|Delete|New user|Deactivate|Activate|Change role|Set password|More|"
-    "Show the last lines|Ask the fleet"
+    "Show the last lines|New query"
 )
 
 
@@ -46,7 +46,7 @@ def test_the_overview_links_to_the_release_and_shows_versions_rise(
     page: Page, fleet: Production
 ) -> None:
     go(page, "")
-    expect(page.get_by_role("link", name="fleet-1")).to_be_visible()
+    expect(page.get_by_role("link", name="fleet-1 (version")).to_be_visible()
     page.evaluate("window.isTheSame = true")
     until(page, lambda: reads(page, VERSION) is not None, "a version")
     seen = reads(page, VERSION)
@@ -98,8 +98,8 @@ def test_the_fleet_is_sorted_by_a_column_and_back(page: Page) -> None:
 
 def test_what_nodes_do_is_counted_of_those_that_are_asked_for(page: Page) -> None:
     go(page, "nodes?contains=car-0")
-    bar = page.get_by_role("img", name="what nodes do")
-    expect(bar).to_have_attribute("aria-label", re.compile(r"^what nodes do: 1 [a-z ]+$"))
+    bar = page.get_by_role("img", name="Nodes by status")
+    expect(bar).to_have_attribute("aria-label", re.compile(r"^Nodes by status: 1 [a-z ]+$"))
 
 
 def test_changes_are_found_by_time_in_the_viewers_zone(page: Page) -> None:

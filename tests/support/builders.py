@@ -128,7 +128,7 @@ def note_results(directory, version, digest, *results, **more):
     """Add nodes' results for a version, and the evaluation that they come to."""
     known = {"version": version, "source": "nodes", "digest": digest}
     with closing(sqlite3.connect(directory / FILE)) as database, database:
-        add_evaluation(database, Record(summary=summarise(results), **known | more))
+        add_evaluation(database, Record(**known | {"summary": summarise(results)} | more))
         for result in results:
             add_result(database, replace(result, version=version))
 

@@ -16,6 +16,7 @@ from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console.elements import Region, empty
 from hetertrain_cloud.schemas.fleet import SampleShown
 from hetertrain_cloud.schemas.jobs import Measurement
+from hetertrain_cloud.schemas.spread import Bin
 from hetertrain_cloud.text import figure_text
 
 UNMEASURED = ("No measurement yet", "The first evaluated version appears here.")
@@ -207,6 +208,80 @@ def bars(values: Mapping[str, float], across: str, name: str) -> dict[str, Any]:
         "xAxis": _AXIS | {"type": "category", "data": list(values), "name": across},
         "yAxis": _AXIS | {"type": "value", "minInterval": 1},
         "series": [{"type": "bar", "name": name, "data": list(values.values()), "barMaxWidth": 44}],
+    }
+
+
+def bar_groups(
+    names: Sequence[str], series: Mapping[str, tuple[str, Sequence[float | None]]], title: str
+) -> dict[str, Any]:
+    """Return a chart with a group of labelled bars for each name.
+
+    Args:
+        names: what the groups stand for.
+        series: by its name, the colour and the values of each kind of bar. None draws no bar.
+        title: what the values are.
+    """
+    label = {"show": True, "position": "top", "color": "var(--text)"}
+    drawn: list[dict[str, Any]] = [
+        {"type": "bar", "name": name, "color": colour, "barMaxWidth": 64, "barGap": "8%"}
+        | {"label": label, "labelLayout": {"hideOverlap": True}}
+        | {"data": [each and rounded(each) for each in values]}
+        for name, (colour, values) in series.items()
+    ]
+    return _bar_chart(names, drawn, "", {"name": title})
+
+
+def histogram(
+    bins: Sequence[Bin],
+    across: str,
+    kind_of: Callable[[Bin], tuple[str, str]],
+    missing: tuple[str, int],
+) -> dict[str, Any]:
+    """Return a chart of vehicles by bin.
+
+    Args:
+        bins: lowest first.
+        across: what the bins are of.
+        kind_of: returns the name and the colour of a bin's bar.
+        missing: a label and the number of the vehicles without a value, which get a red bar.
+    """
+    rows = [(_bin_text(each), kind_of(each), each.vehicles) for each in bins]
+    if missing[1]:
+        rows.append((missing[0], (missing[0], "var(--fill-bad)"), missing[1]))
+    label = {"show": True, "position": "top", "color": "var(--soft)"}
+    drawn: list[dict[str, Any]] = [
+        {"type": "bar", "name": kind[0], "color": kind[1], "stack": "all", "barMaxWidth": 64}
+        | {"barCategoryGap": "8%", "label": label, "labelLayout": {"hideOverlap": True}}
+        | {"data": [num if own == kind and num else None for _, own, num in rows]}
+        for kind in dict.fromkeys(kind for _, kind, _ in rows)
+    ]
+    names = [name for name, _, _ in rows]
+    chart = _bar_chart(names, drawn, across, {"name": "vehicles", "minInterval": 1})
+    return chart | {"tooltip": chart["tooltip"] | {"trigger": "item"}}
+
+
+def _bin_text(found: Bin) -> str:
+    if found.start is None:
+        return f"below\n{found.end:,.6g}"
+    return f"{found.start:,.6g}\n" + ("or more" if found.end is None else f"to {found.end:,.6g}")
+
+
+def _bar_chart(
+    names: Sequence[str], series: list[dict[str, Any]], across: str, axis: Mapping[str, object]
+) -> dict[str, Any]:
+    labels = _AXIS["axisLabel"] | {"hideOverlap": True, "interval": 0}
+    labels |= {"fontSize": 11, "lineHeight": 14}
+    title: dict[str, object] = {"nameLocation": "end", "nameGap": 18}
+    title |= {"nameTextStyle": _AXIS["nameTextStyle"] | {"align": "left"}}
+    return _COMMON | {
+        "grid": _COMMON["grid"] | {"top": 56 if series[1:] else 36, "bottom": 30 if across else 4},
+        "legend": {"show": len(series) > 1, "type": "scroll", "top": 0}
+        | {"textStyle": {"color": "var(--soft)"}},
+        "xAxis": _AXIS
+        | {"type": "category", "data": list(names), "name": across, "nameGap": 46}
+        | {"axisLabel": labels, "splitLine": {"show": False}},
+        "yAxis": _AXIS | {"type": "value", "minInterval": None} | title | dict(axis),
+        "series": series,
     }
 
 

@@ -89,8 +89,8 @@ def headline_stats(job: JobShown) -> list[Stat]:
         return found
     for model in comparison.models:
         if model.release and model.version != comparison.best:
-            title = f"Released {name}, version\xa0{model.version:,}"
-            found.append((title, figure_text.number(model.value), f"{_rank(model)}; held-out data"))
+            title = f"Released {name} (held-out), version\xa0{model.version:,}"
+            found.append((title, figure_text.number(model.value), _rank(model)))
     return found
 
 
@@ -130,7 +130,7 @@ def notices(evaluation: EvaluationShown | None) -> list[Notice]:
         *(("Warning", text, "warning") for text in noisy),
         ("The evaluation is incomplete", figure_text.waiting(evaluation), "busy"),
         ("Missing values", figure_text.problems(evaluation), "warning"),
-        ("The figures are approximate", copies if older else "", "warning"),
+        ("The metrics are approximate", copies if older else "", "warning"),
     ]
     return [notice for notice in found if notice[1]]
 

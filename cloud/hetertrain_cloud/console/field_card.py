@@ -1,4 +1,4 @@
-"""The card with a release's error in the field: its present figure, and its chart over time."""
+"""The card with a release's production error: its present value, and its chart over time."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from hetertrain.ota.lifecycle import ENDED, Phase
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console import charts, words
-from hetertrain_cloud.console.elements import Region, card, empty, stats, switch, tag
+from hetertrain_cloud.console.elements import Region, Tone, card, empty, stats, switch, tag
 from hetertrain_cloud.console.list_screen import Column, Columns, Table
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.schemas.field import FieldSampleShown, FieldStatus, GroupFigures
-from hetertrain_cloud.schemas.releases import ReleaseShown
-from hetertrain_cloud.text import field_text
+from hetertrain_cloud.schemas.releases import ReleaseShown, ReleaseStory
+from hetertrain_cloud.text import field_text, figure_text
 from hetertrain_cloud.text.figure_text import number
 
 ALL = "All vehicles"
@@ -33,25 +33,30 @@ class FieldCard:
     def __init__(self, view: View) -> None:
         self._view = view
         self._key, self._metric = ALL, ""
+        self._held_out: float | None = None
         self._samples: Sequence[FieldSampleShown] = ()
-        with card("Quality in the field"):
+        with card("Quality in production") as self._card:
             self._figures = Region(_show_figures, "stack")
             self._keys = Region(self._show_keys, "stack")
             self._absent = Region[tuple[str, str] | None](lambda why: why and empty(*why), "stack")
             self._plot = charts.Plot(("No history yet",))
             self._lacking = Region(_show_lacking)
             self._ungrouped = Region[str](lambda text: text and tag("p", text, "note"))
-        with card("In the field, by label", "card-flush") as self._by_label:
-            self._groups = Table("In the field, by label", GROUPS, key=lambda row: row[0])
+        with card("In production, by label", "card-flush") as self._by_label:
+            self._groups = Table("In production, by label", GROUPS, key=lambda row: row[0])
 
-    async def refresh(self, release: ReleaseShown) -> None:
+    async def refresh(self, release: ReleaseStory) -> None:
         """Show a release as the API has just given it, and read its history."""
         field = release.field
         self._samples = (await self._view.api.send(routes.list_field_errors(release.name))).items
-        self._metric = field.metric
+        self._metric, self._held_out = field.metric, release.origin.metrics.get(field.metric)
         self._absent.show(absence(release, has_history=bool(self._samples)))
         self._plot.set_visibility(bool(self._samples))
-        self._figures.show(field)
+        # Until vehicles report a production error, a comparison is all that there is to show.
+        is_compared = release.shadow or release.canary
+        is_early = is_compared and release.state != Phase.COMPLETE and not self._samples
+        self._card.set_visibility(bool(field.vehicles) or not is_early)
+        self._figures.show(release, key=field)
         keys = {label.partition("=")[0] for each in self._samples for label in each.groups}
         self._keys.show(sorted(keys))
         self._groups.show(list(field.groups.items()))
@@ -71,6 +76,8 @@ class FieldCard:
     def _draw(self) -> None:
         samples = self._samples
         curves = {self._metric or "error": [each.value for each in samples]}
+        if self._held_out is not None:
+            curves["held-out"] = [self._held_out] * len(samples)
         own: list[str] = []
         if self._key != ALL:
             labels = {label for each in samples for label in each.groups}
@@ -84,20 +91,20 @@ class FieldCard:
         self._lacking.show(len(own[LINES_MAX:]))
         limits = [each.limit for each in samples]
         chart = charts.over_time([time_as_sent(each.at) for each in samples], curves, limits)
-        self._plot.draw(f"{self._metric} in the field over time", chart)
+        self._plot.draw(f"{self._metric} in production over time", chart)
 
 
 def _show_lacking(num_labels: int) -> None:
     if num_labels:
-        tag("p", f"The chart lacks {words.many(num_labels, 'more label')}.", "note")
+        tag("p", f"The chart omits {words.many(num_labels, 'more label')}.", "note")
 
 
 def absence(release: ReleaseShown, *, has_history: bool) -> tuple[str, str] | None:
-    """Say that a release has no present field error, and why; None: it has one."""
+    """Say that a release has no present production error, and why; None: it has one."""
     field = release.field
     if field.vehicles:
         return None
-    title = "No recent measurement" if has_history else "No measurement yet"
+    title = "No recent reports" if has_history else "No reports yet"
     if release.state in (Phase.UNSIGNED, Phase.EXPORTING, Phase.WAITING_FOR_APPROVAL):
         return title, "No vehicle runs this release yet."
     if release.state == Phase.SHADOW:
@@ -107,11 +114,35 @@ def absence(release: ReleaseShown, *, has_history: bool) -> tuple[str, str] | No
     return title, words.sentence(field_text.summary(field))
 
 
-def _show_figures(field: FieldStatus) -> None:
+def basis(field: FieldStatus) -> str:
+    """Say which vehicles a production error is of."""
+    text = f"median of {words.many(field.vehicles, 'vehicle')}"
+    return text + f", without {words.many(field.num_outliers, 'outlier')}" * bool(
+        field.num_outliers
+    )
+
+
+def tone(field: FieldStatus) -> Tone:
+    """Return "bad" for a production error that is degraded, far off or not finite."""
+    is_undefined = field.vehicles and field.value is None
+    return "bad" if field.shortfall or field.state == "decayed" or is_undefined else "quiet"
+
+
+def cell(field: FieldStatus) -> dict[str, str]:
+    """Return a table cell with a production error that some vehicles report."""
+    return {"text": field_text.brief(field), "tone": tone(field), "note": basis(field)}
+
+
+def _show_figures(release: ReleaseStory) -> None:
+    field, origin = release.field, release.origin
     if not field.vehicles:
         return
-    median = f"median of {words.many(field.vehicles, 'vehicle')}"
-    shown = [(f"Recent {field.metric}", field_text.value_text(field.value), median)]
+    shown = [
+        (f"Production {field.metric or 'error'}", field_text.value_text(field.value), basis(field))
+    ]
+    if (held_out := origin.metrics.get(field.metric)) is not None:
+        note = figure_text.basis(origin.evaluation, field.metric)
+        shown.append((f"Held-out {field.metric}", number(held_out), note))
     if field.limit is not None:
         breaking = f"broken on {words.many(field.breaking, 'vehicle')}"
         shown.append(("Rule", f"{field.sign} {number(field.limit)}", breaking))

@@ -47,8 +47,8 @@ class Column(Generic[T_contra]):
     """Returns an item's value: JSON, or a time."""
     kind: str = "text"
     """How the browser writes it: text, code, number, bytes, seconds, date, ago (a time, or now),
-    link (text, href, note), figure (text, note), pill (text, tone, note), labels (texts),
-    bar (share, text).
+    link (text, href, note), figure (text, tone, note), pill (text, tone, note), labels (texts),
+    bar (share, text, note).
     """
     sort: str = ""
     """The API's word to sort by it; empty: it cannot."""

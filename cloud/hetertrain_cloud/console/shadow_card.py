@@ -3,34 +3,39 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
-from hetertrain_cloud.console import words
+from hetertrain_cloud.console import charts, words
 from hetertrain_cloud.console.elements import Stat, Tone, callout, card, empty, stats, tag
 from hetertrain_cloud.console.list_screen import Column, Columns, Table
 from hetertrain_cloud.schemas.releases import ReleaseStory
 from hetertrain_cloud.schemas.shadows import DifferenceShown, ShadowStatus
+from hetertrain_cloud.schemas.spread import Bin
 from hetertrain_cloud.text import release_text
 from hetertrain_cloud.text.figure_text import number
 
 TONES: dict[str, Tone] = {"better": "good", "worse": "bad", "failing": "bad"}
+NEW, OLD, WORSE = charts.COLOURS[0], "var(--fill-quiet)", charts.COLOURS[1]
 
 
 def show_comparisons(release: ReleaseStory) -> None:
     """Show those of a release's ``canary`` and ``shadow`` that exist."""
     if release.canary:
-        _show("As a canary", release.canary)
+        _show("As a canary", release.canary, release)
     if release.shadow:
         ending = ", until its promotion" if release.origin.promotion else ""
-        _show("As a shadow", release.shadow, ending)
+        _show("As a shadow", release.shadow, release, ending)
 
 
-def _show(title: str, status: ShadowStatus, ending: str = "") -> None:
+def _show(title: str, status: ShadowStatus, release: ReleaseStory, ending: str = "") -> None:
     with card(title + ending):
         if status.verdict == "waiting":
-            empty("No comparison", words.sentence(release_text.NO_PAIRS))
+            empty("No comparison yet", words.sentence(release_text.NO_PAIRS))
             return
         if status.change is not None:
             stats(list(_figures(status)))
+        if chart := comparison_chart(status, release.name):
+            charts.Chart("chart-large").draw(f"{release.name} against {_other(status)}", chart)
         meaning = words.sentence(release_text.meaning(status, status))
         with callout(meaning, tone=_tone(status, status)):
             for note in release_text.notes(status):
@@ -39,7 +44,7 @@ def _show(title: str, status: ShadowStatus, ending: str = "") -> None:
         kind = "Ratio" if status.ratio is not None else "Change"
         columns: Columns[tuple[str, DifferenceShown]] = (
             Column("Label", lambda row: row[0]),
-            Column("Verdict", lambda row: _verdict_cell(status, row[1]), "pill"),
+            Column("Result", lambda row: _verdict_cell(status, row[1]), "pill"),
             Column(kind, lambda row: release_text.change(row[1])),
             Column("Clear results", lambda row: release_text.sides(status, row[1])),
             Column("Vehicles", lambda row: row[1].vehicles, "number"),
@@ -51,9 +56,47 @@ def _show(title: str, status: ShadowStatus, ending: str = "") -> None:
             table.show(list(groups.items()))
 
 
+def _other(status: ShadowStatus) -> str:
+    # Vehicles can have different predecessors, so no release is named.
+    return "the limit" if status.has_limit else "the old model"
+
+
+def comparison_chart(status: ShadowStatus, name: str) -> dict[str, Any]:
+    """Chart the release ``name`` against its predecessor; empty if no vehicle has a value.
+
+    A few vehicles each get a pair of bars, and many get a histogram of their ratios. A stored
+    comparison has only the fleet's pair.
+    """
+    metric, other = status.metric or "error", _other(status)
+    if status.ratios and not status.compared:
+        across = f"ratio of {metric} to {other}, on each vehicle"
+        failed = "failed", status.failing
+        return charts.histogram(status.ratios, across, lambda b: _side(b, status.direction), failed)
+    pairs = [
+        (each.name + " (failed)" * (each.value is None), each.active, each.value)
+        for each in status.compared
+    ]
+    if not pairs and status.value is not None and status.active is not None:
+        how = "pooled over" if status.is_pooled else "median of"
+        pairs = [(f"{how} {words.many(status.vehicles, 'vehicle')}", status.active, status.value)]
+    if not pairs:
+        return {}
+    names, old, new = zip(*pairs, strict=True)
+    better = {"min": ", lower is better", "max": ", higher is better", None: ""}[status.direction]
+    return charts.bar_groups(names, {other: (OLD, old), name: (NEW, new)}, metric + better)
+
+
+def _side(found: Bin, direction: str | None) -> tuple[str, str]:
+    """Return the name and the colour of a bin of ratios."""
+    if found.end is not None and found.end <= 1:
+        meaning = {"min": " (better)", "max": " (worse)"}.get(direction or "", "")
+        return f"lower{meaning}", WORSE if direction == "max" else NEW
+    return "equal or higher", NEW if direction == "max" else WORSE
+
+
 def _figures(status: ShadowStatus) -> Iterator[Stat]:
     metric = status.metric or "error"
-    other = "the limit" if status.has_limit else "the old model"
+    other = _other(status)
     if status.ratio is None:
         yield f"Change of {metric}", release_text.change(status), "95 % interval"
     else:

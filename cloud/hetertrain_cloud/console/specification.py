@@ -96,7 +96,7 @@ class Option:
         """Its name, for people. A task's parameter keeps the name that its author gave it."""
         if self.name.startswith(PARAMETER):
             return self.name.removeprefix(PARAMETER)
-        return words.plain(self.name.rpartition(".")[2]).capitalize()
+        return words.label(self.name.rpartition(".")[2]).capitalize()
 
     @property
     def declared(self) -> Declaration:

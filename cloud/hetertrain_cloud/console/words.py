@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 
 from hetertrain.core.tiers import TIERS
+from hetertrain.labels import label as label
 from hetertrain.text import duration as duration
 from hetertrain.text import many as many
 from hetertrain.text import size as size
@@ -32,8 +33,8 @@ _DOING_TONES: dict[str, Tone] = {
 _OPENING = re.compile(
     r"(?:it|there|this|that|you"
     r"|(?:the|an?|no|not|none|nothing|nobody|its|your|these|another|all|each|every|most|only|too"
-    r"|after|at|for|in|now|log|use|write|give|waiting|continues|taken|failed:"
-    r"|version|nodes|vehicles)"
+    r"|after|at|for|in|now|log|use|write|give|waiting|continues|rolled|failed:"
+    r"|version|nodes|vehicles|median)"
     r"(?! (?:is|was|has) )) "
 )
 """Our own first words. Before a verb, as in "a is running", such a word is somebody's name."""
@@ -55,14 +56,14 @@ def rate(bits_per_second: float | None) -> str:
 
 
 def tier(name: str) -> str:
-    """Write a tier with the rate of its links."""
+    """Write a bandwidth class with the rate of its links."""
     known = TIERS.get(name)
     return name if known is None else f"{name}: {rate(known.rate_bits_per_second)}"
 
 
-def plain(code: str) -> str:
-    """Write one of our codes for people. A name that a user has chosen must stay as it is."""
-    return code.replace("_", " ")
+def actor(name: str) -> str:
+    """Write who made a change. The audit trail stores an enrolment token as ``claim ID``."""
+    return re.sub(r"^claim ", f"{label('claim')} ", name)
 
 
 def malformed(errors: Sequence[tuple[str, str]]) -> str:
@@ -73,7 +74,7 @@ def malformed(errors: Sequence[tuple[str, str]]) -> str:
 def _field(at: str) -> str:
     """Name the field at a place in a request. Users choose the keys of labels and parameters."""
     chosen = re.search(r"(?:labels|parameters)\.(.+)", at)
-    return chosen[1] if chosen else plain(at.rpartition(".")[2]).capitalize()
+    return chosen[1] if chosen else label(at.rpartition(".")[2]).capitalize()
 
 
 def sentence(text: str, *, is_ours: bool = False) -> str:

@@ -34,7 +34,7 @@ SEVERITIES: dict[str, tuple[str, Tone]] = {
 
 def alert_item(view: View, alert: AlertShown, changed: Changed) -> None:
     """Show an alert as the API gives it; ``changed`` is called after its remedy was applied."""
-    name, subject = alert.name, words.plain(alert.code).capitalize()
+    name, subject = alert.name, words.label(alert.code).capitalize()
     about = ", ".join(filter(None, (name, alert.node)))
     details = Details(
         f"{subject} ({about})" if about else subject,

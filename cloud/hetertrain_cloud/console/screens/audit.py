@@ -25,13 +25,21 @@ from hetertrain_cloud.console.view import Screen, View, link_cell
 from hetertrain_cloud.schemas.system import Entry, Verification
 
 SECONDS = 5.0
-KINDS = ("node", "claim", "job", "release", "question", "user", "token")
+KINDS = {
+    "node": "nodes",
+    "claim": "enrolment tokens",
+    "job": "jobs",
+    "release": "releases",
+    "question": "queries",
+    "user": "users",
+    "token": "API tokens",
+}
 FILTERS = (
     Filter("object", "Exact name", "search"),
     Filter("actor", "User", "text"),
     Filter("since", "From", "datetime-local"),
     Filter("until", "Until", "datetime-local"),
-    Filter("kind", "Kind", options=[(kind, f"{kind}s") for kind in KINDS]),
+    Filter("kind", "Kind", options=list(KINDS.items()), write=words.label),
 )
 
 
@@ -43,9 +51,9 @@ def changed_thing(entry: Entry) -> dict[str, str]:
 
 
 COLUMNS: Columns[Entry] = (
-    Column("Change", lambda entry: words.plain(entry.action)),
-    Column("Of", changed_thing, "link"),
-    Column("By", lambda each: each.actor),
+    Column("Change", lambda entry: words.label(entry.action)),
+    Column("Object", changed_thing, "link"),
+    Column("By", lambda each: words.actor(each.actor)),
     Column("When", lambda each: each.at, "date"),
     Column("Entry", lambda each: each.number, "number", phone=False),
 )
@@ -97,11 +105,11 @@ def show_verification(found: Verification) -> None:
 def show_entry(view: View, entry: Entry) -> None:
     """Show what an entry changed."""
     changes, num_same = difference(entry.before, entry.after)
-    title = f"{words.plain(entry.action).capitalize()}: {entry.object}"
+    title = f"{words.label(entry.action).capitalize()}: {entry.object}"
     with Dialog(view, title, is_wide=True) as dialog:
         facts(
             {
-                "By": entry.actor,
+                "By": words.actor(entry.actor),
                 "When": lambda: moment(entry.at, ago=False),
                 "Entry": f"{entry.number:,}",
                 "Digest": lambda: tag("code", entry.digest),

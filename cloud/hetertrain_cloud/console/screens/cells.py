@@ -1,4 +1,4 @@
-"""A data centre's cells, on the screen of gateways: how each is, and draining and removing one."""
+"""A data centre's shards, on the screen of gateways: how each is, and draining and removing one."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def status(cell: CellShown) -> dict[str, str]:
 def backlog(cell: CellShown | GatewayShown) -> str:
     """Say what a cell still has to deliver."""
     num, num_bytes = cell.backlog_updates, cell.backlog_bytes or 0
-    return f"{words.many(num, 'update')}, {words.size(num_bytes)}" if num else "nothing"
+    return f"{words.many(num, 'update')}, {words.size(num_bytes)}" if num else "empty"
 
 
 COLUMNS: Columns[CellShown] = (
-    Column("Cell", lambda cell: node_cell(cell.name), "link"),
+    Column("Shard", lambda cell: node_cell(cell.name), "link"),
     Column("Status", status, "pill"),
     Column("Address", lambda cell: f"{cell.host}:{cell.port}", "code", phone=False),
     Column("Sessions", lambda each: each.sessions, "number"),
@@ -45,14 +45,14 @@ COLUMNS: Columns[CellShown] = (
 
 
 def cell_list(view: View) -> List[CellShown]:
-    """Show the cells."""
+    """Show the shards."""
 
     def ask(word: str, text: str, cell: CellShown, route: Route[object]) -> None:
         do = partial(view.order, route(cell.name), "Request accepted.", cells.refresh)
         view.confirm(f"{word} {cell.name}?", text, word, do)
 
     def drain(cell: CellShown) -> None:
-        text = "Its vehicles move to other cells, and it forwards its backlog to the cloud."
+        text = "Its vehicles move to other shards, and it forwards its backlog to the cloud."
         ask("Drain", text, cell, routes.drain_cell)
 
     def resume(cell: CellShown) -> None:
@@ -67,14 +67,14 @@ def cell_list(view: View) -> List[CellShown]:
         Action("Resume", resume, lambda cell: cell.is_to_drain),
         Action("Remove", remove, lambda cell: cell.state == "drained", rare=True),
     ]
-    with card("Cells of the data centre", "card-flush"):
+    with card("Shards", "card-flush"):
         cells = List(
             view,
-            "Cells",
+            "Shards",
             view.api.reader(routes.list_cells()),
             COLUMNS,
             actions if view.may("nodes:write") else [],
             key=lambda each: each.name,
-            nothing=("No cells left", "Vehicles use the cloud's broker."),
+            nothing=("No shards left", "Vehicles use the cloud's broker."),
         )
     return cells

@@ -32,7 +32,7 @@ EXPIRING_DAYS = 7
 ROLES = {"vehicle": "vehicles", "edge": "gateways"}
 DURATIONS = {"1": "1 hour", "24": "1 day", "168": "7 days", "720": "30 days", "8760": "1 year"}
 MODULE_PIXELS = 4
-USABLE, ALL = "Usable", "All claims"
+USABLE, ALL = "Usable", "All tokens"
 
 
 def claim_state(claim: ClaimShown) -> dict[str, str]:
@@ -71,7 +71,7 @@ def is_expired(node: NodeShown) -> bool:
 def renewal_advice(node: NodeShown) -> str:
     """Say what to do about a node whose certificate expires soon."""
     if is_expired(node):
-        return "Too late to renew: create a claim for this node, and enrol it again."
+        return "Too late to renew: create an enrolment token for this node, and enrol it again."
     if node.live and node.live.is_online:
         return "Online, but not renewed: check that it reaches the control plane by HTTPS."
     return "It renews automatically once it is online again: find out why it is offline."
@@ -81,7 +81,7 @@ PENDING_COLUMNS: Columns[NodeShown] = (
     Column("Node", lambda node: node_cell(node.name), "link"),
     Column("Role", lambda node: "gateway" if node.role == "edge" else node.role),
     Column("Labels", lambda node: words.label_texts(node.labels), "labels"),
-    Column("Claim", lambda each: each.claim, "code", phone=False),
+    Column("Enrolment token", lambda each: each.claim, "code", phone=False),
     Column("Since", lambda each: each.enrolled_at, "ago"),
 )
 CLAIM_COLUMNS: Columns[ClaimShown] = (
@@ -138,7 +138,7 @@ class Enrolment:
 
         may = self._view.may("nodes:write")
         actions: list[Action[NodeShown]] = [
-            Action("Approve", partial(self._order, routes.approve_node, "may take part now")),
+            Action("Approve", partial(self._order, routes.approve_node, "is approved")),
             Action("Refuse", self._refuse),
         ]
         with card("Waiting for approval", "card-flush"):
@@ -149,7 +149,10 @@ class Enrolment:
                 PENDING_COLUMNS,
                 actions if may else [],
                 key=lambda each: each.name,
-                nothing=("No node is waiting", "A claim can ask for approval of each node."),
+                nothing=(
+                    "No node is waiting",
+                    "An enrolment token can require approval of each node.",
+                ),
                 on_page=count,
             )
             address = to("/nodes", state="pending")
@@ -165,16 +168,16 @@ class Enrolment:
             await claims.restart()
 
         may = self._view.may("claims:write")
-        with card("Claims", "card-flush"):
-            switch("Which claims", (USABLE, ALL), choose)
+        with card("Enrolment tokens", "card-flush"):
+            switch("Which tokens", (USABLE, ALL), choose)
             claims = List(
                 self._view,
-                "Claims",
+                "Enrolment tokens",
                 read,
                 CLAIM_COLUMNS,
                 [Action("Revoke", self._revoke, is_usable, rare=True)] if may else [],
                 key=lambda each: each.id,
-                nothing=("No claim", "A claim is a token that enrols vehicles or gateways."),
+                nothing=("No enrolment token", "Vehicles and gateways need one to join."),
             )
         self._lists.append(claims)
 
@@ -190,7 +193,7 @@ class Enrolment:
                 "Nodes whose certificate expires soon",
                 self._view.api.reader(routes.list_nodes(**asked)),
                 EXPIRING_COLUMNS,
-                [Action("New claim", renew, is_expired)] if may else [],
+                [Action("New token", renew, is_expired)] if may else [],
                 key=lambda each: each.name,
                 nothing=("None", "Nodes renew their certificates ten days before they expire."),
             )
@@ -200,15 +203,15 @@ class Enrolment:
         await self._view.order(route(node.name), f"{node.name} {done}.", self._refresh)
 
     def _refuse(self, node: NodeShown) -> None:
-        text = "It gets no certificate, and needs another claim to try again."
+        text = "It gets no certificate, and needs another enrolment token to try again."
         then = partial(self._order, routes.revoke_node, "is refused", node)
         self._view.confirm(f"Refuse {node.name}?", text, "Refuse", then)
 
     def _revoke(self, claim: ClaimShown) -> None:
         request = routes.revoke_claim(claim.id)
-        do = partial(self._view.order, request, "The claim is revoked.", self._refresh)
+        do = partial(self._view.order, request, "The enrolment token is revoked.", self._refresh)
         text = "No more nodes can join with it. Nodes that joined with it stay."
-        self._view.confirm("Revoke this claim?", text, "Revoke", do)
+        self._view.confirm("Revoke this enrolment token?", text, "Revoke", do)
 
 
 async def build(view: View) -> None:
@@ -219,10 +222,11 @@ async def build(view: View) -> None:
 def command(role: str, origin: str, secret: str, node: str) -> str:
     """Return the command that a node joins with.
 
-    The claim comes by standard input: every user of a machine can read other users' command lines.
+    The token comes by standard input: every user of a machine can read other users' command lines.
     """
+    program = "gateway" if role == "edge" else role
     return (
-        f"echo {shlex.quote(secret)} | hetertrain {role} enroll --token-file /dev/stdin "
+        f"echo {shlex.quote(secret)} | hetertrain {program} enroll --token-file /dev/stdin "
         f"--url {shlex.quote(origin)} --node {shlex.quote(node) if node else 'NAME'} "
         f"--directory /var/lib/hetertrain-{role}"
     )
@@ -262,7 +266,7 @@ class ClaimForm:
                     "Each node waits for an operator's approval", False, kind="checkbox"
                 ).classes("form-wide"),
             }
-        self._dialog.buttons("Create the claim", self._send)
+        self._dialog.buttons("Create the token", self._send)
 
     async def _send(self) -> None:
         fields = self._fields
@@ -284,15 +288,21 @@ class ClaimForm:
     def _show(self, claim: ClaimShown, secret: str) -> None:
         role, node = claim.role, claim.node or ""
         with Dialog(self._view, f"Add {node or ROLES[role]}", is_wide=True) as dialog:
-            text = "Anyone with this claim can join your fleet. It is shown only once."
+            text = "Anyone with this token can join your fleet. It is shown only once."
             callout(text, tone="warning")
             with tag("div", "", "split"):
                 with tag("div", "", "stack"):
                     Copy("Run this on the node", command(role, self._view.origin, secret, node))
                     if not node:
                         tag("p", "Replace NAME with the node's own name.", "note")
-                    Copy("Or enter the claim in an installer", secret)
-                tag("img", "", "qr-code", src=picture(secret), alt="The claim as a QR code")
+                    Copy("Or enter the token in an installer", secret)
+                tag(
+                    "img",
+                    "",
+                    "qr-code",
+                    src=picture(secret),
+                    alt="The enrolment token as a QR code",
+                )
             joined = Region(show_joined)
             joined.props["role"] = "status"
             joined.show(claim)

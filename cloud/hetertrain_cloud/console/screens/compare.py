@@ -31,12 +31,12 @@ JOBS = 200
 JOBS_MAX = len(COLOURS)
 """There is a colour for each."""
 COLUMNS: Columns[Mapping[str, object]] = (
-    Column("Headline", itemgetter("title")),
+    Column("Headline metric", itemgetter("title")),
     Column("Job", itemgetter("job"), "link"),
     Column("Best", itemgetter("best"), "link"),
     Column("Coverage", itemgetter("coverage"), "link", phone=False),
     Column("At version", itemgetter("version"), "number", phone=False),
-    Column("After", itemgetter("after"), "seconds"),
+    Column("Time to best", itemgetter("after"), "seconds"),
     Column("Data received", itemgetter("received"), "bytes"),
     Column("Latest", itemgetter("latest"), "link"),
 )

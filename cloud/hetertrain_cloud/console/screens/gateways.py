@@ -14,7 +14,7 @@ from hetertrain_cloud.console.view import Screen, View, to
 from hetertrain_cloud.schemas.fleet import GatewayShown
 
 ADD = to("/claims", role="edge")
-USUAL = "waiting for updates of "
+USUAL = "waiting for updates, "
 """A gateway at work always waits for the next updates."""
 NOTHING = (
     "No gateway yet",
@@ -36,7 +36,7 @@ def status(gateway: GatewayShown) -> dict[str, Any]:
     if waits.startswith(USUAL):
         waits = ""
     note = "; ".join(filter(None, (more, waits)))
-    return {"text": words.plain(doing), "tone": words.doing_tone(doing), "note": note}
+    return {"text": words.label(doing), "tone": words.doing_tone(doing), "note": note}
 
 
 def members(gateway: GatewayShown) -> dict[str, str]:
@@ -45,7 +45,7 @@ def members(gateway: GatewayShown) -> dict[str, str]:
     return {
         "text": words.many(sum(by_doing.values()), "node"),
         "href": to("/nodes", cell=gateway.name, state="active"),
-        "note": ", ".join(f"{count:,} {words.plain(doing)}" for doing, count in by_doing.items()),
+        "note": ", ".join(f"{count:,} {words.label(doing)}" for doing, count in by_doing.items()),
     }
 
 
@@ -73,11 +73,11 @@ def version(gateway: GatewayShown) -> str | None:
 COLUMNS: Columns[GatewayShown] = (
     Column("Gateway", lambda gateway: node_cell(gateway.name), "link"),
     Column("Status", status, "pill"),
-    Column("Cell", members, "link"),
+    Column("Nodes", members, "link"),
     Column("Link", uplink, phone=False),
     Column("Backlog", backlog),
     Column("Version", version, phone=False),
-    Column("From its cell", lambda each: each.cell_bytes_up, "bytes", phone=False),
+    Column("From its nodes", lambda each: each.cell_bytes_up, "bytes", phone=False),
     Column("To the cloud", lambda each: each.bytes_up, "bytes", phone=False),
     Column("From the cloud", lambda each: each.bytes_down, "bytes", phone=False),
     Column("Last seen", lambda each: "now" if each.is_online else each.seen_at, "ago"),

@@ -40,6 +40,7 @@ from hetertrain_cloud.console.screens.nodes import work_shares
 from hetertrain_cloud.console.screens.releases import JobLinks
 from hetertrain_cloud.console.screens.versions import LabelResults, show_rollback
 from hetertrain_cloud.console.specification import form_of, without_defaults, written
+from hetertrain_cloud.console.spread_card import SpreadCard
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.schemas.evaluations import EvaluationShown
 from hetertrain_cloud.schemas.jobs import JobShown, PartShown
@@ -92,7 +93,7 @@ def node_rows(job: JobShown) -> list[dict[str, Any]]:
 
 
 def grouped_evaluation(job: JobShown) -> EvaluationShown | None:
-    """Return the evaluation to show by label: the best version's, else the newest on nodes."""
+    """Return the evaluation to break down: the best version's, else the newest on nodes."""
     found = (job.best_evaluation, job.node_evaluation)
     return next((each for each in found if each and each.source == "nodes"), None)
 
@@ -233,8 +234,9 @@ async def build(view: View) -> None:
         )
         if curves is not None:
             await curves.follow(job)
-        if groups is not None:
+        if groups is not None and spread is not None:
             grouped = grouped_evaluation(job)
+            await spread.refresh(job, grouped)
             await groups.refresh(grouped.version if grouped else None, grouped, job.headline)
 
     crumbs(("Jobs", "/jobs"), here=name)
@@ -251,18 +253,17 @@ async def build(view: View) -> None:
         numbers = Region(stats)
         links = JobLinks(view, name)
     curves = Curves(view, first) if view.may("versions:read") else None
+    spread = SpreadCard(view) if view.may("versions:read") else None
     groups = LabelResults(view, name) if view.may("versions:read") else None
     with card("Latest evaluation on the nodes' own data", "card-flush") as own_data:
-        on_nodes = Table(
-            "What nodes measured on their own data", ON_NODES, key=itemgetter("metric")
-        )
+        on_nodes = Table("Metrics on the nodes' own data", ON_NODES, key=itemgetter("metric"))
     with tag("div", "", "grid"):
         with card("Nodes"):
             work = Region[dict[str, int]](partial(show_work, name))
             exchange = Region(stats)
         with card("Update staleness") as lag_card:
             lags = Chart()
-    with card("Split of the fleet", "card-flush") as split_card:
+    with card("Vehicles by job", "card-flush") as split_card:
         split = Table(
             "The running jobs that compete for these vehicles", SPLIT, key=lambda row: row[0].job
         )
@@ -314,7 +315,7 @@ def show_specification(specification: Mapping[str, Any]) -> None:
         for line in written(value):
             tag("div", line)
 
-    facts({words.plain(n).capitalize(): partial(show, v) for n, v in specification.items()})
+    facts({words.label(n).capitalize(): partial(show, v) for n, v in specification.items()})
 
 
 SCREEN = Screen("/jobs/{name}", "Job", build, "jobs:read", "Jobs")

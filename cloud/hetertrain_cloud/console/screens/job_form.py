@@ -269,7 +269,7 @@ def code_field(
             field.complain("Fix the highlighted fields first.")
 
     options = [(job, f"Uploaded for {job} ({each.task})") for job, each in uploaded.items()]
-    hint = "Uploaded code brings its job's initial model, parameters and other options with it."
+    hint = "Uploaded code comes with its job's initial model, parameters and other options."
     with section("Code", "To sign and upload new code, run `hetertrain job create --task`."):
         field = Field(
             "Code to train",

@@ -9,6 +9,7 @@ from typing import Any
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.text import epsilon_text
 from hetertrain.url_paths import url_path
+from hetertrain.wire.inventory import Machine
 from hetertrain.wire.topics import NO_JOB
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import time_as_sent
@@ -52,6 +53,8 @@ from hetertrain_cloud.text import figure_text
 HISTORY_SECONDS = 6.0
 WORK_SECONDS = 15.0
 REFUSALS = 5
+LIBRARIES = ("torch", "onnxruntime", "onnxruntime-gpu", "numpy")
+"""These are shown even while the list of all libraries is folded."""
 CHANGING = ("online", "aggregator", "model", "taking_part")
 """Checks whose details change with every version or heartbeat: they would only flicker."""
 EPSILON_BASIS = "the vehicle's own ledger at its owner's δ, as last reported in a private job"
@@ -75,9 +78,9 @@ EVENT_TONES: dict[str, Tone] = {
 def event(happened: Happening) -> dict[str, str]:
     """Say what happened to a node, how often, and who did it."""
     times = f" {happened.count} times" if happened.count > 1 else ""
-    by = f"by {happened.actor}" if happened.actor else ""
+    by = f"by {words.actor(happened.actor)}" if happened.actor else ""
     return {
-        "text": words.plain(happened.kind) + times,
+        "text": words.label(happened.kind) + times,
         "tone": EVENT_TONES.get(happened.kind, "quiet"),
         "note": " ".join(filter(None, (happened.text, by))),
     }
@@ -157,8 +160,8 @@ def privacy_budget(live: LiveState) -> dict[str, str]:
     if spent is None and left is None:
         return {}
     return {
-        "ε spent": "unbounded" if spent is None else f"{epsilon_text(spent)} in all",
-        "ε left": "its owner sets no limit" if left is None else f"{left:.2f} for a further job",
+        "ε spent": "unbounded" if spent is None else f"{epsilon_text(spent)} in total",
+        "ε left": "no limit set by the owner" if left is None else f"{left:.2f} for a further job",
     }
 
 
@@ -180,23 +183,23 @@ def groups(node: NodeShown) -> dict[str, dict[str, Any]]:
             "Version": "none yet" if live.version < 0 else f"{live.version:,}",
             "Steps": live.steps and f"{live.steps:,} ({words.duration(live.step_seconds)} each)",
             "Local metrics": metrics,
-            "Failed": live.train_failures and failed,
+            "Training failed": live.train_failures and failed,
             "Last problem": live.failure,
             "Skipped batches": live.skipped_batches and f"{live.skipped_batches:,}",
-            "Last skipped for": live.skip_cause,
+            "Last skip reason": live.skip_cause,
         }
         if node.role != GATEWAY_ROLE:
             budget = privacy_budget(live)
             found["Privacy budget"] = budget | {"Basis": EPSILON_BASIS} if budget else NO_EPSILON
         found["Network"] = {
-            "Cell": lambda: way_to(cell_cell(live.cell)),
-            "Tier": words.tier(live.tier),
+            "Connected to": lambda: way_to(cell_cell(live.cell)),
+            "Bandwidth class": words.tier(live.tier),
             "Measured speed": not live.via and words.rate(live.goodput_bits_per_second),
             "Updates sent": f"{live.updates:,}",
             "Backlog": backlog,
             "Sent": words.size(live.bytes_up),
             "Received": words.size(live.bytes_down),
-            "Received for": ", ".join(
+            "Received, by purpose": ", ".join(
                 f"{cause.replace('_', '-')} {words.size(num_bytes)}"
                 for cause, num_bytes in (live.bytes_down_by_cause or {}).items()
                 if num_bytes
@@ -209,10 +212,10 @@ def groups(node: NodeShown) -> dict[str, dict[str, Any]]:
     found["Device"] = {
         "Role": "gateway" if node.role == GATEWAY_ROLE else node.role,
         "Labels": lambda: labels(words.label_texts(node.labels)),
-        "Software": (live and live.agent) or node.software,
+        "Agent version": (live and live.agent) or node.software,
         "Memory": live and live.rss_mib and f"{live.rss_mib:,} MiB",
         "Enrolled": lambda: moment(node.enrolled_at, ago=False),
-        "Claim": node.claim,
+        "Enrolment token": node.claim,
         "Private key": "in a TPM, as the node reports" if is_in_tpm else "in a file",
         "Certificate expires": lambda: moment(node.expires_at, ago=False),
         "Last seen": "now" if live and live.is_online else lambda: moment(node.seen_at),
@@ -226,7 +229,7 @@ def show_facts(node: NodeShown) -> None:
     if live is None:
         empty("No heartbeat yet", "The node has sent nothing since the control plane started.")
     elif live.via:
-        text = "Its cell has its own broker, so only what the gateway reports is known."
+        text = "The gateway has its own broker, so the cloud knows only what the gateway reports."
         callout(f"Seen through gateway {live.via}", text, picture="cell_tower")
     for name, rows in groups(node).items():
         with card(name):
@@ -240,6 +243,25 @@ def _facts_key(node: NodeShown) -> object:
     return texts, links, node.labels, node.enrolled_at, node.expires_at, last_seen(node)
 
 
+def show_software(machine: Machine | None) -> None:
+    """Show a vehicle's architecture and library versions, as it last reported them."""
+    with card("Platform and libraries"):
+        if machine is None:
+            facts({"Architecture": "unknown", "Libraries": "unknown"})
+            tag("p", "The vehicle has not reported them. Older agents never do.", "note")
+            return
+        installed = dict(sorted(machine.distributions.items()))
+        platform = {"Architecture": machine.architecture, "Python": machine.python}
+        platform["C library"] = machine.libc
+        facts(
+            {name: text or "unknown" for name, text in platform.items()}
+            | {name: installed[name] for name in LIBRARIES if name in installed}
+        )
+        with tag("details"):
+            tag("summary", f"All libraries ({len(installed):,})")
+            facts({name: version or "unknown" for name, version in installed.items()})
+
+
 def show_releases(releases: list[NodeRelease]) -> None:
     """Show which release the vehicle uses, or is about to."""
     with card("Release"):
@@ -249,7 +271,7 @@ def show_releases(releases: list[NodeRelease]) -> None:
             with tag("div", "", "row"):
                 link(each.name, to(url_path("releases", each.name)))
                 tag("span", f"version {each.version:,}")
-                pill(words.plain(each.state), VEHICLE_TONES.get(each.state, "quiet"))
+                pill(words.label(each.state), VEHICLE_TONES.get(each.state, "quiet"))
             if each.why:
                 tag("p", each.why, "note")
 
@@ -259,7 +281,7 @@ def show_refusals(found: RefusalPage) -> None:
     if found.items:
         with card("Refused updates"):
             for reason in found.by_reason:
-                what = words.plain(reason.reason).capitalize()
+                what = words.label(reason.reason).capitalize()
                 text = f"{reason.explanation} {reason.advice}"
                 callout(f"{what}, {words.many(reason.count, 'time')}", text, "warning", "block")
 
@@ -292,7 +314,7 @@ class OneNode:
         with view.head(self._name):
             self._state = Region(show_state, "row")
             if is_gateway:
-                link("Nodes of its cell", to("/nodes", cell=self._name, state="active"), "button")
+                link("Show its nodes", to("/nodes", cell=self._name, state="active"), "button")
             actions = self._actions() if view.may("nodes:write") else []
             self._buttons = Region[NodeShown](
                 lambda node: buttons(actions, node, self._name), "row"
@@ -321,6 +343,7 @@ class OneNode:
                             button("Show the last lines", self._ask_log, "button-small")
             with tag("div", "", "stack"):
                 self._releases = Region(show_releases, "stack")
+                self._software = Region(show_software, "stack")
                 self._facts = Region(show_facts, "stack")
         await view.live(self._refresh)
         await view.live(work.refresh, WORK_SECONDS)
@@ -349,6 +372,8 @@ class OneNode:
         checks = [(c.code, c.title, c.state, _detail(c), c.advice, c.link) for c in why.checks]
         self._why.show(why, key=(why.is_training, why.summary, checks))
         self._facts.show(node, key=_facts_key(node))
+        if node.role != GATEWAY_ROLE:
+            self._software.show(node.inventory)
 
     async def _look_for_refusals(self) -> None:
         live = self._node.live
@@ -362,7 +387,7 @@ class OneNode:
                 raise
 
     async def _ask_log(self) -> None:
-        self._log.show("Asking the node …")
+        self._log.show("Requesting the log …")
         try:
             self._log.show(await self._view.api.send(routes.read_node_log(self._name)))
         except ProblemAnswer as problem:
@@ -391,15 +416,13 @@ class OneNode:
         erased = (
             "The cloud erases what it holds about this vehicle, and restarts each running job "
             "once. Its share in trained models and its entries in the audit trail stay. The name "
-            f"cannot enrol again. To see whether all is done, run: hetertrain node forget {name}"
+            f"cannot enrol again. To check the progress, run: hetertrain node forget {name}"
         )
         lost = "It loses all access immediately. Use this for a stolen or compromised node."
         gone = "It leaves the fleet permanently. What it contributed stays in the model."
         left = "has left the fleet"
         return [
-            Action(
-                "Approve", lambda _: order(routes.approve_node, "may take part now"), _is("pending")
-            ),
+            Action("Approve", lambda _: order(routes.approve_node, "is approved"), _is("pending")),
             Action("Labels", lambda _: self._edit_labels()),
             Action(
                 "Revoke",

@@ -41,7 +41,7 @@ def show_recordings(recordings: Sequence[NodeRecording]) -> None:
         for each in recordings:
             with tag("div", "", "row"):
                 link(each.job, to(url_path("jobs", each.job)))
-                pill(words.plain(each.status), TONES.get(each.status, "quiet"))
+                pill(words.label(each.status), TONES.get(each.status, "quiet"))
                 tag("span", words.sentence(each.text, is_ours=True))
             span = "not reported"
             if each.days is not None:

@@ -26,15 +26,15 @@ from hetertrain_cloud.schemas.nodes import NodeShown
 
 JOBS = 200
 COUNT_SECONDS = 5.0
-NOTHING = ("No node yet", "A node joins with a claim.", to("/claims"), "Add a node")
+NOTHING = ("No node yet", "A node joins with an enrolment token.", to("/claims"), "Add a node")
 FILTERS = (
     Filter("contains", "Name contains", "search"),
     Filter("state", "Enrolment"),
     Filter("role", "Role", options=(("vehicle", "vehicles"), ("edge", "gateways"))),
-    Filter("doing", "Status", write=words.plain),
+    Filter("doing", "Status", write=words.label),
     Filter("held_by", "Blocked by rule"),
-    Filter("tier", "Tier"),
-    Filter("cell", "Cell"),
+    Filter("tier", "Bandwidth class"),
+    Filter("cell", "Connected to"),
     Filter("job", "Job"),
     Filter("label", "Label"),
     Filter("software", "Software"),
@@ -43,8 +43,8 @@ FILTERS = (
 
 def work_shares(by_doing: Mapping[str, int]) -> None:
     """Show what nodes do, by how many."""
-    parts = [(words.plain(doing), num, words.doing_tone(doing)) for doing, num in by_doing.items()]
-    shares(parts, "what nodes do")
+    parts = [(words.label(doing), num, words.doing_tone(doing)) for doing, num in by_doing.items()]
+    shares(parts, "Nodes by status")
 
 
 def node_cell(name: str) -> dict[str, str]:
@@ -65,8 +65,8 @@ def status(node: NodeShown) -> dict[str, Any]:
     tone = words.doing_tone(doing)
     why = (live and live.waiting_for) if doing != "offline" and tone != "good" else ""
     if doing == "no_job" and live and (declined := live.refused_jobs):
-        why = "; ".join(f"declines {job}: {reason}" for job, reason in declined.items())
-    return {"text": words.plain(doing), "tone": tone, "note": why}
+        why = "; ".join(f"declined {job}: {reason}" for job, reason in declined.items())
+    return {"text": words.label(doing), "tone": tone, "note": why}
 
 
 def last_seen(node: NodeShown) -> datetime | str | None:
@@ -84,8 +84,8 @@ def version_of(node: NodeShown) -> int | None:
 COLUMNS: Columns[NodeShown] = (
     Column("Node", lambda node: node_cell(node.name), "link", sort="name"),
     Column("Status", status, "pill"),
-    Column("Tier", lambda node: node.live and node.live.tier),
-    Column("Cell", lambda node: node.live and cell_cell(node.live.cell), "link"),
+    Column("Bandwidth class", lambda node: node.live and node.live.tier),
+    Column("Connected to", lambda node: node.live and cell_cell(node.live.cell), "link"),
     Column("Labels", lambda node: words.label_texts(node.labels), "labels", phone=False),
     Column("Software", lambda node: node.software, phone=False),
     Column("Version", version_of, "number", sort="version", phone=False),
@@ -125,7 +125,7 @@ def options_of(counts: Fleet, jobs: JobPage) -> dict[str, Options]:
     }
     return {
         "state": counted(counts.by_state, "by_state"),
-        "doing": counted(counts.by_doing, "by_doing", words.plain),
+        "doing": counted(counts.by_doing, "by_doing", words.label),
         "held_by": counted(counts.not_eligible_by_rule, "not_eligible_by_rule"),
         "tier": counted(counts.by_tier, "by_tier"),
         "cell": counted(counts.by_cell, "by_cell"),
@@ -140,7 +140,7 @@ def places(found: Sequence[Position]) -> dict[str, tuple[str, list[dict[str, Any
     groups: dict[str, tuple[str, list[dict[str, Any]]]] = {}
     for each in found:
         colour = f"var(--fill-{words.doing_tone(each.doing)})"
-        _, nodes = groups.setdefault(words.plain(each.doing), (colour, []))
+        _, nodes = groups.setdefault(words.label(each.doing), (colour, []))
         place = [each.longitude, each.latitude]
         nodes.append({"name": each.node, "value": place, "href": to(url_path("nodes", each.node))})
     return groups
@@ -209,7 +209,7 @@ class Nodes:
             square = self._drawn.show(places(found)) if found else None
             text = f"A square is {square:g} km wide. Scroll to zoom, drag to move, click a node."
             if more := positions.total - len(found):
-                text += f" The map lacks {words.many(more, 'more node')}: filter the list."
+                text += f" The map omits {words.many(more, 'more node')}: filter the list."
             self._scale.show(text if square else "")
 
     async def _fold(self, event: GenericEventArguments) -> None:

@@ -1,4 +1,4 @@
-"""Overview: what the fleet and each job are doing, and what keeps nodes from training."""
+"""Overview: which models vehicles run, what each job does, and why nodes do not train."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from hetertrain_cloud.console.charts import (
     online_over,
 )
 from hetertrain_cloud.console.elements import Region, card, empty, icon, link, stats, tag
+from hetertrain_cloud.console.models_card import ModelsCard
 from hetertrain_cloud.console.screens.alerts import (
     Findings,
     alert_item,
@@ -47,7 +48,7 @@ HELD = {
     "offline": ("is offline", "are offline"),
     "no_job": ("has no job", "have no job"),
     "resting": ("is idle: its job is not running", "are idle: their job is not running"),
-    "standby": ("is on standby until its next turn", "are on standby until their next turn"),
+    "standby": ("is idle until its next turn", "are idle until their next turn"),
     "link_closed": ("keeps its link closed", "keep their links closed"),
     "train_failed": ("has a failing trainer", "have failing trainers"),
 }
@@ -55,7 +56,7 @@ HELD = {
 CURVE_POINTS = 300
 CURVE_SECONDS = 6.0
 FLEET_SECONDS = 4.0
-ALERT_SECONDS = 10.0
+ALERT_SECONDS = MODELS_SECONDS = 10.0
 HISTORY_SECONDS = 60.0
 HOURS = 24
 
@@ -145,7 +146,7 @@ def show_reasons(counts: Fleet) -> None:
     if not found and not counts.by_state.get("active"):
         empty(*NO_NODE[:2])
     elif not found:
-        empty("Every node takes part", "Nothing keeps a node from training.")
+        empty("All nodes are training", "No rule or fault blocks a node.")
     with tag("ul", "", "lines"):
         for num, text, href in found:
             with tag("li"), tag("a", "", "line", href=href):
@@ -174,6 +175,8 @@ class Overview:
         with view.head():
             if view.may("jobs:write"):
                 link("New job", to("/new-job"), "button")
+        if view.may("releases:read"):
+            await view.live(ModelsCard(view).refresh, MODELS_SECONDS)
         if view.may("nodes:read"):
             self._alerts = Region(self._show_alerts, "stack")
             await view.live(self._warn, ALERT_SECONDS)

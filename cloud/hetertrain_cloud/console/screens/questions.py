@@ -67,12 +67,12 @@ def _state(question: QuestionListed) -> dict[str, str]:
 
 
 COLUMNS: Columns[QuestionListed] = (
-    Column("Question", _name, "link"),
+    Column("Query", _name, "link"),
     Column("State", _state, "pill"),
     Column("Replies", question_text.progress),
     Column("ε", lambda question: f"{question.epsilon:.4g}" if question.epsilon else "no noise"),
     Column("Key holder", lambda each: each.key_holder, phone=False),
-    Column("Asked", lambda each: each.created_at, "ago"),
+    Column("Created", lambda each: each.created_at, "ago"),
 )
 
 
@@ -87,7 +87,7 @@ def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action
                 else:
                     await changed()
 
-        view.confirm(f"{word} {question.name}?", text, f"{word} the question", do)
+        view.confirm(f"{word} {question.name}?", text, f"{word} the query", do)
 
     close = partial(
         order,
@@ -99,7 +99,10 @@ def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action
         order, "Cancel", routes.cancel_question, "There is no result, and spent ε is not refunded."
     )
     delete = partial(
-        order, "Delete", routes.delete_question, "Its result is lost. Asking again costs ε again."
+        order,
+        "Delete",
+        routes.delete_question,
+        "Its result is lost. Repeating the query costs ε again.",
     )
     offered: list[Action[QuestionListed]] = [
         Action("Close", close, lambda question: question.state == "open"),
@@ -112,7 +115,7 @@ def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action
 def new_question(view: View) -> None:
     """Ask what to ask; the expected errors come before anything is spent."""
     number: dict[str, Any] = {"kind": "number", "step": "any"}
-    with Dialog(view, "Ask the fleet", is_wide=True) as dialog, tag("div", "", "form"):
+    with Dialog(view, "New query", is_wide=True) as dialog, tag("div", "", "form"):
         fields = {
             "file": Field(
                 "File",
@@ -191,7 +194,7 @@ def _review(
             if made := await forms.send(view, fields, replace(create, body=asked), about=ABOUT):
                 view.go(url_path("questions", made.name))
 
-        confirmation.buttons(f"Ask{' anyway' if preview.is_swamped else ''}, and spend ε", ask)
+        confirmation.buttons(f"Run{' anyway' if preview.is_swamped else ''}, and spend ε", ask)
 
     dialog.buttons("Show the expected errors", review)
 
@@ -222,15 +225,15 @@ def _read(fields: dict[str, Field]) -> dict[str, Any] | None:
 def _expected(question: QuestionPreview) -> None:
     if asked := question.evaluation:
         if question.is_swamped:
-            callout("Noise will swamp the result.", "It takes more vehicles or ε.", "warning")
+            callout("Noise will swamp the result.", "Use more vehicles, or raise ε.", "warning")
         tag("p", evaluation_text.terms(asked))
         error = evaluation_text.expected(asked.expected)
         facts({f"Error with {question.enough:,} answers": error})
         tag("p", evaluation_text.ASSUMPTION, "note")
         return
     if any(column.swamped for column in question.expected):
-        advice = "Raise ε, or ask more vehicles about fewer columns."
-        what = "all but the counts" if question.is_swamped else "some figures"
+        advice = "Raise ε, or query more vehicles or fewer columns."
+        what = "all but the counts" if question.is_swamped else "some statistics"
         callout(f"Noise will swamp {what}.", advice, "warning")
     if caveat := question_text.few_vehicles(question):
         callout(caveat, tone="warning")
@@ -244,22 +247,22 @@ async def build(view: View) -> None:
     """Make the list."""
     with view.head():
         if view.may("jobs:write"):
-            button("Ask the fleet", partial(new_question, view), "button-primary", "add")
+            button("New query", partial(new_question, view), "button-primary", "add")
 
     async def refresh() -> None:
         await questions.refresh()
 
-    advice = "A question gets private statistics of a table in the vehicles, without a job."
+    advice = "A query computes private statistics of a table in the vehicles, without a job."
     with card("", "card-flush"):
         read, offered = view.api.reader(routes.list_questions()), actions(view, refresh)
         questions = List(
             view,
-            "Questions",
+            "Queries",
             read,
             COLUMNS,
             offered,
             key=lambda each: each.name,
-            nothing=("None yet", advice),
+            nothing=("No query yet", advice),
         )
     await view.live(refresh)
 
@@ -295,7 +298,7 @@ def _question(question: QuestionShown) -> None:
         _metric(asked, asked.result)
     elif state == "done":
         tag("p", question_text.caveats(question), "note")
-    with card("The question"):
+    with card("Query"):
         _replies(question)
         facts(
             {
@@ -304,7 +307,7 @@ def _question(question: QuestionShown) -> None:
                 "Evaluates": asked and partial(_subject_link, asked),
                 "Vehicles": question_text.audience(question),
                 "Privacy": question_text.cost(question),
-                "Asked": f"{time_as_sent(question.created_at)} by {question.created_by}",
+                "Created": f"{time_as_sent(question.created_at)} by {question.created_by}",
                 "Open until" if state in UNFINISHED else "Closed": time_as_sent(question.closes_at),
             }
         )
@@ -383,4 +386,4 @@ def _histogram(bins: Sequence[Bin]) -> None:
 
 
 SCREEN = Screen("/questions", "Statistics", build, "jobs:read", "Fleet", "Statistics")
-ONE = Screen("/questions/{name}", "Question", build_one, "jobs:read", "Fleet")
+ONE = Screen("/questions/{name}", "Query", build_one, "jobs:read", "Fleet")

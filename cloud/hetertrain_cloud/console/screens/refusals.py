@@ -18,7 +18,7 @@ from hetertrain_cloud.schemas.pages import Page
 SECONDS = 5.0
 OUTCOMES = {
     "rejected": "rejected, will be resent",
-    "quarantined": "set aside",
+    "quarantined": "quarantined",
     "merged": "merged",
     "duplicate": "dropped",
     "frame": "dropped",
@@ -28,7 +28,7 @@ OUTCOMES = {
 def reason(refusal: RefusalShown) -> dict[str, str]:
     """Say why an update was refused."""
     tone = "bad" if refusal.outcome == "quarantined" else "warning"
-    return {"text": words.plain(refusal.reason), "tone": tone}
+    return {"text": words.label(refusal.reason), "tone": tone}
 
 
 COLUMNS: Columns[RefusalShown] = (
@@ -51,7 +51,7 @@ def show_reasons(shown: tuple[str, Sequence[ReasonShown]]) -> None:
                 tag("strong", f"{each.count:,}")
                 with tag("div"):
                     address = to(url_path("jobs", job, "refusals"), reason=each.reason)
-                    link(words.plain(each.reason).capitalize(), address)
+                    link(words.label(each.reason).capitalize(), address)
                     tag("p", words.sentence(each.explanation, is_ours=True))
                     if each.advice:
                         with_code("p", words.sentence(each.advice, is_ours=True), "muted")
@@ -73,7 +73,7 @@ async def build(view: View) -> None:
         reasons.show((name, by_reason))
         reasons_card.set_visibility(bool(by_reason))
         codes = sorted(each.reason for each in by_reason)
-        refusals.filters.offer({"reason": [(code, words.plain(code)) for code in codes]})
+        refusals.filters.offer({"reason": [(code, words.label(code)) for code in codes]})
 
     with card("", "card-flush"):
         refusals = List(
@@ -85,7 +85,7 @@ async def build(view: View) -> None:
             nothing=("Nothing was refused", "Every update received was usable."),
             filters=(
                 Filter("node", "Exact name of a node", "search"),
-                Filter("reason", "Reason", write=words.plain),
+                Filter("reason", "Reason", write=words.label),
             ),
             on_page=show,
             is_log=True,

@@ -13,7 +13,7 @@ from hetertrain.ota.standing import Standing
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import parse
-from hetertrain_cloud.console import evaluations, words
+from hetertrain_cloud.console import evaluations, field_card, words
 from hetertrain_cloud.console.alert_box import Details, Remedy, alert_box
 from hetertrain_cloud.console.elements import (
     Region,
@@ -29,7 +29,6 @@ from hetertrain_cloud.console.elements import (
     tag,
     with_code,
 )
-from hetertrain_cloud.console.field_card import FieldCard
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.group_table import show_groups
 from hetertrain_cloud.console.list_screen import Action, Column, Columns, List, Table, buttons
@@ -82,10 +81,10 @@ def state_cell(release: ReleaseShown) -> dict[str, str]:
     """Return a release's state in a word."""
     state = release.state
     if state == Phase.COMPLETE and release.field.state == "decayed":
-        return {"text": "decayed", "tone": "warning"}
+        return {"text": "degraded", "tone": "warning"}
     if state == Phase.COMPLETE and release.unchecked and not release_text.num_passed(release):
         return {"text": "complete, unchecked", "tone": "warning" if release.watch else "quiet"}
-    return {"text": words.plain(state), "tone": TONES.get(state, "quiet")}
+    return {"text": words.label(state), "tone": TONES.get(state, "quiet")}
 
 
 def show_state(release: ReleaseShown) -> None:
@@ -97,6 +96,11 @@ def show_state(release: ReleaseShown) -> None:
 def recent_text(vehicle: VehicleShown) -> str:
     """Write a vehicle's recent value; empty if it has reported none."""
     return field_text.value_text(vehicle.recent.value) if vehicle.recent else ""
+
+
+def production_cell(release: ReleaseShown) -> dict[str, str]:
+    """Return a release's production error, and which vehicles it is of."""
+    return field_card.cell(release.field) if release.field.vehicles else {"text": "none reported"}
 
 
 def stage_text(release: ReleaseShown) -> str:
@@ -117,12 +121,12 @@ VERDICT_TONES = {"passed": "good", "unchecked": "warning", "failed": "bad"}
 VERDICTS: Columns[ReleaseShown | StageEnded] = (
     Column("Passed", release_text.num_passed, "number"),
     Column("Unchecked", lambda each: each.unchecked, "number"),
-    Column("Regressed", lambda each: each.worse, "number"),
+    Column("Failed", lambda each: each.worse, "number"),
 )
 COLUMNS: Columns[ReleaseShown] = (
     Column("Release", lambda each: link_cell("releases", each.name), "link"),
     Column("State", state_cell, "pill"),
-    Column("In the field", lambda each: field_text.brief(each.field) or "none reported"),
+    Column("In production", production_cell, "figure"),
     Column("Job", lambda each: link_cell("jobs", each.job), "link"),
     Column("Version", lambda each: each.version, "number"),
     Column("Offered to", stage_text),
@@ -135,16 +139,16 @@ VEHICLES: Columns[VehicleShown] = (
     Column(
         "State",
         lambda each: {
-            "text": words.plain(each.state),
+            "text": words.label(each.state),
             "tone": VEHICLE_TONES.get(each.state, "quiet"),
         },
         "pill",
     ),
-    Column("Verdict", verdict_cell, "pill"),
+    Column("Result", verdict_cell, "pill"),
     Column("Ratio", release_text.vehicle_ratio),
     Column("Reason", lambda each: each.why),
     Column("Reports", lambda each: each.reports, "number"),
-    Column("Means of all reports", lambda each: figure_text.listed(each.metrics)),
+    Column("Mean of all reports", lambda each: figure_text.listed(each.metrics)),
 )
 STAGES: Columns[StageEnded] = (
     Column("Share", lambda stage: f"{stage.share:.0%}"),
@@ -211,8 +215,8 @@ class JobLinks:
             )
             show_state(each)
             if figure := field_text.brief(each.field):
-                tone: Tone = "bad" if each.field.shortfall else "quiet"
-                pill(f"{figure} in production", tone)
+                text = f"{figure} in production ({field_card.basis(each.field)})"
+                pill(text, field_card.tone(each.field))
 
 
 async def build(view: View) -> None:
@@ -229,10 +233,10 @@ SCREEN = Screen("/releases", "Releases", build, "releases:read", "Releases", "Re
 
 
 async def take_back(view: View, changed: Callable[[], Awaitable[object]], name: str) -> None:
-    """Ask for a reason, and take a release back."""
+    """Ask for a reason, and roll a release back."""
     fallback = (await view.api.send(routes.show_release(name))).fallback
-    with Dialog(view, f"Take {name} back?") as dialog:
-        tag("p", "Vehicles that use it give it up as soon as their rules allow.")
+    with Dialog(view, f"Roll back {name}?") as dialog:
+        tag("p", "Vehicles stop using it as soon as their owners' rules allow.")
         if fallback:
             tag("p", words.sentence(fallback))
         reason = Field("Reason", required=True)
@@ -242,7 +246,7 @@ async def take_back(view: View, changed: Callable[[], Awaitable[object]], name: 
             dialog.close()
             await changed()
 
-    dialog.buttons("Take back", do, "button-bad")
+    dialog.buttons("Roll back", do, "button-bad")
 
 
 def release_actions(
@@ -259,7 +263,7 @@ def release_actions(
     return [
         Action("Approve", approve, lambda release: release.state == Phase.WAITING_FOR_APPROVAL),
         Action(
-            "Take back",
+            "Roll back",
             lambda release: take_back(view, changed, release.name),
             lambda release: release.state not in ENDED,
             rare=True,
@@ -268,8 +272,8 @@ def release_actions(
 
 
 def show_vehicles(vehicles: Mapping[str, int]) -> None:
-    """Show how a release stands in the vehicles."""
-    parts = [(words.plain(s), vehicles.get(s, 0), tone) for s, tone in VEHICLE_TONES.items()]
+    """Count a release's vehicles by state."""
+    parts = [(words.label(s), vehicles.get(s, 0), tone) for s, tone in VEHICLE_TONES.items()]
     if any(count for _, count, _ in parts):
         shares(parts, "Vehicles by state")
     else:
@@ -281,7 +285,7 @@ def show_news(view: View, release: ReleaseStory) -> None:
     state, reason = release.state, release.reason
     if state in ENDED:
         now = release.aftermath and words.sentence(f"now {release.aftermath}")
-        callout(words.sentence(f"{words.plain(state)}: {reason}"), now, "bad")
+        callout(words.sentence(f"{words.label(state)}: {reason}"), now, "bad")
         if state == Phase.TAKEN_BACK and (release.worse or (release.canary and release.stages)):
             tag("p", CATALOGUE["release_taken_back"].advice, "note")
     elif state == Phase.UNSIGNED:
@@ -290,22 +294,24 @@ def show_news(view: View, release: ReleaseStory) -> None:
     elif state == Phase.WAITING_FOR_APPROVAL:
         promotion = release.origin.promotion
         by = f"{promotion.by} promoted" if promotion else f"{release.created_by} created"
-        text = f"{by} it. Another user must approve it."
+        text = f"{by} the release. Another user must approve it."
         callout("Awaiting approval.", text, "warning")
     elif state == Phase.SHADOW:
         command = f"`hetertrain release promote {release.name}`"
         with_code(
-            "p", f"It runs beside the active model, until a publisher runs {command}.", "note"
+            "p",
+            f"The shadow runs beside the active model until a publisher runs {command}.",
+            "note",
         )
     elif release.is_stalled:
-        advice = "The table of vehicles has each one's reason. Remove it, or take the release back."
+        advice = "The table of vehicles shows each reason. Fix the cause, or roll the release back."
         _alert(view, "Release stalled", f"The rollout is stalled: {release.waiting_for}.", advice)
     elif release.waiting_for:
         tag("p", words.sentence(release.waiting_for), "note")
     if (num := release.unchecked) and release.watch and Standing.IN_USE in release.vehicles:
         who = words.many(num, "vehicle keeps", "vehicles keep")
-        text = "The rule needs current, but they measured no earlier release, before or beside it."
-        callout(f"{who} it unchecked.", text, "warning")
+        text = "The rule compares with `current`, but they have not measured an earlier release."
+        callout(f"{who} the release unchecked.", text, "warning")
     show_field_news(view, release)
 
 
@@ -324,14 +330,14 @@ def _alert(view: View, subject: str, text: str, advice: str, remedy: Remedy | No
 
 
 def show_field_news(view: View, release: ReleaseShown) -> None:
-    """Say if a release has decayed, has outliers, or stays although vehicles have failed it."""
+    """Say if a release has degraded, has outliers, or stays although vehicles have failed it."""
     field = release.field
     terms = release.job, release.labels, release.shares[0], release.watch
     replace = f"Then release a better version: `{field_text.successor_command(*terms)}`."
     if field.state == "decayed":
-        text = "The release has decayed: it breaks its rule in the field. Vehicles keep it."
+        text = "The release has degraded: it breaks its rule in production. Vehicles keep it."
         advice = f"Let its job train on the new data. {replace} {field_text.IF_RETRAINING_FAILS}"
-        _alert(view, "Release decayed", text, advice)
+        _alert(view, "Release degraded", text, advice)
     elif text := field_text.shortfall(field):
         advice = CATALOGUE["release_underperforms"].advice.replace("NAME", release.name)
         _alert(view, "Release underperforms", f"In production, {text}.", advice)
@@ -352,12 +358,12 @@ def show_warnings(warnings: Sequence[str]) -> None:
 
 
 def stage_rows(stages: Sequence[StageEnded]) -> list[StageEnded]:
-    """Return each stage once. The last ends a second time if a complete release is taken back."""
+    """Return each stage once. The last ends a second time if a complete release is rolled back."""
     return list({stage.share: stage for stage in stages}.values())
 
 
 def show_held_out(origin: Origin) -> None:
-    """Show the metrics from a release's creation, in smaller type than its field error."""
+    """Show the metrics from a release's creation, in smaller type than its production error."""
     evaluation = origin.evaluation
     tag("h2", f"{evaluations.quality_title(evaluation)}, before the release")
     if found := evaluations.metric_stats(origin.metrics, evaluation, origin.headline):
@@ -378,15 +384,15 @@ def show_facts(release: ReleaseStory) -> None:
     parent, package = origin.parent, origin.package
     facts(
         {
-            "Model": lambda: link(f"{job}, version {version:,}", address),
-            "Name in vehicles": release.model,
-            "Began from": parent and (lambda: link(parent, to(url_path("releases", parent)))),
+            "Trained by": lambda: link(f"{job}, version {version:,}", address),
+            "Model name": release.model,
+            "Initial weights": parent and (lambda: link(parent, to(url_path("releases", parent)))),
             **input_facts(release.input),
-            "For": labels,
+            "Target vehicles": labels,
             "Download": "; ".join(map(figure_text.download, origin.downloads)),
-            "Rule": release.watch or "none: vehicles keep it",
+            "Rule": release.watch or "none: vehicles keep the release",
             "Created": lambda: moment(release.created_at, ago=False),
-            "By": release.created_by,
+            "Created by": release.created_by,
             "Signed by": release.publisher or "nobody yet",
             "Promoted by": origin.promotion.by if origin.promotion else "",
             "Approved by": release.approved_by or "",
@@ -434,9 +440,9 @@ async def build_one(view: View) -> None:
         head = Region(show_head, "row")
     news = Region[ReleaseStory](partial(show_news, view), "stack")
     if release.state == Phase.COMPLETE:  # What is live comes first.
-        field, compared = FieldCard(view), Region(show_comparisons, "stack")
+        field, compared = field_card.FieldCard(view), Region(show_comparisons, "stack")
     else:
-        compared, field = Region(show_comparisons, "stack"), FieldCard(view)
+        compared, field = Region(show_comparisons, "stack"), field_card.FieldCard(view)
     warnings = Region(show_warnings, "stack")
     with card("Vehicles"):
         standing = Region(show_vehicles)

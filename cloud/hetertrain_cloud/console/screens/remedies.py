@@ -10,6 +10,7 @@ from functools import partial
 
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
+from hetertrain_cloud.console import words
 from hetertrain_cloud.console.alert_box import Remedy
 from hetertrain_cloud.console.screens.jobs import order_job
 from hetertrain_cloud.console.screens.releases import take_back
@@ -39,8 +40,8 @@ PAGES = {
     "nodes_pending": ("Review the nodes", "claims:read"),
     "nodes_unseen": ("Check the vehicles", "nodes:read"),
     "gateways_unseen": ("Check the gateways", "nodes:read"),
-    "claim_expiring": ("Review the claims", "claims:read"),
-    "token_expiring": ("Review the tokens", "users:read"),
+    "claim_expiring": ("Review the enrolment tokens", "claims:read"),
+    "token_expiring": ("Review the API tokens", "users:read"),
 }
 """The alerts whose remedy is on the page that ``place`` gives: the button, and the right for it."""
 RIGHTS = {
@@ -69,7 +70,7 @@ def place(alert: AlertShown) -> tuple[str, str]:
     if code in ("nodes_unseen", "gateways_unseen") and not name:
         return to("/nodes", state="active", doing="offline", sort="seen"), "Show these nodes"
     if code in CATALOGUE and (page := CATALOGUE[code].page):
-        return to(page), "Create a job" if code == "no_job" else f"Show {page.lstrip('/')}"
+        return to(page), "Create a job" if code == "no_job" else f"Show {words.label(page[1:])}"
     if kind in ("node", "job", "release"):
         kinds = f"{kind}s"
         return to(url_path(kinds, name) if name else url_path(kinds)), f"Show {name or kinds}"
@@ -94,7 +95,7 @@ def remedy_of(view: View, alert: AlertShown, changed: Changed) -> Remedy | None:
     if code == "job_failed" and view.may("jobs:write"):
         return Remedy("Start again", partial(order_job, view, "start", name, changed))
     if code == "release_returned" and view.may("releases:write"):
-        return Remedy("Take back", partial(take_back, view, changed, name))
+        return Remedy("Roll back", partial(take_back, view, changed, name))
     if code in PAGES and view.may(PAGES[code][1]):
         return Remedy(PAGES[code][0], place(alert)[0])
     return None

@@ -42,7 +42,7 @@ CERTIFICATES = {
 def origin(setting: SettingShown) -> dict[str, str]:
     """Say whether a setting was given."""
     is_given = setting.is_given
-    return {"text": "given", "tone": "busy"} if is_given else {"text": "default", "tone": "quiet"}
+    return {"text": "set", "tone": "busy"} if is_given else {"text": "default", "tone": "quiet"}
 
 
 COLUMNS: Columns[SettingShown] = (

@@ -42,9 +42,9 @@ def token_list(view: View, user: str = "", *, may_revoke: bool) -> List[TokenSho
 
     def revoke(token: TokenShown) -> None:
         request = routes.revoke_token(token.id)
-        do = partial(view.order, request, "The token is revoked.", tokens.refresh)
+        do = partial(view.order, request, "The API token is revoked.", tokens.refresh)
         text = "Programs that use it stop working at once. Tokens created with it are revoked, too."
-        view.confirm("Revoke this token?", text, "Revoke", do)
+        view.confirm("Revoke this API token?", text, "Revoke", do)
 
     def is_valid(token: TokenShown) -> bool:
         return token_state(token, datetime.now(UTC))["text"] == "valid"
@@ -57,7 +57,7 @@ def token_list(view: View, user: str = "", *, may_revoke: bool) -> List[TokenSho
             [column for column in COLUMNS if column.label != "User" or not user],
             [Action("Revoke", revoke, is_valid, rare=True)] if may_revoke else [],
             key=lambda each: each.id,
-            nothing=("No token yet", "A program that calls the API needs one."),
+            nothing=("No API token yet", "A program that calls the API needs one."),
         )
     return tokens
 

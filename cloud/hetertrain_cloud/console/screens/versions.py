@@ -70,9 +70,9 @@ def kept(version: VersionShown) -> dict[str, str] | None:
     if version.is_best:
         return {"text": "best", "tone": "good", "note": note}
     if version.is_promoted:
-        return {"text": "forever", "tone": "good", "note": note}
+        return {"text": "permanently", "tone": "good", "note": note}
     if version.is_kept:
-        return {"text": "for now", "tone": "quiet", "note": note}
+        return {"text": "temporarily", "tone": "quiet", "note": note}
     return {"text": note, "tone": "warning"} if note else None
 
 
@@ -257,8 +257,8 @@ RESULTS: Columns[ResultShown] = (
     Column("Problem", lambda each: each.problem or (each.outlier.text if each.outlier else "")),
 )
 PRIVATE_RESULTS: Columns[ResultShown] = (
-    Column("Question", lambda each: link_cell("questions", each.question or ""), "link"),
-    Column("Asked of", lambda each: each.node),
+    Column("Query", lambda each: link_cell("questions", each.question or ""), "link"),
+    Column("Vehicles", lambda each: each.node),
     Column(
         "Metric",
         lambda each: {"text": figure_text.listed(each.metrics), "note": each.basis or ""},
@@ -329,7 +329,7 @@ class NodeResults:
     def __init__(self, view: View, job: str, version: int, *, is_private: bool = False) -> None:
         self._view, self._is_private = view, is_private
         self._request = routes.list_results(job, version)
-        by, shown = ("question", PRIVATE_RESULTS) if is_private else ("node", RESULTS)
+        by, shown = ("query", PRIVATE_RESULTS) if is_private else ("node", RESULTS)
         with card(f"On the nodes' own data, by {by}", "card-flush") as self._card:
             self._results = List(
                 view,
@@ -362,10 +362,10 @@ def origin(job: str, version: VersionWithContributions) -> dict[str, Any]:
     return {
         "Rolled back to": back is not None and (lambda: link(f"version {back:,}", address)),
         "Created": lambda: moment(version.at, ago=False),
-        "After": after,
+        "Elapsed": after,
         "Updates": f"{version.num_updates:,} from {words.many(version.num_nodes, 'node')}",
         **privacy_facts(version.privacy),
-        "Took": version.seconds is not None and words.duration(version.seconds),
+        "Duration": version.seconds is not None and words.duration(version.seconds),
         "Synchronisation": version.sync is not None and f"number {version.sync:,}",
         "Parameters": ", ".join(words.label_texts(version.parameters)),
         "Coverage": coverage_text(version.coverage),

@@ -14,10 +14,10 @@ const CELLS = {
   date: (value) => time(value),
   code: (value) => h("code", String(value)),
   link: (value) => noted(value.href ? h("a", { href: value.href }, value.text) : value.text, value),
-  figure: (value) => noted(value.text, value),
+  figure: (value) => noted(h("span", { class: ["value", value.tone && `value-${value.tone}`] }, value.text), value),
   pill: (value) => noted(h("span", { class: ["pill", `pill-${value.tone}`] }, value.text), value),
   labels: (value) => value.map((text) => h("span", { class: "label" }, text)),
-  bar: ({ share, text }) => [h("progress", { value: share, "aria-hidden": "true" }), ` ${text}`],
+  bar: (value) => noted([h("progress", { value: value.share, "aria-hidden": "true" }), ` ${value.text}`], value),
 };
 
 export default {

@@ -147,7 +147,7 @@ def test_every_alert_is_one_sentence_with_a_button_and_no_backtick(bench, role):
     text = visit(bench, screen_of(*found), look, role)
     assert "hetertrain login" in text
     assert "`" not in text
-    assert {label in text for label in ("Start again", "Take back")} == {role == "admin"}
+    assert {label in text for label in ("Start again", "Roll back")} == {role == "admin"}
     assert remedies.PAGES.keys() <= CATALOGUE.keys()
 
 
@@ -200,7 +200,7 @@ def test_results_have_a_column_for_each_metric_under_its_own_name(bench):
 
     async def of_job(page):
         await by_label(page)
-        latest = cells_of(page, "What nodes measured on their own data")
+        latest = cells_of(page, "Metrics on the nodes' own data")
         assert [row["Metric"] for row in latest] == list(metrics)
 
     async def by_both(page):
@@ -285,7 +285,7 @@ def test_a_job_that_was_stopped_on_purpose_is_no_error(bench, order):
 def test_a_release_without_a_field_error_says_so_in_every_state(state):
     release = {"state": state, "field": {"vehicles": 0, "state": "unknown"}}
     assert field_card.absence(parse(ReleaseShown, release), has_history=False)[0].startswith(
-        "No measurement"
+        "No reports"
     )
 
 

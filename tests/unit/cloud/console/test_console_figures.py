@@ -182,6 +182,7 @@ def test_job_status_ends_with_the_next_step_even_for_an_older_cloud(printed, cha
 
 
 LISTED = {"name": "r-1", "stage": 0, "shares": [0.3, 1], "good": 0, "worse": 0}
+LISTED |= {"state": "complete", "vehicles": {}}
 BLANK = dict.fromkeys(
     field
     for model in (Group, NodeShown, ReleaseShown, ResultShown, VersionShown)
@@ -207,9 +208,9 @@ BLANK = dict.fromkeys(
         ("version groups", "j 4", [{"metrics": {"min_ADE": 1}, "nodes": 1}], "┃ min_ADE ┃"),
         ("release list", "", [LISTED], "│ 1 of 2 (30%, 100%) │"),
         ("release list", "", [LISTED | {"field": {"state": "decayed", "vehicles": 0}}], "alerts`"),
-        ("node list", "", [{"labels": {"owner": MARKUP}}], AS_TEXT),
+        ("node list", "", [{"role": "vehicle", "labels": {"owner": MARKUP}}], AS_TEXT),
         ("node show", "car", {"doing": MARKUP}, AS_TEXT),
-        ("node show", "car", {"live": {"doing": MARKUP, "down": {}}}, f"doing: {AS_TEXT}"),
+        ("node show", "car", {"live": {"doing": MARKUP, "down": {}}}, f"status: {AS_TEXT}"),
         ("node show", "car", {"live": {"down": {"a": 1, "b": 2}, "up": 3}}, "down: a=1, b=2 "),
     ],
 )

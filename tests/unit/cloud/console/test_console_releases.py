@@ -21,7 +21,7 @@ def test_the_page_has_unchecked_vehicles_and_a_shadows_change(tmp_path):
         cloud.show(2)
         first, second = (visit(bench, releases.ONE, name=f"slope-{each}") for each in (1, 2))
     assert "complete, unchecked" in first
-    assert "2 vehicles keep it unchecked." in first
+    assert "2 vehicles keep the release unchecked." in first
     assert "Ratio of error to the old model0.900" in second
     assert "Clearly better on2 vehicles" in second
     assert "It is better." in second

@@ -48,7 +48,7 @@ def test_drift_is_reported_until_a_better_model_is_released(rounds, capsys):
     assert (job["divergence"], job["best_metrics"]) == (None, {"mae": 3.0})
     assert (alert["code"], alert["severity"]) == ("job_data_drifted", "info")
     assert job["drift"]["text"] == (
-        "the median mae of version 8 (fleet-1) was 0.5000, and is 3 on the present data"
+        "the median mae of version 8 (fleet-1) was 0.5000, and is 3 on the current data"
     )
     assert "keep training" in alert["advice"]
 
@@ -60,7 +60,10 @@ def test_drift_is_reported_until_a_better_model_is_released(rounds, capsys):
     assert "fleet-1, version 8; version 40 is 50% better than this release in mae, on" in printed
     for text in (printed, alert["advice"], job_findings(parse(JobShown, job))[0].advice):
         assert "hetertrain release create fleet --if-better 3%" in text
-    assert headline_stats(parse(JobShown, job))[-1][:2] == ("Released mae, version\xa08", "3")
+    assert headline_stats(parse(JobShown, job))[-1][:2] == (
+        "Released mae (held-out), version\xa08",
+        "3",
+    )
 
     name = rounds.release("rolling_out")
     _, (alert,) = status(rounds)

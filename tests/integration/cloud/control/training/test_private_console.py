@@ -7,10 +7,12 @@ from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import evaluations
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.screens import job_form, jobs, questions
+from hetertrain_cloud.console.screens.job import SCREEN
 from hetertrain_cloud.console.specification import Form
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.questions import QuestionShown
+from tests.support.cloud.console import visit
 from tests.support.cloud.control import enrol
 from tests.support.cloud.printing import printed as printed
 from tests.support.cloud.private_jobs import OPTIONS, TASK, create
@@ -33,6 +35,7 @@ def test_a_jobs_status_says_what_it_has_spent(bench, tmp_path, printed, epsilon,
     assert job["privacy"] == client.get(f"/api/v1/jobs/{JOB}/versions/1").json()["privacy"]
     assert f"ε spent      {spent}" in printed("job status", JOB, job)
     name, value, note = jobs.figures(parse(JobShown, job))[1]
+    assert "has no per-vehicle results" in visit(bench, SCREEN, name=job["name"])
     assert (name, value.startswith(spent), "trustee" in note) == ("Epsilon spent", True, True)
 
 
@@ -95,6 +98,7 @@ def test_job_create_counts_the_vehicles_that_cannot_afford_it_also_parked_ones(b
 def test_a_job_without_a_curve_promises_only_the_evaluation_that_will_come(bench, share, promise):
     job = create(bench.client(), epsilon=4, evaluation_share=share).json()
     assert promise in evaluations.unmeasured(parse(JobShown, job))[1]
+    assert "has no per-vehicle results" in visit(bench, SCREEN, name=job["name"])
 
 
 @pytest.mark.parametrize(
