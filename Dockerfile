@@ -79,7 +79,7 @@ WORKDIR /data
 CMD ["key-holder"]
 
 FROM python AS hetertrain
-# `hetertrain cell` runs a Mosquitto of its own.
+# `hetertrain shard` runs a Mosquitto of its own.
 RUN apt-get update \
  && apt-get install -y --no-install-recommends mosquitto \
  && rm -rf /var/lib/apt/lists/*

@@ -89,11 +89,11 @@ broker:
     limits: {memory: 512Mi}
 
 cells:
-  # Cells enrol with a claim, so add them once there is an admin.
+  # Shards need an enrolment token, so add them once there is an admin.
   replicas: 0
   # Has the key `claim`.
   claimSecret: hetertrain-cell-claim
-  # Each cell has a Service. Vehicles reach it as `host`, in which {node} is the pod's name, or else
+  # Each shard has a Service. Vehicles reach it as `host`, in which {node} is the pod's name, or else
   # at its entry in `addresses`, or else by the Service's name, which works only inside the cluster.
   host: ""
   # The Services' fixed IP addresses, by ordinal.
@@ -104,11 +104,11 @@ cells:
     # {node} is replaced here too.
     annotations: {}
     externalTrafficPolicy: Cluster
-  # How long a cell may drain when it is stopped.
+  # How long a shard may drain when it is stopped.
   drainSeconds: 90
   # Further settings of `hetertrain shard`.
   settings: {}
-  # Updates that a cell has acknowledged and not yet forwarded.
+  # Updates that a shard has acknowledged and not yet forwarded.
   storage: {size: 10Gi, className: ""}
   resources:
     requests: {cpu: 100m, memory: 256Mi}

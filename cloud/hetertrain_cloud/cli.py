@@ -51,7 +51,7 @@ def run_replay(arguments: argparse.Namespace) -> int:
         print_json(asdict(found) | {"is_clean": found.is_clean})
     else:
         span = f"versions {found.first_version} to {found.last_version}, {found.updates} updates"
-        faults = [f"version {version} is another model" for version in found.different]
+        faults = [f"version {version} replays to a different model" for version in found.different]
         faults += [f"update {seq} of {node} was counted twice" for node, seq in found.repeated]
         faults += [f"{found.damaged} records of the journal are damaged"] if found.damaged else []
         summary = f"{span}: {'clean' if found.is_clean else 'NOT clean'}"
@@ -152,8 +152,8 @@ def run_authority_extend(arguments: argparse.Namespace) -> int:
     before = authority.expires_at
     authority.extend(utc_now())
     sys.stderr.write(
-        f"valid until {authority.expires_at:%F}; fingerprint {authority.fingerprint()}\n"
-        "Restart the cloud now, and create new claims. Nodes and `broker renew` then fetch it.\n"
+        f"valid until {authority.expires_at:%F}; fingerprint {authority.fingerprint()}\nRestart "
+        "the cloud now, and create new enrolment tokens. Nodes and `broker renew` then fetch it.\n"
         f"After that and before {before:%F}: restart each broker, and give operators and "
         f"Prometheus the new {CERTIFICATE_FILE}.\n"
     )

@@ -155,8 +155,8 @@ class JobOptions(BaseModel):
         "auto",
         Section.MERGING,
         jobs="plain",
-        description="adaptive: vehicles take turns and rest; fixed: they train all the time; auto: "
-        "adaptive with sap, unless pace_seconds or max_versions is set",
+        description="adaptive: vehicles take turns, and are idle in between; fixed: they train all "
+        "the time; auto: adaptive with sap, unless pace_seconds or max_versions is set",
     )
     megabytes_per_month: float | None = option(
         None,
@@ -221,7 +221,8 @@ class JobOptions(BaseModel):
         jobs="plain",
         ge=0,
         le=1_000_000,
-        description="raise it to go on from a new initial model, under the same name and history",
+        description="raise it to continue from a new initial model, under the same name and "
+        "history",
     )
     keep_journal: bool = option(
         False, Section.MORE, description="keep every update, so that the whole job can be replayed"

@@ -42,15 +42,15 @@ MEANINGS: dict[str, str] = {
     Status.COLLECTING: "recording, not enough yet",
     Status.NOT_ALLOWED: "the owner's record_signals lacks a signal",
     Status.SIGNALS_MISSING: "the vehicle's source does not deliver every signal",
-    Status.CONDITION_UNMET: "the condition has not held yet",
-    Status.DISK_FULL: "the disk is full or fails",
-    Status.DECLINED: "the vehicle does not take the job",
+    Status.CONDITION_UNMET: "the recording condition has not been met yet",
+    Status.DISK_FULL: "the disk is full or failing",
+    Status.DECLINED: "the vehicle declines the job",
     Status.STOPPED: "the job has ended, or the owner has erased the recordings",
     TOO_OLD: "the agent or its gateway is too old to record",
-    NOT_TOLD: "the vehicle has not confirmed the order yet",
+    NOT_TOLD: "the vehicle has not confirmed the assignment yet",
     TOO_MANY_JOBS: f"the vehicle records for {RECORDING_JOBS_MAX} other jobs, which is its limit",
     UNDISCLOSED: "not disclosed: the vehicle or the job is private",
-    NOT_HEARD: "not heard since the control plane started",
+    NOT_HEARD: "no report since the control plane started",
 }
 
 

@@ -22,9 +22,9 @@ READERS = {
     "alerts": routes.list_alerts,
     "audit list": routes.list_entries,
     "audit verify": routes.verify_entries,
-    "cell list": routes.list_cells,
-    "cell show": routes.show_cell,
-    "claim list": routes.list_claims,
+    "shard list": routes.list_cells,
+    "shard show": routes.show_cell,
+    "enrolment-token list": routes.list_claims,
     "gateway list": routes.list_gateways,
     "job list": routes.list_jobs,
     "job status": routes.show_job,
@@ -32,8 +32,8 @@ READERS = {
     "node log": routes.read_node_log,
     "node show": routes.show_node,
     "node software": routes.show_fleet,
-    "question list": routes.list_questions,
-    "question show": routes.show_question,
+    "query list": routes.list_questions,
+    "query show": routes.show_question,
     "refusal list": routes.list_refusals,
     "release list": routes.list_releases,
     "release show": routes.show_release,
@@ -113,4 +113,4 @@ def test_what_an_older_cloud_does_not_say_is_not_shown_as_a_fact(printed):
     assert cells("node list").count("-") == 1  # Its software.
     assert cells("version list", "fuel")[-1] == "-"  # Whether it is the best.
     release = response("9600e20", routes.show_release) | {"state": "complete"}
-    assert "In the field" not in printed("release show", "fuel-1", release)
+    assert "Production" not in printed("release show", "fuel-1", release)

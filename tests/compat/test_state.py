@@ -140,7 +140,7 @@ def test_a_damaged_old_journal_begins_another_run(oldest, damage):
 
 def test_another_task_converts_nothing(oldest):
     before = files(oldest)
-    with pytest.raises(StoreError, match="of this task"):
+    with pytest.raises(StoreError, match="belongs to this task"):
         prepare_job(oldest / JOB, layout_of_arrays({"w": np.ones(3)}))
     assert files(oldest) == before
 

@@ -131,7 +131,7 @@ def release_card(world):
 
 
 def claim_create(_world):
-    return command("claim create", ""), lambda printed: printed
+    return command("enrolment-token create", ""), lambda printed: printed
 
 
 def claim_create_without_fleet_key_after_the_ca_was_extended(world):

@@ -87,7 +87,7 @@ def test_a_figure_is_of_the_kept_file_on_all_nodes_under_every_policy(make, poli
     assert rows[0]["version"] == 0
     assert best(fleet.folder) == min(rows, key=lambda row: row["metrics"]["mse"])["version"] > 0
     assert_true_figure(fleet, best(fleet.folder))
-    assert "holds" in fleet.cloud.driver.evaluation.standing.outcome
+    assert "was met" in fleet.cloud.driver.evaluation.standing.outcome
 
 
 @pytest.mark.slow
@@ -287,7 +287,7 @@ def test_pooled_figures_pass_gateways_and_outlive_a_restart(make, monkeypatch, g
     monkeypatch.setattr(Car, "evaluate", evaluate_pooled)
     fleet = make({"stop_when": "rmse <= 1000"}, gateways={"count": gateways})
     run(fleet, 25, *fleet.processes)
-    assert "holds" in fleet.cloud.driver.evaluation.standing.outcome
+    assert "was met" in fleet.cloud.driver.evaluation.standing.outcome
     version = best(fleet.folder)
     fleet.cloud.crash()
     run(fleet, 2, fleet.cloud)

@@ -103,7 +103,7 @@ def test_a_sound_car_that_is_learned_late_is_not_left_out_of_the_stop_rule(make)
 
     late.clear()
     run(fleet, 12)
-    assert standing.outcome == f"mse <= 1 holds: mse is {standing.metrics['mse']:g}"
+    assert standing.outcome == f"the target mse <= 1 was met: mse is {standing.metrics['mse']:g}"
 
 
 @pytest.mark.parametrize("pacing", ["auto", pytest.param("fixed", marks=pytest.mark.slow)])

@@ -142,7 +142,7 @@ def test_a_run_ends_when_its_stop_rule_holds(tmp_path):
 
     result = fleet.run()
 
-    assert fleet.cloud.outcome.startswith("mse < 1000 for 2 holds")
+    assert fleet.cloud.outcome.startswith("the target mse < 1000 was met 2 times in a row")
     assert result.seconds < FLEET["seconds"]
 
 

@@ -33,7 +33,7 @@ def test_a_job_says_after_a_day_that_its_other_vehicles_do_not_report(tmp_path, 
     assert "6 of the 10 planned vehicles have never reported" in world.waiting[1]
     world.run(2 * HOUR)
     assert world.waiting[0] == "reports_overdue"
-    assert "none has come for 25 hours" in world.waiting[1]
+    assert "no report has arrived for 25 hours" in world.waiting[1]
     assert "stop the job and use its versions" in world.waiting[1]
     world.online(1)
     world.run(10)
@@ -62,5 +62,5 @@ def test_stop_when_ends_the_plan(tmp_path):
     standing, summary = world.cloud.evaluation.standing, summarise([Result(**MEASURED)])
     standing.record(Record(version=0, source=standing.source, digest="", summary=summary))
     world.finish()
-    assert world.cloud.outcome == "r2 >= 0.9 holds: r2 is 0.95"
+    assert world.cloud.outcome == "the target r2 >= 0.9 was met: r2 is 0.95"
     assert_ended(world)

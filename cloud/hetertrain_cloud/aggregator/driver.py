@@ -209,7 +209,9 @@ class JobDriver:
             machine = build(initial, policy, weights, versions.new_run_id())
             versions.save(machine.model(), machine.snapshot(), self._parameters)
         elif "privacy" in stored.snapshot:
-            raise SettingsError(f"the job in {self._directory} is private: give its [privacy]")
+            raise SettingsError(
+                f"the job in {self._directory} is private: give its [privacy] options"
+            )
         else:
             machine = restored(stored, layout, self._recipe)
         damaged: list[FrameError] = []

@@ -65,7 +65,9 @@ def replay(directory: Path, layout: ParameterLayout) -> Replay:
         store = CheckpointStore(directory / "checkpoints", layout)
         stored = store.load(is_oldest=True)
         if stored is None:
-            raise StoreError(f"{directory} has no checkpoint of this task: nothing to begin from")
+            raise StoreError(
+                f"{directory} has no checkpoint of this task: there is nothing to replay from"
+            )
         if "privacy" in stored.snapshot:
             raise StoreError(f"{directory} has a private job, whose journal has no updates")
         digests = dict(journal.execute("SELECT version, digest FROM versions"))

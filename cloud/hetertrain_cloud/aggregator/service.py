@@ -73,8 +73,8 @@ class AggregatorSettings(JobOptions, BrokerSettings):
     code_number: int = Field(
         0,
         ge=0,
-        description="how often the job's code has changed; with another number, as with another "
-        "package, the job's model becomes a new version in a new run",
+        description="how often the job's code has changed; when this number or the package "
+        "changes, the job's model becomes a new version in a new run",
     )
 
     parked_nodes: tuple[str, ...] = Field(
@@ -93,7 +93,8 @@ class AggregatorSettings(JobOptions, BrokerSettings):
     plan_instance: str = Field(
         "",
         max_length=128,
-        description="tells a private job from earlier ones of its name; unset: its folder does",
+        description="distinguishes a private job from earlier jobs with the same name; unset: its "
+        "folder identifies it",
     )
 
     @property
@@ -131,7 +132,7 @@ class AggregatorSettings(JobOptions, BrokerSettings):
             case _:
                 raise SettingsError(
                     "aggregator needs either task or initial_model: give --task module:Class, or "
-                    "--initial-model FILE where nodes train in loops of their own"
+                    "--initial-model FILE if nodes run their own training loops"
                 )
 
 

@@ -73,7 +73,7 @@ def run_backup(arguments: argparse.Namespace) -> int:
         note += f" A restore also needs {passphrase}."
     if summary.key_holder:
         note += (
-            "\nOf the cloud's own key holder it has the identity, and never the ledger: private "
+            "\nIt has the identity of the cloud's own key holder, but never its ledger: private "
             f"jobs continue only with {arguments.settings.state_directory / 'key-holder'} itself."
         )
     (sys.stderr if is_stream else sys.stdout).write(_report(arguments, "wrote", summary, note))
@@ -120,9 +120,13 @@ def run_replace(arguments: argparse.Namespace) -> int:
 
     check_complete(arguments.settings)
     before, after = replace(arguments.settings, keeps_identity=not arguments.new_fingerprint)
-    pins = "Pins still hold." if after == before else f"Owners who pinned {before} must pin it."
+    pins = (
+        "Existing pins remain valid."
+        if after == before
+        else f"Owners who pinned {before} must pin it."
+    )
     sys.stdout.write(
-        f"the cloud's own key holder is {after}\n{pins} Private jobs and questions of the lost "
+        f"the cloud's own key holder is {after}\n{pins} Private jobs and queries of the lost "
         "ledger cannot continue: stop them, and use the versions that they have.\n"
     )
     return 0

@@ -100,7 +100,7 @@ def replace(settings: CloudSettings, *, keeps_identity: bool) -> tuple[str, str]
     own = OwnKeyHolder(settings.state_directory)
     if not (before := own.remembered()):
         raise SettingsError(
-            f"the cloud in {own.state_directory} remembers no key holder: check state_directory"
+            f"the cloud in {own.state_directory} has no key holder on record: check state_directory"
         )
     if settings.key_holders.in_process is not None:
         found = own.present()

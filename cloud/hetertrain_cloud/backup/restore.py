@@ -118,7 +118,7 @@ def restore(
     with control_database(settings, f"restore {archive.name}") as database:
         header, kind = archive.header, database.url.get_backend_name()
         if header.database != kind:
-            text = f"{archive.name} is of {header.database}, and database_url names {kind}"
+            text = f"{archive.name} is a backup of {header.database}, but database_url names {kind}"
             raise BackupError("other_database", f"{text}: restore to the same kind")
         with _own(settings.directory):
             return _Restore(settings, database, archive, now, revoked).run()
@@ -207,7 +207,10 @@ class _Restore:
     def _check_clock(self) -> None:
         """Orders and runs are numbered by the clock, and nodes ignore lower numbers."""
         if self._now + CLOCK_SKEW < (taken := self._archive.header.created_at):
-            text = f"{self._archive.name} is of {taken:%F %R %Z}, and it is {self._now:%F %R %Z}"
+            text = (
+                f"{self._archive.name} was taken at {taken:%F %R %Z}, but it is "
+                f"{self._now:%F %R %Z}"
+            )
             raise BackupError("clock_behind", f"{text} here: set this machine's clock")
 
     def _check_passphrase(self) -> None:

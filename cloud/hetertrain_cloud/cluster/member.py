@@ -247,7 +247,8 @@ class Member:
     def _miss(self, directory: Path) -> None:
         raise StoreError(
             f"the supervisor {self._name} does not have the job's newest journal in {directory}: "
-            f"mount its volume, or give that up with hetertrain job move {directory.name} --force"
+            f"mount its volume, or abandon the journal with hetertrain job move {directory.name} "
+            "--force"
         )
 
     def _roll_back(self, job: str, version: int) -> None:

@@ -235,9 +235,9 @@ def _about_key_holder(source: CloudSettings) -> list[str]:
     if not own.directory.exists():
         return []
     return [
-        f"{own.directory} was left out, and its private jobs and questions need it: run "
-        f"hetertrain key-holder --state-directory {own.state_directory} --batch-min 2, and list "
-        f"that as [{OWN}] in key_holders_file, with {pin}"
+        f"{own.directory} was left out, and its private jobs and queries need it: run hetertrain "
+        f"key-holder --state-directory {own.state_directory} --batch-min 2, and list that as "
+        f"[{OWN}] in key_holders_file, with {pin}"
     ]
 
 

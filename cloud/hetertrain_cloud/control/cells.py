@@ -67,7 +67,7 @@ def authenticate(change: Change, text: str, signature: str) -> tuple[CheckIn, No
         said, signed = CheckIn.model_validate_json(text), bytes.fromhex(signature)
     except (ValidationError, ValueError) as error:
         raise ProblemError(422, "request_invalid", "the check-in is malformed") from error
-    refusal = ProblemError(403, "cell_refused", f"{said.name} is not an active cell with this key")
+    refusal = ProblemError(403, "cell_refused", f"{said.name} is not an active shard with this key")
     node = change.transaction.get(Node, said.name, with_for_update=True)
     if node is None:
         raise refusal
@@ -98,7 +98,7 @@ def check_in(change: Change, said: CheckIn, node: Node, reserved_hosts: Collecti
     _check_host(change, node, host, reserved_hosts)
     if cell is None:
         if (transaction.scalar(select(func.count()).select_from(Cell)) or 0) >= CELLS_MAX:
-            raise conflict("cells_full", f"there are {CELLS_MAX} cells: remove one first")
+            raise conflict("cells_full", f"there are {CELLS_MAX} shards: remove one first")
         cell = Cell(name=node.name, host=host, port=said.port, state="starting", seen_at=change.now)
         change.add(cell, "cell_added")
     # Vehicles may have given it up while one of its gateways started.
@@ -125,7 +125,7 @@ def _check_host(change: Change, node: Node, host: str, reserved: Collection[str]
     elif host in normal_hosts(reserved):
         why = "it is a name of the API, of the cloud's broker, or of a retired one"
     elif other not in (None, node.name):
-        why = f"it is the host of cell {other}"
+        why = f"it is the host of shard {other}"
     else:
         return
     raise ProblemError(403, "cell_host_refused", f"{node.name} may not have the host {host}: {why}")
@@ -274,7 +274,7 @@ def _obstacle(cell: Cell, now: datetime) -> str:
         for each in cell.gateways
         if each["backlog_updates"]
     ]
-    return f"holds {', '.join(held)}: let the cell and the job run" if held else ""
+    return f"holds {', '.join(held)}: let the shard and the job run" if held else ""
 
 
 def due_cells(transaction: Transaction, lost_before: datetime | None) -> Sequence[str]:

@@ -107,7 +107,7 @@ def room_to_compare() -> Iterator[None]:
         ProblemError: 429, all are taken.
     """
     if not _room.acquire(blocking=False):
-        text = "many users are logging in at this moment: try again in a second"
+        text = "many users are logging in right now: try again in a second"
         raise ProblemError(429, "too_often", text, 1)
     try:
         yield

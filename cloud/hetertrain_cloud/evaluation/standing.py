@@ -17,6 +17,7 @@ from hetertrain.core.results.evaluation import (
     choose_headline,
     summarise,
 )
+from hetertrain.core.rules.comparison import split_ending
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
 from hetertrain_cloud.options import JobOptions, StopRule
@@ -79,11 +80,13 @@ class EvaluationState:
             return ""
         if self.is_blocked or self.awaits_latecomers:
             return ""
-        figure, text = self._figures[self._rule.metric], f"{self._options.stop_when} holds"
+        figure, times = self._figures[self._rule.metric], self._rule.times
+        target = split_ending(self._options.stop_when or "", "for")[0]
+        text = f"the target {target} was met" + f" {times} times in a row" * (times > 1)
         text += f": {self._rule.metric} is"
         if figure.mean_without is None:
             return f"{text} {figure.mean:g}"
-        what = "pooled figure" if figure.pooled else "mean"
+        what = "pooled metric" if figure.pooled else "mean"
         if self._held < DOMINATED_TIMES_MIN and not self._rule.holds(self.metrics):
             return ""
         without = f"without {figure.dominant}, which dominates the {what}"

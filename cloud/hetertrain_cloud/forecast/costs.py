@@ -90,7 +90,7 @@ class Costs:
     def package_text(self) -> str:
         """A sentence that says which downloads are counted."""
         if not self.package_bytes:
-            return "Packages and releases come on top."
+            return "Packages and releases are not included."
         package = size_text(self.package_bytes)
         return f"The first month includes the package ({package} compressed), but no release."
 
@@ -117,12 +117,12 @@ class Costs:
         limit = f"The job's megabytes_per_month = {options.megabytes_per_month:g}"
         if held := [number for number, day in enumerate(self.days, 1) if day.is_held]:
             return (
-                f"{limit} will probably hold vehicles back on {len(held)} of the first "
+                f"{limit} will probably limit training on {len(held)} of the first "
                 f"{len(self.days)} days, beginning on day {held[0]}."
             )
         if self.may_be_held:
-            return f"{limit} holds vehicles back only towards the top of the range."
-        return f"{limit} is not expected to hold vehicles back."
+            return f"{limit} limits training only near the top of the range."
+        return f"{limit} is not expected to limit training."
 
     @property
     def continuous_text(self) -> str:
@@ -130,19 +130,19 @@ class Costs:
         work, rate = self.workload, rounded(self.continuous_megabytes_per_hour)
         crowd = work.vehicles // 2 + 1
         if (budget := work.options.budget(work.size)) and not budget.pays_continuous:
-            return "The budget does not pay for continuous training, so vehicles always take turns."
+            return "The budget does not cover continuous training, so vehicles always take turns."
         if not work.options.turn_steps():
             return (
                 f"With these options, a vehicle trains whenever it is on, at {rate} MB an hour. "
-                "Vehicles rest between turns if you leave the job options pacing, "
-                "policy, pace_seconds and max_versions unset."
+                "Vehicles are idle between turns if you leave the job options pacing, policy, "
+                "pace_seconds and max_versions unset."
             )
         cohort = f" At most {RULES.cohort_nodes} train at a time." * (crowd > RULES.cohort_nodes)
         return (
             f"With at least {many(crowd, 'vehicle')} online, training is continuous until the loss "
-            f"stops falling, and costs a vehicle {rate} MB an hour.{cohort} When the loss stops is "
-            "a rough guess, and the top of each range assumes that it never does. "
-            "The job option stop_when ends the job at a target."
+            f"stops falling, and costs a vehicle {rate} MB an hour.{cohort} Convergence time is "
+            "uncertain, and the top of each range assumes that the loss keeps falling. The job "
+            "option stop_when ends the job at a target."
         )
 
 

@@ -55,6 +55,7 @@ from hetertrain_cloud.operator.scaling import SCALING
 from hetertrain_cloud.operator.summaries import (
     node_note,
     show_job,
+    show_node,
     show_version,
 )
 from hetertrain_cloud.operator.tracking import run_track
@@ -111,7 +112,7 @@ def _list_alerts(client: Client, a: argparse.Namespace) -> None:
     if a.json:
         print_json(as_sent(found))
     else:
-        sys.stdout.write("\n".join(map(_alert_text, found.items)) or "all is well\n")
+        sys.stdout.write("\n".join(map(_alert_text, found.items)) or "no active alerts\n")
     if (more := sum(found.by_code.values()) - len(found.items)) > 0:
         sys.stderr.write(f"not listed: {many(more, 'more alert')}; by_code in --json counts all\n")
 
@@ -181,7 +182,7 @@ def _print_secret(secret: str, expires_at: datetime) -> None:
     sys.stdout.write(f"{printable(secret)}\n")
 
 
-NAME = argument("name", help="its name")
+NAME = argument("name", help="the name")
 LABELS = argument(
     "--label", dest="labels", action=KeyValues, default={}, metavar="KEY=VALUE", help="a label"
 )
@@ -277,7 +278,9 @@ COMMANDS = (
         ),
         KIND,
         argument("--label", metavar="KEY=VALUE", help="filter by label"),
-        argument("--cell", help="filter by cell: a gateway's name, or cloud"),
+        argument(
+            "--cell", help="only the nodes of this gateway; cloud: those that connect directly"
+        ),
         argument("--software", metavar="VERSION", help="filter by last reported software version"),
         argument(
             "--sort",
@@ -287,15 +290,20 @@ COMMANDS = (
         argument("--descending", action="store_true", help="sort in descending order"),
     ),
     command("node software", "count active nodes by software version", _count_software, KIND),
-    call("node show", "show a node", routes.show_node, NAME),
+    call("node show", "show a node", routes.show_node, NAME, prints=show_node),
     call("node log", "show the end of a node's log", routes.read_node_log, NAME, prints=_print_log),
-    call("node label", "change a node's labels", routes.change_node, NAME, LABELS),
-    call("node approve", "approve a pending node", routes.approve_node, NAME),
-    call("node revoke", "revoke all access of a node", routes.revoke_node, NAME),
-    call("node decommission", "retire a node", routes.decommission_node, NAME),
+    call(
+        "node label", "change a node's labels", routes.change_node, NAME, LABELS, prints=show_node
+    ),
+    call("node approve", "approve a pending node", routes.approve_node, NAME, prints=show_node),
+    call("node revoke", "revoke all access of a node", routes.revoke_node, NAME, prints=show_node),
+    call("node decommission", "retire a node", routes.decommission_node, NAME, prints=show_node),
     FORGET,
     listing(
-        "gateway list", "list gateways and their cells", routes.list_gateways, rows.gateway_row
+        "gateway list",
+        "list gateways and count their nodes",
+        routes.list_gateways,
+        rows.gateway_row,
     ),
     listing("shard list", "list a data centre's shards", routes.list_cells, rows.cell_row),
     call("shard show", "show a shard and its gateways", routes.show_cell, NAME),
@@ -529,7 +537,7 @@ COMMANDS = (
         "list audit entries, newest first",
         routes.list_entries,
         rows.audit_row,
-        argument("--kind", help="filter by object kind"),
+        argument("--kind", type=old_name, help="filter by kind, such as job or enrolment-token"),
         argument("--object", help="filter by object name"),
         argument("--actor", help="filter by user"),
         argument(

@@ -1,4 +1,4 @@
-"""``release monitor``: a release's error in the field, by label and over time."""
+"""``release monitor``: a release's production error, by label and over time."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def _show_field(client: Client, a: argparse.Namespace) -> None:
     if a.json:
         print_json(as_sent(field) | {"history": [as_sent(each) for each in history]})
         return
-    lines = [f"{a.name}: {field_text.summary(field) or 'it was replaced or taken back'}."]
+    lines = [f"{a.name}: {field_text.summary(field) or 'it was replaced or rolled back'}."]
     if field.outliers:
-        lines.append(f"Outliers, which do not count: {field_text.outliers(field, ROWS_MAX)}.")
+        lines.append(f"Outliers (not counted): {field_text.outliers(field, ROWS_MAX)}.")
     if ungrouped := field_text.ungrouped(field):
         lines.append(ungrouped)
     if note := decay_note(release):
@@ -38,7 +38,10 @@ def _show_field(client: Client, a: argparse.Namespace) -> None:
     sys.stdout.writelines(f"{printable(line)}\n" for line in lines)
     if groups := field.groups.items():
         print_table(
-            [{"label": label, **_cells(each), "breaking": each.breaking} for label, each in groups]
+            [
+                {"label": label, **_cells(each), "breaking the rule": each.breaking}
+                for label, each in groups
+            ]
         )
     if history:
         step = -(-len(history) // ROWS_MAX)
@@ -55,7 +58,12 @@ def _history_rows(samples: list[FieldSampleShown]) -> list[Row]:
     sizes = [abs(each.value or 0.0) for each in samples]
     bars = ("█" * round(BAR_CHARACTERS * size / (max(sizes) or 1.0)) for size in sizes)
     return [
-        {"at": f"{each.at:%Y-%m-%d %H:%M:%S}", **_cells(each), "state": each.state, "trend?": bar}
+        {
+            "at": f"{each.at:%Y-%m-%d %H:%M:%S}",
+            **_cells(each),
+            "state": field_text.state(each.state),
+            "trend?": bar,
+        }
         for each, bar in zip(samples, bars, strict=True)
     ]
 
@@ -73,12 +81,12 @@ def decay_note(release: ReleaseShown) -> str:
     """Point to the remedy if a release has decayed; otherwise return an empty string."""
     if release.field.state != "decayed":
         return ""
-    return f"{release.name} has decayed. `hetertrain alerts` says how to replace it."
+    return f"{release.name} has degraded. `hetertrain alerts` shows how to replace it."
 
 
 FIELD_COMMAND = command(
     "release monitor",
-    "show a release's recent error in the vehicles, by label and over time",
+    "show a release's production error, by label and over time",
     _show_field,
-    argument("name", help="the release's name, as driving-3"),
+    argument("name", help="the release's name, such as driving-3"),
 )

@@ -157,7 +157,7 @@ def _add_code(
 
 
 def _upload(client: Client, file: Path, what: str) -> str:
-    with working(f"uploads the {what} ({size(file.stat().st_size)})"):
+    with working(f"Uploading the {what} ({size(file.stat().st_size)})"):
         return client.http.upload(file)
 
 
@@ -257,7 +257,7 @@ def _wait_for_code(client: Client, job: JobShown) -> JobShown:
     """Return a job once its model has its present code, or as it is after ``CODE_SECONDS``."""
     give_up_at = time.monotonic() + CODE_SECONDS
     if job.waiting_for.code == "code_changing":
-        with working("waits for the job to take the new code"):
+        with working("Waiting for the job to switch to the new code"):
             while job.waiting_for.code == "code_changing" and time.monotonic() < give_up_at:
                 time.sleep(POLL_SECONDS)
                 job = client.send(routes.show_job(job.name))

@@ -142,7 +142,7 @@ def run_login(arguments: argparse.Namespace) -> int:
     kept = {"url": arguments.url, "token": token} | ({} if pem is None else {"authority": pem})
     lines = [f"{key} = {json.dumps(value)}\n" for key, value in kept.items()]
     write_private(login_file(), "".join(lines).encode())
-    sys.stderr.write(f"logged in as {arguments.name}; kept in {login_file()}\n")
+    sys.stderr.write(f"logged in as {arguments.name}; credentials saved in {login_file()}\n")
     return 0
 
 

@@ -30,8 +30,8 @@ def run_create(arguments: argparse.Namespace) -> int:
     keys.add(arguments.name)
     sys.stderr.write(
         f"{arguments.name} may publish; keep {keys.folder} safe, and a copy of it elsewhere\n"
-        "vehicles that enrol from now on, with claims that are created here, know the fleet key\n"
-        "the fleet key's fingerprint, which is no secret:\n"
+        "vehicles that enrol from now on, with enrolment tokens created here, trust the fleet key\n"
+        "the fleet key's fingerprint, which is public:\n"
     )
     sys.stdout.write(f"{keys.fleet_key}\n")
     return 0

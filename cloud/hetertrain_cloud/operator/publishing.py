@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from hetertrain.cli.progress import working
 from hetertrain.core.messages import NAME_PATTERN
 from hetertrain.errors import ControlError, CredentialError, SettingsError, TaskError
+from hetertrain.labels import label
 from hetertrain.moved import forward_names
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.packages import sign_release as signed_release
@@ -66,7 +67,7 @@ def create_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     body |= {n: value for n in ("if_better", "model") if (value := getattr(a, n, None)) is not None}
     signer = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
     give_up_at = time.monotonic() + (a.wait_seconds or 0.0)
-    with working("waits for the job's result") if a.wait_seconds else nullcontext():
+    with working("Waiting for the job's result") if a.wait_seconds else nullcontext():
         if a.wait_seconds is not None:
             _wait_for_end(client, a.job, a.wait_seconds)
         release = _create_when_evaluated(client, body, give_up_at)
@@ -112,7 +113,7 @@ def _checked_name(client: Client, name: str, job: str, wanted: str | None) -> st
     )
 
 
-@working("waits for the export")
+@working("Waiting for the export")
 def _wait_for_export(client: Client, release: ReleaseStory, terms: Terms) -> ReleaseStory:
     give_up_at = time.monotonic() + EXPORT_SECONDS_MAX
     while release.state == Phase.EXPORTING:
@@ -179,7 +180,7 @@ def sign_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     """Sign a release that somebody else has created. A person confirms terms without a flag."""
     release = client.send(routes.show_release(a.name))
     if release.state != Phase.UNSIGNED:
-        raise ControlError("release_not_unsigned", f"{a.name} is {release.state}")
+        raise ControlError("release_not_unsigned", f"{a.name} is {label(release.state)}")
     _warn_of(release)
     shown = Terms.shown(release)
     typed = {n: value for n in asdict(shown) if (value := getattr(a, n, None)) is not None}
@@ -197,8 +198,9 @@ def promote_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     """Sign for use the very manifest that was signed as a shadow, which begins its rollout."""
     release = client.send(routes.show_release(a.name))
     if release.state != Phase.SHADOW:
-        state = release.state.replace("_", " ")
-        raise ControlError("release_not_shadow", f"{a.name} is {state}, and no shadow")
+        raise ControlError(
+            "release_not_shadow", f"{a.name} is {label(release.state)}, not a shadow"
+        )
     _warn_of(release)
     _warn_of_comparison(required(release.shadow))
     keys = Keys.here()
@@ -220,9 +222,9 @@ def promote_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
 def _warn_of_comparison(shadow: ShadowStatus) -> None:
     """Print a shadow's comparison unless it is convincing, and the groups in which it is worse."""
     warnings = [] if is_convincing(shadow) else ["; ".join(comparison(shadow))]
-    for label, group in shadow.groups.items():
+    for pair, group in shadow.groups.items():
         if group.verdict in ("worse", "failing"):
-            warnings.append(f"where {label}, {'; '.join(comparison(shadow, group))}")
+            warnings.append(f"where {pair}, {'; '.join(comparison(shadow, group))}")
     sys.stderr.writelines(f"warning: {printable(each)}\n" for each in warnings)
 
 
@@ -237,7 +239,7 @@ def _warn_of(release: ReleaseStory, said: Collection[str] = ()) -> list[str]:
 def _sign(client: Client, release: ReleaseStory, signer: Signer, terms: Terms) -> ReleaseStory:
     """Sign the manifest that the cloud has made, if it states exactly these terms."""
     if not (text := release.manifest.encode()):
-        raise ControlError("release_not_unsigned", f"{terms.name} is {release.state}")
+        raise ControlError("release_not_unsigned", f"{terms.name} is {label(release.state)}")
     manifest = read_manifest(text)
     terms.require(stated := Terms.of(manifest, shadow=terms.shadow))
     _check_serial(client, manifest)

@@ -79,13 +79,13 @@ def _preview_and_ask(
     if asked and a.allow_swamped:
         body["allow_swamped"] = True
     elif asked and preview.is_swamped is not False and not asked.is_reserved:
-        text = "noise would swamp the whole result, so nothing was asked"
+        text = "noise would dominate the whole result, so no query was sent"
         raise ControlError("result_swamped", f"{text}: to ask anyway, add --allow-swamped")
     if sys.stdin.isatty() and not a.yes:
-        sys.stderr.write("Ask? Spent ε is never refunded. [y/N] ")
+        sys.stderr.write("Send the query? Spent ε is never refunded. [y/N] ")
         sys.stderr.flush()
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise ControlError("not_confirmed", "nothing was asked")
+            raise ControlError("not_confirmed", "no query was sent")
     question = client.send(replace(request, body=body))
     _report(a, question if a.no_wait else _wait(client, question))
 
@@ -201,8 +201,8 @@ def _show_preview(preview: QuestionPreview, stream: TextIO) -> None:
     _say(stream, words.ASSUMPTION)
     if any(column.swamped for column in preview.expected):
         advice = "raise --epsilon, or ask more vehicles about fewer columns"
-        what = "all but the counts" if preview.is_swamped else "some figures"
-        _say(stream, f"warning: noise will swamp {what}: {advice}")
+        what = "all but the counts" if preview.is_swamped else "some statistics"
+        _say(stream, f"warning: noise will dominate {what}: {advice}")
     if caveat := words.few_vehicles(preview):
         _say(stream, caveat)
 
@@ -278,17 +278,17 @@ AUDIENCE = (
     argument("--enough", type=int, metavar="N", help="close at N answers (all)"),
 )
 ASKING = (
-    argument("--name", help="the question's name (a random one)"),
-    argument("--dry-run", action="store_true", help="show the expected errors; ask nobody"),
+    argument("--name", help="the query's name (a random one)"),
+    argument("--dry-run", action="store_true", help="show the expected errors; send no query"),
     argument("--yes", action="store_true", help="do not ask for confirmation in a terminal"),
-    argument("--no-wait", action="store_true", help="return once the question is asked"),
+    argument("--no-wait", action="store_true", help="return once the query is sent"),
 )
-NAME = argument("name", help="the question's name")
+NAME = argument("name", help="the query's name")
 PLOT = argument("--plot", type=Path, metavar="FILE.svg", help="also plot the result to this file")
 QUESTION_COMMANDS = (
     command(
         "stats",
-        "ask for private statistics of the vehicles' tables, logs or recordings",
+        "query private statistics of the vehicles' tables, logs or recordings",
         _ask,
         argument("file", help="a file in each data folder, a quoted pattern, or recordings:JOB"),
         argument(
@@ -347,19 +347,19 @@ QUESTION_COMMANDS = (
         *AUDIENCE,
         argument("--hours", type=float, help="maximum time that it stays open (72)"),
         argument(
-            "--allow-swamped", action="store_true", help="ask even if noise swamps the result"
+            "--allow-swamped", action="store_true", help="ask even if noise dominates the result"
         ),
         *ASKING,
     ),
     listing(
         "query list",
-        "list the questions of stats and version evaluate, newest first",
+        "list the querys of stats and version evaluate, newest first",
         routes.list_questions,
         rows.question_row,
     ),
     command(
         "query show",
-        "show a question's progress or result",
+        "show a query's progress or result",
         _show,
         NAME,
         argument("--wait", action="store_true", help="wait until it has ended"),
@@ -367,11 +367,11 @@ QUESTION_COMMANDS = (
     ),
     command(
         "query close",
-        "close a question, and compute its result from the answers so far",
+        "close a query, and compute its result from the answers so far",
         _close,
         NAME,
         PLOT,
     ),
-    command("query cancel", "cancel a question without a result", _cancel, NAME),
-    deletion("query delete", "delete a question that has ended", routes.delete_question, NAME),
+    command("query cancel", "cancel a query without a result", _cancel, NAME),
+    deletion("query delete", "delete a query that has ended", routes.delete_question, NAME),
 )

@@ -25,7 +25,7 @@ from hetertrain_cloud.operator.field_command import (
 from hetertrain_cloud.operator.summaries import show_release
 from hetertrain_cloud.operator.transport import Client
 
-NAME = argument("name", help="the release's name, as driving-3")
+NAME = argument("name", help="the release's name, such as driving-3")
 PUBLISHER = argument(
     "--publisher", help="the signing publisher; required if this machine has several"
 )
@@ -184,14 +184,14 @@ RELEASE_COMMANDS = (
             "--watch",
             default="",
             metavar="RULE",
-            help="it is rolled back unless this rule holds, such as 'error <= 1.05 * "
-            "current for 2h'; without one, nothing rolls it back",
+            help="roll it back unless this rule holds, such as 'error <= 1.05 * current for 2h'; "
+            "without one, nothing rolls it back",
         ),
         argument(
             "--reports",
             type=int,
             default=20,
-            help="minimum number of reports for a vehicle's verdict (20)",
+            help="minimum number of reports before a vehicle passes or fails it (20)",
         ),
         argument(
             "--vehicles", type=int, default=1, help="minimum number of vehicles in a stage (1)"
@@ -248,7 +248,7 @@ RELEASE_COMMANDS = (
     ),
     command(
         "release card",
-        "verify what made a release, and write it as JSON and Markdown",
+        "verify a release's provenance, and write it as JSON and Markdown",
         _write_card,
         NAME,
         argument("--directory", type=Path, default=Path(), help="where to write the files (here)"),
@@ -268,7 +268,7 @@ RELEASE_COMMANDS = (
         argument(
             "--shadow",
             action=argparse.BooleanOptionalAction,
-            help="refuse unless it is a shadow, or unless it is none",
+            help="refuse unless it is a shadow; --no-shadow: refuse if it is one",
         ),
         PUBLISHER,
     ),

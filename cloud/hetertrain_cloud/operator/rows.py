@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
+from hetertrain.labels import label
 from hetertrain_cloud.operator.calls import Row
-from hetertrain_cloud.operator.summaries import evaluation_state, latest_figures
+from hetertrain_cloud.operator.summaries import activity, counts, evaluation_state, latest_figures
 from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.job_text import coverage_text, state_word
 
@@ -25,14 +27,14 @@ def node_row(node: NodeShown) -> Row:
     """Return a row of ``node list``."""
     return {
         "name": node.name,
-        "role": node.role,
+        "role": label(node.role),
         "state": node.state,
         "labels": node.labels,
         "software": node.software,
-        "is online": node.live and node.live.is_online,
-        "doing": node.live and node.live.doing,
+        "online": node.live and node.live.is_online,
+        "status": node.live and activity(node.live.doing),
         "version": node.live and node.live.version,
-        "refused jobs?": node.live and node.live.refused_jobs,
+        "declined jobs?": node.live and node.live.refused_jobs,
     }
 
 
@@ -40,13 +42,13 @@ def gateway_row(gateway: GatewayShown) -> Row:
     """Return a row of ``gateway list``."""
     return {
         "name": gateway.name,
-        "is online": gateway.is_online,
+        "online": gateway.is_online,
         "job": gateway.job,
-        "doing": gateway.doing,
-        "members": gateway.members,
-        "has own broker": gateway.has_own_broker,
+        "status": gateway.doing and activity(gateway.doing),
+        "nodes": counts(gateway.members) or None,
+        "own broker": gateway.has_own_broker,
         "version": gateway.version,
-        "local": gateway.local,
+        "local versions": gateway.local,
         "backlog updates": gateway.backlog_updates,
         "waiting for": gateway.waiting_for,
     }
@@ -59,11 +61,11 @@ def cell_row(cell: CellShown) -> Row:
         "host": cell.host,
         "port": cell.port,
         "state": cell.state,
-        "is up": cell.is_up,
-        "is to drain": cell.is_to_drain,
-        "sessions": cell.sessions,
+        "up": cell.is_up,
+        "drain requested": cell.is_to_drain,
+        "vehicles": cell.sessions,
         "backlog updates": cell.backlog_updates,
-        "seen at": cell.seen_at,
+        "last seen": cell.seen_at,
     }
 
 
@@ -71,11 +73,11 @@ def claim_row(claim: ClaimShown) -> Row:
     """Return a row of ``enrolment-token list``."""
     return {
         "id": claim.id,
-        "role": claim.role,
+        "role": label(claim.role),
         "node": claim.node,
         "labels": claim.labels,
         "uses": claim.uses,
-        "uses max": claim.uses_max,
+        "max uses": claim.uses_max,
         "expires at": claim.expires_at,
         "revoked at": claim.revoked_at,
     }
@@ -90,8 +92,8 @@ def job_row(job: JobShown) -> Row:
         "versions per hour": job.versions_per_hour,
         "nodes online": job.nodes_online,
         "metrics": latest_figures(job) or None,
-        "covers?": coverage_text(job.coverage) if job.version else None,
-        "text": job.waiting_for.text,
+        "coverage?": coverage_text(job.coverage) if job.version else None,
+        "status": job.waiting_for.text,
     }
 
 
@@ -99,8 +101,8 @@ def supervisor_row(supervisor: SupervisorShown) -> Row:
     """Return a row of ``supervisor list``."""
     return {
         "name": supervisor.name,
-        "is live": supervisor.is_live,
-        "seen at": supervisor.seen_at,
+        "live": supervisor.is_live,
+        "last seen": supervisor.seen_at,
         "jobs": supervisor.jobs,
     }
 
@@ -111,16 +113,16 @@ def version_row(version: VersionShown) -> Row:
         "version": version.version,
         "at": version.at,
         "seconds": version.seconds,
-        "num updates": version.num_updates,
-        "num nodes": version.num_nodes,
+        "updates": version.num_updates,
+        "nodes": version.num_nodes,
         "sync": version.sync,
         "epsilon?": version.privacy and figure_text.epsilon(version.privacy),
         "key holder?": version.privacy and figure_text.key_holder(version.privacy),
         "metrics": figure_text.figures(version.metrics, version.evaluation) or None,
         "evaluation": evaluation_state(version),
-        "is kept": version.is_kept,
-        "is promoted": version.is_promoted,
-        "is best": version.is_best,
+        "model available": version.is_kept,
+        "kept": version.is_promoted,
+        "best": version.is_best,
     }
 
 
@@ -143,28 +145,30 @@ def result_row(result: ResultShown) -> Row:
         "basis?": result.basis,
         "examples": result.examples,
         "agreement?": result.agreement,
-        "differs?": "yes" if result.outlier else None,
+        "outlier?": "yes" if result.outlier else None,
         "problem": result.problem,
-        "question?": result.question,
+        "query?": result.question,
     }
 
 
 def release_row(release: ReleaseShown) -> Row:
     """Return a row of ``release list``."""
     field = release.field
-    in_field = f"{field_text.brief(field)}, {field.state}" if field.vehicles else None
+    in_field = (
+        f"{field_text.brief(field)}, {field_text.state(field.state)}" if field.vehicles else None
+    )
     if field.shortfall and field.state != "decayed":
         in_field = f"{field_text.brief(field)}, underperforms".removeprefix(", ")
     return {
         "name": release.name,
         "version": release.version,
-        "state": release.state,
+        "state": label(release.state),
         "stage": release_text.stage(release),
-        "vehicles": release.vehicles,
+        "vehicles": counts(release.vehicles) or None,
         "passed": release_text.num_passed(release),
         "unchecked?": release.unchecked,
         "failed": release.worse,
-        "in field?": in_field,
+        "production error?": in_field,
         "reason": release.reason,
     }
 
@@ -173,13 +177,13 @@ def vehicle_row(vehicle: VehicleShown) -> Row:
     """Return a row of ``release vehicles``."""
     return {
         "name": vehicle.name,
-        "state": vehicle.state,
-        "verdict": release_text.verdict(vehicle) or None,
+        "state": label(vehicle.state),
+        "result": release_text.verdict(vehicle) or None,
         "ratio?": release_text.vehicle_ratio(vehicle) or None,
-        "recent?": vehicle.recent and field_text.value_text(vehicle.recent.value),
+        "production error?": vehicle.recent and field_text.value_text(vehicle.recent.value),
         "reports": vehicle.reports,
         "metrics*": _metric_texts(vehicle),
-        "why": vehicle.why,
+        "detail": vehicle.why,
     }
 
 
@@ -189,7 +193,7 @@ def question_row(question: QuestionListed) -> Row:
     return {
         "name": question.name,
         "state": question.state,
-        "file": f"version {asked.version} of {asked.job}" if asked else question.file,
+        "subject": f"version {asked.version} of {asked.job}" if asked else question.file,
         "columns": [column.name for column in question.columns],
         "epsilon": "no noise" if asked and not question.epsilon else question.epsilon,
         "key holder": question.key_holder,
@@ -218,9 +222,9 @@ def audit_row(entry: Entry) -> Row:
     return {
         "number": entry.number,
         "at": entry.at,
-        "actor": entry.actor,
-        "action": entry.action,
-        "kind": entry.kind,
+        "actor": re.sub("^claim ", "enrolment token ", entry.actor),
+        "action": label(entry.action),
+        "kind": label(entry.kind),
         "object": entry.object,
     }
 
@@ -230,7 +234,7 @@ def user_row(user: UserShown) -> Row:
     return {
         "name": user.name,
         "role": user.role,
-        "is active": user.is_active,
+        "active": user.is_active,
         "locked until": user.locked_until,
         "created at": user.created_at,
         "subject?": user.subject,

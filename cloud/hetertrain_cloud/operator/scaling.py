@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 SCALING: dict[str, Any] = {
     "metavar": "QUESTION",
-    "help": "set the parameters COLUMN_mean and COLUMN_std from a result of stats: the question's "
+    "help": "set the parameters COLUMN_mean and COLUMN_std from a result of stats: the query's "
     "name, or a FILE.json that its --json has printed",
 }
 """How the flag is declared."""
@@ -63,7 +63,7 @@ def scaling_parameters(
                 continue
             if figure.value is None or figure.is_swamped:
                 raise SettingsError(
-                    f"noise swamps {name} in {source} ({figure.low:.4g} to {figure.high:.4g}): "
+                    f"noise dominates {name} in {source} ({figure.low:.4g} to {figure.high:.4g}): "
                     f"ask again with more vehicles or a higher ε, or give --set {name}=VALUE"
                 )
             found[name] = figure.value
@@ -72,7 +72,7 @@ def scaling_parameters(
 
 def _read(source: str, client: Client | None) -> QuestionShown:
     if source.lower().endswith(".json") or not topics.is_name(source):
-        text = read_text(Path(source), "the result of a question")
+        text = read_text(Path(source), "the result of a query")
         return parse(routes.show_question.model(), json.loads(text))
     if client is not None:
         return client.send(routes.show_question(source))

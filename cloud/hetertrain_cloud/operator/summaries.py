@@ -6,8 +6,9 @@ import argparse
 import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from hetertrain.labels import label
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.text import many, printable
 from hetertrain_cloud.client.parsing import as_sent, time_as_sent
@@ -18,11 +19,12 @@ from hetertrain_cloud.text.comparison_text import released_models
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import coverage_text, has_poor_coverage, state_word
 from hetertrain_cloud.text.recording_text import recording_rows, span_facts
-from hetertrain_cloud.text.split_text import split_lines
+from hetertrain_cloud.text.split_text import split_lines, why_yielding
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.evaluations import OutlierShown
     from hetertrain_cloud.schemas.jobs import JobShown
+    from hetertrain_cloud.schemas.nodes import NodeShown
     from hetertrain_cloud.schemas.releases import ReleaseStory
     from hetertrain_cloud.schemas.shadows import ShadowStatus
     from hetertrain_cloud.schemas.versions import (
@@ -32,7 +34,20 @@ if TYPE_CHECKING:
     )
 
 Line = tuple[str, str]
-"""A label and its text; an empty text is not printed."""
+"""A heading and its text; an empty text is not printed."""
+_HEADINGS = {
+    "cell": "connected to",
+    "claim": "enrolment token",
+    "doing": "status",
+    "is_kept": "model available",
+    "is_promoted": "kept",
+    "lag": "staleness",
+    "measured": "evaluated version",
+    "refused_jobs": "declined jobs",
+    "seen_at": "last seen",
+    "tier": "bandwidth class",
+}
+"""The fields of nodes and versions whose key in the API is not the manual's word."""
 
 
 def show_job(a: argparse.Namespace, job: JobShown) -> None:
@@ -58,14 +73,17 @@ def _job_lines(job: JobShown) -> Iterator[Line]:
         yield "Waiting for" if waits.code in ("updates", "flush") else "Status", waits.text
     yield "Nodes", f"{job.nodes_online:,} online, {job.nodes_eligible:,} eligible"
     yield from (("" if place else "Split", text) for place, text in enumerate(split_lines(job)))
-    yield "Activity", _counts(job.nodes_by_doing)
+    yield "Activity", counts(job.nodes_by_doing)
     yield from _libraries(job)
     yield from input_facts(job.input).items()
     for place, (num, code, meaning) in enumerate(recording_rows(job)):
-        yield "" if place else "Recording", f"{num:,} {code}: {meaning}"
+        yield "" if place else "Recording", f"{num:,} {label(code)}: {meaning}"
     yield from span_facts(job).items()
     if job.recording and job.specification.privacy and not job.version:
-        yield "Warning", "a vehicle without recordings pays for its reports: let them drive first"
+        yield (
+            "Warning",
+            "vehicles without recordings also spend privacy budget: let them drive first",
+        )
     yield "Version", "none yet" if job.version is None else str(job.version)
     yield "ε spent", figure_text.epsilon(job.privacy)
     yield "Key holder", figure_text.key_holder(job.privacy)
@@ -82,8 +100,8 @@ def _job_lines(job: JobShown) -> Iterator[Line]:
         yield cause.kind.capitalize(), cause.text
     yield from _worsening(job, state)
     for outlier in job.outliers:
-        yield "Differs", _outlier_text(outlier)
-    yield "Differs", figure_text.further_outliers(job)
+        yield "Outlier", _outlier_text(outlier)
+    yield "Outlier", figure_text.further_outliers(job)
     yield "Refused", _pairs(job.live.refused) if job.live else ""
     yield "Supervisor", job.supervisor or ""
     yield "Restarts", str(job.restarts or "")
@@ -125,7 +143,7 @@ def _exclusions(job: JobShown) -> Iterator[Line]:
         yield "Undo", f"{what} predates their updates. If training has suffered: {command}"
     yield "Included", ", ".join(job.included)
     if why := job.yields:
-        yield "Yields", f"it is {why}, so other jobs get its vehicles first"
+        yield "Priority", f"other jobs get its vehicles first, because {why_yielding(why)}"
 
 
 def _job_figures(job: JobShown) -> Iterator[Line]:
@@ -144,8 +162,8 @@ def _job_figures(job: JobShown) -> Iterator[Line]:
         text = figure_text.figures(None, on_nodes, headline) or "no metrics"
         yield "On nodes", f"version {on_nodes.version}: {text}"
     if candidate := job.candidate:
-        label = "Evaluating" if candidate.question else "Candidate"
-        yield label, f"version {candidate.version}: {figure_text.waiting(candidate)}"
+        heading = "Evaluating" if candidate.question else "Candidate"
+        yield heading, f"version {candidate.version}: {figure_text.waiting(candidate)}"
 
 
 def _job_step(job: JobShown) -> str:
@@ -162,7 +180,7 @@ def _job_step(job: JobShown) -> str:
         return f"version list {name}"
     if not job.nodes_eligible:
         labels = job.specification.eligible_labels.items()
-        return shlex.join(["claim", "create", *(f"--label={k}={v}" for k, v in labels)])
+        return shlex.join(["enrolment-token", "create", *(f"--label={k}={v}" for k, v in labels)])
     is_idle = code in (
         "nodes_held",
         "no_active_nodes",
@@ -213,7 +231,32 @@ def show_version(a: argparse.Namespace, version: VersionWithContributions) -> No
     if "coverage" in fields:
         fields["coverage"] = coverage_text(version.coverage)
     metrics = figure_text.figures(version.metrics, version.evaluation) or None
-    show(a, fields | {"metrics": metrics, "evaluation": evaluation_state(version)})
+    if updates := fields.get("contributions"):
+        fields["contributions"] = [_in_words(update) for update in updates]
+    show(a, _in_words(fields) | {"metrics": metrics, "evaluation": evaluation_state(version)})
+
+
+def activity(doing: str) -> str:
+    """Write what a node does. A gateway that also trains adds a sentence to its code."""
+    code, separator, own_work = doing.partition("; ")
+    return label(code) + separator + own_work
+
+
+def show_node(a: argparse.Namespace, node: NodeShown) -> None:
+    """Print all fields of a node, with plain words for the API's identifiers."""
+    fields = _in_words(as_sent(node))
+    if live := fields.get("live"):
+        fields["live"] = _in_words(live)
+    show(a, fields)
+
+
+def _in_words(fields: Mapping[str, Any]) -> dict[str, Any]:
+    codes = {key: activity(fields[key]) for key in ("role", "doing") if fields.get(key)}
+    return {_heading(key): codes.get(key, value) for key, value in fields.items()}
+
+
+def _heading(key: str) -> str:
+    return _HEADINGS.get(key) or key.replace("_", " ").removeprefix("is ").removeprefix("num ")
 
 
 def node_note(node: ResultShown) -> str:
@@ -242,11 +285,11 @@ def show_release(a: argparse.Namespace, release: ReleaseStory) -> None:
         steps[state] = Terms.shown(release).command
     if state == Phase.SHADOW and release_text.is_convincing(required(release.shadow)):
         steps[state] = f"release promote {name}"
-    title = f"Release {name}: {state.replace('_', ' ')}"
+    title = f"Release {name}: {label(state)}"
     if release.unchecked and not release_text.num_passed(release):
         title += ", unchecked" * (state in OFFERED)
     if release.field.state == "decayed":
-        title, steps[state] = f"{title}, decayed", f"release monitor {name}"
+        title, steps[state] = f"{title}, degraded", f"release monitor {name}"
     _print(a, title, _release_lines(release), steps.get(state, f"release vehicles {name}"))
 
 
@@ -254,13 +297,13 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
     origin, field = release.origin, release.field
     evaluation, headline = origin.evaluation, origin.headline
     yield "Reason", release.reason
-    yield "Now", release.aftermath
+    yield "Result", release.aftermath
     if field.model_fields_set and release.state in OFFERED:  # An older cloud sends no field status.
         if field.vehicles or field.state == "decayed" or release.state == Phase.COMPLETE:
-            yield "In the field", field_text.summary(field)
+            yield "Production", field_text.summary(field)
         yield "Warning", field_text.shortfall(field)
         yield "Outliers", field_text.outliers(field)
-        yield "Kept", field.kept
+        yield "Still in use", field.kept
     yield from _comparison_lines(release.shadow, "shadow")
     if promotion := origin.promotion:
         yield "Promoted", f"{promotion.at} by {promotion.by}"
@@ -269,7 +312,7 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
     for warning in release.warnings:
         yield "Warning", warning
     yield "Model", f"{release.job}, version {release.version}"
-    yield "Named", release.model * (release.model != release.job)
+    yield "Model name", release.model * (release.model != release.job)
     yield "Began from", origin.parent or ""
     yield from input_facts(release.input).items()
     if headline:
@@ -282,17 +325,17 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
     yield "Problems", figure_text.problems(evaluation)
     yield "Parameters", _pairs(origin.parameters)
     yield "Package", origin.package or ""
-    for download in origin.downloads:
-        yield "Download", figure_text.download(download)
-    yield "For", _pairs(release.labels) or "all vehicles"
+    for place, download in enumerate(origin.downloads):
+        yield "" if place else "Download", figure_text.download(download)
+    yield "Audience", _pairs(release.labels) or "all vehicles"
     yield "Rule", release_text.rule(release)
     if release.fallback not in release.warnings:
-        yield "Fallback", release.fallback
+        yield "Rollback", release.fallback
     yield "Stage", release_text.stage(release)
     for stage in release.stages:
         ended = f"{100 * stage.share:g}% at {stage.ended_at}"
         yield "Stage ended", f"{ended}: {release_text.verdicts(stage)}"
-    states = _counts(release.vehicles) or "none yet"
+    states = counts(release.vehicles) or "none yet"
     yield "Vehicles", f"{states}; {release_text.verdicts(release)}"
     yield "Created", f"{time_as_sent(release.created_at)} by {release.created_by}"
     yield "Signed by", release.publisher or ""
@@ -304,12 +347,13 @@ def _comparison_lines(status: ShadowStatus | None, period: str) -> Iterator[Line
         first, *rest = release_text.comparison(status)
         yield release_text.PERIODS[period], first
         yield from (("", line) for line in rest)
-        for label, group in status.groups.items():
-            yield "", f"{label}: {'; '.join(release_text.comparison(status, group))}"
+        for pair, group in status.groups.items():
+            yield "", f"{pair}: {'; '.join(release_text.comparison(status, group))}"
 
 
-def _counts(by_state: Mapping[str, int]) -> str:
-    return ", ".join(f"{num:,} {state.replace('_', ' ')}" for state, num in by_state.items())
+def counts(by_state: Mapping[str, int]) -> str:
+    """Write how many nodes are in each state."""
+    return ", ".join(f"{num:,} {label(state)}" for state, num in by_state.items())
 
 
 def _pairs(values: Mapping[str, object]) -> str:
@@ -318,6 +362,6 @@ def _pairs(values: Mapping[str, object]) -> str:
 
 def _print(a: argparse.Namespace, title: str, lines: Iterable[Line], step: str) -> None:
     url = f" --url {shlex.quote(a.url)}" if a.url else ""
-    body = (f"  {label:<12} {text}" for label, text in lines if text)
+    body = (f"  {heading:<12} {text}" for heading, text in lines if text)
     for line in (title, *body, f"Next: hetertrain {step}{url}"):
         sys.stdout.write(f"{printable(line)}\n")

@@ -105,13 +105,13 @@ def prepare(
             source=source,
         )
         fetched = _hub_files(_without_texts(plan, from_cloud), source, files) if hub_files else {}
-        with working("packs the task"):
+        with working("Packing the task"):
             write_package(package, files | fetched, libraries, signer)
             unpack_archive(package, code)
         if is_private:
             plan = replace(plan, private_origin=origin_of(sha256_of(package), parameters))
         _warn_without_sandbox()
-        with working("rehearses the task"):
+        with working("Starting dry run"):
             found = rehearse(plan)
         sys.stderr.writelines(f"warning: {printable(text)}\n" for text in found.warnings)
         declares = found.trains and is_signal_task(found.task, package)
@@ -140,8 +140,8 @@ def prepare(
 def _warn_without_sandbox() -> None:
     if sys.platform != "linux":
         sys.stderr.write(
-            f"warning: on {system_name()} the task is rehearsed without a sandbox. On a vehicle, "
-            "it has no network, and reads only its package and its data\n"
+            f"warning: on {system_name()} the dry run has no sandbox. On a vehicle, the task has "
+            "no network, and reads only its package and its data\n"
         )
 
 
@@ -188,8 +188,8 @@ def _without_texts(plan: Rehearsal, from_cloud: Collection[str]) -> Rehearsal:
 def _hub_files(plan: Rehearsal, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:
     """Download a task's hub files, and list them before they are signed."""
     check_no_token(files.values())
-    scratch = plan.scratch.with_name("fetching")
-    with working("fetches hub files"):
+    scratch = plan.scratch.with_name("Fetching")
+    with working("Fetching hub files"):
         fetched = fetch_hub_files(replace(plan, code=import_root(source), scratch=scratch))
     for name, path in fetched.items():
         if (size_bytes := path.stat().st_size) and "/refs/" not in name:

@@ -62,6 +62,6 @@ def traffic_lines(job: JobShown, size: int | None, package_bytes: int = 0) -> li
             month += f" Its package costs each vehicle {size_text(package_bytes)}."
     return [
         f"traffic: {month} {costs.budget_text}",
-        f"traffic: {costs.continuous_text} These figures assume a second a step; hetertrain try "
-        "forecasts your task, for any fleet.",
+        f"traffic: {costs.continuous_text} These estimates assume one step per second; hetertrain "
+        "try forecasts your task, for any fleet.",
     ]

@@ -10,7 +10,7 @@ from hetertrain_cloud.schemas.fields import Body, EnrolmentState, Role
 
 
 class ClaimShown(Body):
-    """The right to enrol nodes."""
+    """An enrolment token, without its secret."""
 
     id: str
     role: Role
@@ -23,18 +23,20 @@ class ClaimShown(Body):
     created_at: datetime
     expires_at: datetime
     revoked_at: datetime | None
-    cell_hosts: list[str] | None = Field(description="set: it is for a data centre's cells")
+    cell_hosts: list[str] | None = Field(
+        description="the allowed hosts, if it is for a data centre's shards"
+    )
 
 
 class ClaimMade(Body):
-    """A new claim."""
+    """A new enrolment token."""
 
     claim: ClaimShown
     secret: str = Field(description="the token that a node enrols with; shown only now")
 
 
 class BrokerShown(Body):
-    """Where the broker is."""
+    """The broker's address."""
 
     host: str
     port: int
@@ -44,7 +46,7 @@ class BrokerShown(Body):
 
 
 class Enrolment(Body):
-    """Where a node's enrolment stands, and all that it needs to take part."""
+    """A node's enrolment status, and everything that it needs to take part."""
 
     node: str
     role: Role

@@ -19,12 +19,12 @@ class Cause(Body):
     kind: str = Field(description="failed, declined or exempt", examples=["failed"])
     vehicles: int
     nodes: list[str] = Field(description=f"the first {NAMES_MAX} of them")
-    reason: str = Field(description="in the words of the first")
+    reason: str = Field(description="as the first vehicle reported it")
     text: str = Field(description="the names and the reason together")
 
 
 class Coverage(Body):
-    """Which of a job's eligible vehicles a result stands for. It names none of them."""
+    """Which of a job's eligible vehicles a result covers, as counts without names."""
 
     basis: Literal["evaluation", "sample", "training"] = Field(
         description="what `covered` counts: the vehicles that have evaluated the version, those "

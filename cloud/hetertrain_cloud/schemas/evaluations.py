@@ -22,14 +22,14 @@ class HeadlineShown(Body):
 class FigureShown(Body):
     """One metric, over the nodes that have a finite value for it."""
 
-    mean: float = Field(description="weighted by examples; if `is_pooled`, that figure")
+    mean: float = Field(description="weighted by examples; if `is_pooled`, the pooled metric")
     least: float
     most: float
     nodes: int
-    examples: int = Field(description="0: the task does not say")
-    basis: str = Field(description="the same in words", examples=["2 of 3 nodes, 410 examples"])
+    examples: int = Field(description="0: the task does not report them")
+    basis: str = Field(description="the same as text", examples=["2 of 3 nodes, 410 examples"])
     dominant: str = Field(
-        "", description="the node that alone decides the mean; empty: none", examples=["car-4"]
+        "", description="the node that dominates the mean; empty: none", examples=["car-4"]
     )
     mean_without: float | None = Field(None, description="of the other nodes; null: none dominates")
     is_pooled: bool = Field(False, description="it is the metric of all examples together")
@@ -41,15 +41,17 @@ class FigureShown(Body):
 
 
 class EvaluationShown(Body):
-    """A version's metrics, and what they rest on."""
+    """A version's metrics, and what they are based on."""
 
     version: int
-    source: Literal["cloud", "nodes"] = Field(description="whose held-out data")
+    source: Literal["cloud", "nodes"] = Field(description="where the held-out data is")
     digest: str = Field(description="of the evaluated model, an average of recent versions")
     figures: dict[str, FigureShown] = Field(description="by metric, the headline first")
-    is_held_out: bool = Field(description="examples are evaluated ones; else training examples")
+    is_held_out: bool = Field(
+        description="true: the counts are of evaluated examples; false: of training examples"
+    )
     is_complete: bool = Field(description="enough nodes have answered")
-    is_open: bool = Field(description="nodes are still asked, so figures may change")
+    is_open: bool = Field(description="nodes are still asked, so the metrics may change")
     answered: int
     needed: int = Field(description="answers that complete it")
     num_absent: int = Field(description="nodes that take part and have not answered")
@@ -91,7 +93,7 @@ class DivergenceShown(Body):
     )
     num_bad: int = Field(description="recent evaluations that are clearly worse")
     num_judged: int = Field(description="recent evaluations that were judged")
-    text: str = Field(description="the same in words")
+    text: str = Field(description="the same as text")
     causes: list[CauseShown] = Field(description="those for which there is evidence first")
     recovery: str = Field(description="how to get back to the job's best version")
     rollback_version: int | None = Field(
@@ -106,8 +108,8 @@ class DriftShown(Body):
     version: int = Field(description="the model; a released one, if that has become worse")
     release: str | None = Field(description="its release in use; null: it has none")
     first: float = Field(description="its value when it was first evaluated", examples=[0.5])
-    value: float = Field(description="its value on the present data", examples=[3.1])
-    text: str = Field(description="the same in words")
+    value: float = Field(description="its value on the current data", examples=[3.1])
+    text: str = Field(description="the same as text")
     advice: str
 
 
@@ -117,7 +119,7 @@ class ComparedShown(Body):
     version: int
     release: str | None = Field(description="its release in use; null: it has none")
     value: float | None = Field(
-        description="the fleet's figure of the headline metric; null: it has none"
+        description="the fleet's value of the headline metric; null: it has none"
     )
     gain: float | None = Field(
         description="the share by which the best version's error is smaller, as `if_better` "
@@ -160,5 +162,5 @@ class OutlierShown(Body):
     sound_version: int | None = Field(
         description="the last kept version from before it began to differ; null: there is none"
     )
-    text: str = Field(description="the same in words")
-    advice: str = Field(description="how to exclude it, and to go back")
+    text: str = Field(description="the same as text")
+    advice: str = Field(description="how to exclude it, and how to roll back")

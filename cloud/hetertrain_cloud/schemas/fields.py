@@ -75,7 +75,7 @@ CellHost = Annotated[
     str,
     like(
         r"(?:(?:[A-Za-z0-9.:-]|\{node\}){1,253}|[0-9A-Fa-f.:]{2,45}/[0-9]{1,3})",
-        "a host name, in which {node} stands for the cell's name; an address; or a network",
+        "a host name, in which {node} stands for the shard's name; an address; or a network",
     ),
 ]
 Role = Literal["vehicle", "edge"]

@@ -21,7 +21,7 @@ EXPIRING = timedelta(days=7)
 
 
 class Fleet(Body):
-    """The nodes that match, counted. All but ``by_state`` is of active nodes, so that
+    """The nodes that match, counted. All fields but ``by_state`` count active nodes, so that
     ``/nodes?state=active&tier=t1`` lists just those that ``by_tier`` counts.
     """
 
@@ -29,8 +29,8 @@ class Fleet(Body):
     by_role: dict[str, int]
     online: int
     online_not_active: int = Field(
-        description="nodes that are heard although they are revoked, or, if nothing is asked for, "
-        "were never enrolled"
+        description="nodes that report although they are revoked or, without filters, were never "
+        "enrolled"
     )
     by_doing: dict[str, int] = Field(
         description="what nodes do; `link_closed`: a rule or budget keeps them from using their "
@@ -40,9 +40,9 @@ class Fleet(Body):
     by_tier: dict[str, int] = Field(description="by the newest heartbeats, of offline nodes too")
     by_cell: dict[str, int] = Field(description="by the newest heartbeats, of offline nodes too")
     by_software: dict[str, int] = Field(
-        description="by the version that each last ran, of offline nodes too; `unknown`: it was "
-        "never heard, or only through a gateway before 0.4.0; `other`: its text is "
-        "not a version number",
+        description="by the version that each last ran, of offline nodes too; `unknown`: it has "
+        "never reported, or only through a gateway before 0.4.0; `other`: its text is not a "
+        "version number",
         examples=[{"0.4.0": 110, "0.3.0": 14}],
     )
     not_eligible_by_rule: dict[str, int] = Field(
@@ -74,16 +74,16 @@ class Fleet(Body):
 
 
 class Position(Body):
-    """Where a node is."""
+    """A node's position."""
 
     node: str
     latitude: float
     longitude: float
-    doing: str = Field(description="as in filters; a node that is offline was last heard there")
+    doing: str = Field(description="as in filters; an offline node last reported from there")
 
 
 class Positions(Body):
-    """Where nodes are that share their position."""
+    """The positions of the nodes that share them."""
 
     items: list[Position] = Field(description=f"at most {POSITIONS_MAX}")
     total: int = Field(description="how many nodes match and share their position")
@@ -107,7 +107,9 @@ class History(Body):
 
 
 class GatewayShown(Body):
-    """A gateway, and its cell in numbers. What it has not said since the server's start is null."""
+    """A gateway and the counts of its nodes. Whatever it has not reported since the server's start
+    is null.
+    """
 
     name: str
     state: EnrolmentState
@@ -117,11 +119,10 @@ class GatewayShown(Body):
     doing: str | None
     waiting_for: str | None
     has_own_broker: bool = Field(
-        description="its cell has its own broker, so its members are seen through the gateway"
+        description="it has its own broker, so its members are seen through the gateway"
     )
     members: dict[str, int] = Field(
-        description="active nodes of its cell by what they do, as `/nodes?state=active&cell=NAME` "
-        "lists them",
+        description="its active nodes by activity, as `/nodes?state=active&cell=NAME` lists them",
         examples=[{"training": 5, "offline": 1}],
     )
     tier: str | None
@@ -134,7 +135,7 @@ class GatewayShown(Body):
     backlog_updates: int | None = Field(description="updates that the cloud has not settled")
     backlog_bytes: int | None
     cell_bytes_up: int | None = Field(
-        description="updates that its cell has sent since the gateway's start; `bytes_up` is "
+        description="updates that its nodes have sent since the gateway's start; `bytes_up` is "
         "what it sent to the cloud meanwhile; null: not reported recently"
     )
     bytes_up: int | None
@@ -143,13 +144,13 @@ class GatewayShown(Body):
 
 
 class CellShown(Body):
-    """A data centre's cell, as of its last check-in."""
+    """A data centre's shard, as of its last check-in."""
 
     name: str
     host: str
     port: int
     state: Literal["starting", "serving", "draining", "drained", "lost"] = Field(
-        description="`lost`: it fell silent without draining"
+        description="`lost`: it stopped reporting without draining"
     )
     is_up: bool = Field(description=f"it checked in within {SILENCE.seconds} seconds")
     is_to_drain: bool = Field(description="an operator has drained it")

@@ -130,7 +130,7 @@ class JobSpecification(JobOptions):
     @model_validator(mode="after")
     def _check(self) -> JobSpecification:
         if self.task is None and self.initial_model is None:
-            raise ValueError("give a task, or an initial_model for loops of your own")
+            raise ValueError("give a task, or an initial_model for your own training loops")
         if self.package is not None and self.initial_model is None:
             raise ValueError("a package needs an initial_model: its code never runs in the cloud")
         is_packaged = self.package is not None or self.task is None

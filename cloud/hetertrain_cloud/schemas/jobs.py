@@ -57,15 +57,15 @@ class WaitingFor(Body):
     """What a job waits for right now."""
 
     code: str = Field(examples=["updates"])
-    text: str = Field(examples=["updates of 2 nodes, 1 present (3 may take part, 2 online)"])
+    text: str = Field(examples=["updates, 1/2 received (3 eligible, 2 online)"])
     summary: str = Field(
         description="the aggregator's reason without the counts of nodes; else as `text`",
-        examples=["updates of 2 nodes, 1 present"],
+        examples=["updates, 1/2 received"],
     )
 
 
 class Measurement(Body):
-    """What a version measured."""
+    """A version's metrics."""
 
     version: int
     at: datetime = Field(description="when the version was made")
@@ -87,7 +87,7 @@ class Measurement(Body):
 
 
 class JobLive(Body):
-    """What a job's aggregator said a moment ago."""
+    """The latest report of a job's aggregator."""
 
     version: int
     active: int = Field(description="nodes that work on the job, those behind gateways included")
@@ -108,7 +108,7 @@ class JobLive(Body):
     )
     nodes_in_cut: int = Field(description="how many have sent theirs", examples=[19])
     refused: dict[str, int] = Field(description="updates and frames refused, by kind")
-    updates_by_lag: dict[int, int] = Field(description="how far behind updates were")
+    updates_by_lag: dict[int, int] = Field(description="the staleness of updates")
     num_parameters: int = Field(description="of the model; 0: not reported", examples=[101_770])
     uplink_bytes: int = Field(
         description="updates received since the job began", examples=[48_203_118]
@@ -117,7 +117,8 @@ class JobLive(Body):
         description="the same updates as float32 without compression", examples=[1_628_320_000]
     )
     downlink_bytes: int = Field(
-        description="versions sent, each once for all nodes of a tier", examples=[9_640_210]
+        description="versions sent, each once for all nodes of a bandwidth class",
+        examples=[9_640_210],
     )
     downlink_dense_bytes: int = Field(
         description="the same versions as float32 without compression", examples=[81_416_000]
@@ -169,7 +170,8 @@ class PartShown(Body):
 
     job: str
     vehicles: int = Field(
-        description="vehicles that are assigned to it, online or not, and were heard within 30 days"
+        description="vehicles that are assigned to it, online or not, that have reported within 30 "
+        "days"
     )
     priority: int
     yields: str | None = Field(description="why other jobs come first: resting, failing or null")
@@ -241,8 +243,8 @@ class JobShown(Body):
     )
     recording: dict[str, int] | None = Field(
         None,
-        description="eligible vehicles, online or not, by how their recording stands; null: the "
-        "job records nothing",
+        description="eligible vehicles, online or not, by recording status; null: the job records "
+        "nothing",
         examples=[{"enough": 120, "collecting": 31, "not_allowed": 4, "too_old": 2}],
     )
     recording_span: RecordingSpan | None = Field(
@@ -253,7 +255,7 @@ class JobShown(Body):
     live: JobLive | None = Field(description="null: its aggregator does not run")
     best: int | None = Field(description="the best version so far; null: nothing was measured")
     code_since: int = Field(
-        0, description="the first version of the job's present code; 0: the code has never changed"
+        0, description="the first version of the job's current code; 0: the code has never changed"
     )
     headline: HeadlineShown | None = Field(description="null: not known before an evaluation")
     best_metrics: dict[str, float] = Field(description="of the best version")
@@ -274,7 +276,7 @@ class JobShown(Body):
     dropouts: list[Cause] = Field(
         [], description="the most frequent reasons why vehicles have failed or declined"
     )
-    warnings: list[str] = Field(description="why the job's figures or its end may mislead")
+    warnings: list[str] = Field(description="why the job's metrics or its end may mislead")
     model_warnings: list[str] = Field(
         [],
         description="only in an answer that gives a job its code or parameters: what may not "
@@ -300,8 +302,10 @@ class JobShown(Body):
     replaced_by: str | None = Field(
         None, description="another job's release that has taken its model's place; null: none"
     )
-    excluded: list[ExcludedShown] = Field([], description="vehicles that do not count in it")
-    included: list[str] = Field([], description="vehicles that count, however much they differ")
+    excluded: list[ExcludedShown] = Field([], description="vehicles that are excluded from it")
+    included: list[str] = Field(
+        [], description="vehicles that are included even if they are outliers"
+    )
     yields: str | None = Field(
         None, description="why other jobs get its vehicles first: resting or failing; else null"
     )
@@ -321,7 +325,7 @@ class RefusalShown(Body):
     at: datetime = Field(description="of the newest")
     first_at: datetime = Field(description="of the oldest")
     count: int = Field(description="how many", examples=[1])
-    node: str = Field(description="empty: not known, or of more nodes than were told apart")
+    node: str = Field(description="empty: not known, or too many nodes to list separately")
     seq: int | None = Field(description="number of the newest update; null: it was none")
     base_version: int | None = Field(
         description="the version that it started from; null: not known"
@@ -348,13 +352,13 @@ class ReasonShown(Body):
 
 
 class JobPage(CountedPage[JobShown]):
-    """Some of the jobs; ask for the rest with ``cursor``."""
+    """A page of jobs. Request the next one with ``cursor``."""
 
     total: int = Field(description="how many jobs there are")
 
 
 class RefusalPage(Page[RefusalShown]):
-    """Some of what was refused; ask for the rest with ``cursor``."""
+    """A page of refusals. Request the next one with ``cursor``."""
 
     by_reason: list[ReasonShown] = Field(
         description="of all that is kept and matches, the most frequent first"

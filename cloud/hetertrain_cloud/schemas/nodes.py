@@ -17,12 +17,12 @@ VERSIONS_MAX = 100
 
 
 class LiveState(Body):
-    """What a node said of itself a moment ago."""
+    """A node's latest report."""
 
     is_online: bool
     via: str = Field(
-        description="the gateway that reports the node, because its cell has its own broker; "
-        "empty: the node reports directly. A gateway reports only some of the figures"
+        description="the gateway that reports the node, because the gateway has its own broker; "
+        "empty: the node reports directly. A gateway reports only some of the fields"
     )
     job: str
     cell: str
@@ -50,13 +50,13 @@ class LiveState(Body):
     budgets: str = Field(description="how much of its owner's budgets it has used")
     epsilon_spent: float | None = Field(
         None,
-        description="over all its private jobs and statistics, at its owner's δ, as it last said "
-        "in a private job; null: not known, or unbounded",
+        description="over all its private jobs and statistics, at its owner's δ, as it last "
+        "reported in a private job; null: not known, or unbounded",
     )
     epsilon_left: float | None = Field(
         None,
-        description="the maximum ε of a further job or question that its owner's budgets admit; "
-        "null: not known, or no limit",
+        description="the maximum ε of a further job or query that its owner's budgets admit; null: "
+        "not known, or no limit",
     )
     month_bytes: int = Field(description="sent and received this month, over all networks")
     backlog_updates: int = Field(description="updates that it still has to deliver")
@@ -113,7 +113,7 @@ class NodeShown(Body):
 
 
 class NodePage(CountedPage[NodeShown]):
-    """Some of the nodes that match; ask for the rest with ``cursor``."""
+    """A page of matching nodes. Request the next one with ``cursor``."""
 
     total: int = Field(description="how many match")
 
@@ -132,7 +132,7 @@ class NodeRelease(Body):
 
 
 class Check(Body):
-    """One thing that must hold for a node to train."""
+    """One condition for a node to train."""
 
     code: str = Field(description="stable, for programs", examples=["eligible"])
     title: str = Field(description="what must hold")
@@ -170,12 +170,12 @@ class Happening(Body):
         "`agent_changed`; in a private job `report_made` and `reports_completed`"
     )
     text: str
-    count: int = Field(description="how often; `at` is the last time, or when it was written down")
+    count: int = Field(description="how often; `at` is the last time, or when it was recorded")
     actor: str | None = Field(description="who did it; null: nobody, or you may not read that")
 
 
 class ActionResult(Body):
-    """What became of one node."""
+    """The outcome for one node."""
 
     node: str
     is_done: bool
@@ -188,13 +188,13 @@ class ActionResult(Body):
 
 
 class ActionResults(Body):
-    """What became of each node, in the order asked; one that fails does not stop the others."""
+    """The outcome for each node, in the request's order. A failure does not stop the others."""
 
     results: list[ActionResult]
 
 
 class Erasure(Body):
-    """How far the erasure of a vehicle has come."""
+    """The progress of a vehicle's erasure."""
 
     name: str
     requested_at: datetime
@@ -222,7 +222,7 @@ class NodeRecording(Body):
     job: str
     signals: list[str] = Field(description="those that the job asks for")
     status: str = Field(description="as in a job's `recording`", examples=["enough"])
-    text: str = Field(description="the same in words")
+    text: str = Field(description="the same as text")
     days: int | None = Field(description="from its first trip to its last; null: not reported")
     kept_days: int | None = Field(description="how many it can keep; null: not reported")
 

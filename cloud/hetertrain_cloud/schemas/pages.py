@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 class Page(BaseModel, Generic[T]):
-    """Some of a list; ask for the rest with ``cursor``."""
+    """A page of a list. Request the next one with ``cursor``."""
 
     items: list[T]
     next_cursor: str | None = Field(description="null: this is the last page")

@@ -13,7 +13,9 @@ from hetertrain_cloud.schemas.fields import Body
 
 
 class EvaluationAsked(Body):
-    """What a question has that evaluates a version. It has no file, bins or result by column."""
+    """The details of a query that evaluates a version. Such a query has no file, bins or result by
+    column.
+    """
 
     job: str
     version: int
@@ -29,7 +31,7 @@ class EvaluationAsked(Body):
 
 
 class QuestionPreview(Body):
-    """Whom a question reaches, what it costs, and how exact it will be."""
+    """A query's audience, privacy cost and expected error."""
 
     file: str
     columns: list[Column]
@@ -44,12 +46,14 @@ class QuestionPreview(Body):
     enough: int = Field(description="it closes after this many answers")
     vehicles_min: int
     expected: list[ExpectedError] = Field(description="by column, with enough answers")
-    is_swamped: bool = Field(description="noise should swamp all means, deviations and histograms")
+    is_swamped: bool = Field(
+        description="noise is expected to dominate all means, deviations and histograms"
+    )
     evaluation: EvaluationAsked | None = Field(None, description="null: it is about a table")
 
 
 class QuestionListed(Body):
-    """How a question is getting on."""
+    """A query's progress."""
 
     name: str
     state: Literal["planning", "open", "closing", "done", "failed", "cancelled"]
@@ -68,7 +72,7 @@ class QuestionListed(Body):
 
 
 class QuestionShown(QuestionListed, QuestionPreview):
-    """A question, and its result."""
+    """A query, and its result."""
 
     refusals: dict[str, int] = Field(description="how many vehicles gave each reason")
     result: list[ColumnFigures] | None = Field(description="by column; null: it is not done")

@@ -23,8 +23,10 @@ class AlertShown(Body):
         description="what it is about: job, node, broker, authority, claim, token, server or user",
         examples=["job"],
     )
-    name: str = Field(description="of the one thing that it is about", examples=["driving"])
-    text: str = Field(examples=["driving has made no version since 2026-01-01T12:00:00Z."])
+    name: str = Field(
+        description="the name of its subject, if it has exactly one", examples=["driving"]
+    )
+    text: str = Field(examples=["driving has produced no version since 2026-01-01T12:00:00Z."])
     advice: str = Field(description="what to do")
     since: datetime | None = Field(description="null: not known")
     summary: str = Field("", description="the problem in one sentence")
@@ -32,12 +34,12 @@ class AlertShown(Body):
         None, description="the first vehicle that causes a job's or a release's alert, if any"
     )
     rollback_version: int | None = Field(
-        None, description="the version to roll the job back to; null: a rollback is no remedy"
+        None, description="the version to roll the job back to; null: a rollback would not help"
     )
 
 
 class Alerts(Body):
-    """What requires attention, the most severe first."""
+    """The active alerts, the most severe first."""
 
     items: list[AlertShown] = Field(description=f"at most {ALERTS_MAX}")
     by_code: dict[str, int] = Field(
@@ -47,7 +49,7 @@ class Alerts(Body):
 
 
 class Entry(Body):
-    """One change, by whom, from what to what."""
+    """An audit entry: one change, its author, and the values before and after."""
 
     number: int
     at: datetime
@@ -62,7 +64,7 @@ class Entry(Body):
 
 
 class Verification(Body):
-    """Whether the audit trail is whole."""
+    """Whether the audit trail is intact."""
 
     entries: int
     head: str = Field(description="digest of the newest entry; note it down elsewhere")
@@ -70,7 +72,7 @@ class Verification(Body):
 
 
 class SettingShown(Body):
-    """A setting as it is in force."""
+    """A setting's effective value."""
 
     name: str = Field(examples=["listen_port"])
     description: str
@@ -114,12 +116,14 @@ class ConnectedBroker(Body):
 
 
 class ReplicaShown(Body):
-    """One control plane that runs."""
+    """A running control plane."""
 
     name: str = Field(description="its host's name and a random suffix", examples=["cloud-3f09a1"])
     version: str = Field(description="of the software", examples=["0.4.0"])
     started_at: datetime
-    is_leader: bool = Field(description="whether it sends orders and does the other upkeep")
+    is_leader: bool = Field(
+        description="whether it sends assignments and does the other maintenance"
+    )
 
 
 class SettingsShown(Body):
@@ -151,8 +155,8 @@ class Readiness(Body):
     """Whether the service can do its work, and if not, why."""
 
     is_ready: bool = Field(description="whether the database answers; the broker does not count")
-    database: str = Field(description="empty: well")
-    broker: str = Field(description="empty: well")
+    database: str = Field(description="empty: no problem")
+    broker: str = Field(description="empty: no problem")
     access: str = Field(description="empty: the broker's rules are up to date")
 
 

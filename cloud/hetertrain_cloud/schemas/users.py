@@ -43,7 +43,7 @@ class SessionShown(Body):
 
 
 class Me(Body):
-    """Who calls."""
+    """The caller."""
 
     name: str
     rights: list[str]
@@ -82,7 +82,7 @@ class FilterShown(Body):
 
 
 class Filters(Body):
-    """One's own filters, by name."""
+    """The caller's saved filters, by name."""
 
     items: list[FilterShown] = Field(description=f"at most {FILTERS_MAX}")
 

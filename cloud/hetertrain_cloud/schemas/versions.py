@@ -22,7 +22,8 @@ class Contribution(Body):
     examples: int
     steps: int
     weight: float = Field(
-        description="what it counted for: its examples after cap, step factor and discount for lag",
+        description="its effective weight: its examples after the cap, step factor and staleness "
+        "discount",
         examples=[87.5],
     )
     share: float = Field(
@@ -77,19 +78,19 @@ class Group(Body):
     label: str = Field(examples=["region=north"])
     nodes: int
     metrics: dict[str, float] = Field(description="means, weighted by examples")
-    basis: dict[str, str] = Field({}, description="by metric, its nodes and examples in words")
+    basis: dict[str, str] = Field({}, description="by metric, its nodes and examples as text")
     problems: dict[str, str] = Field({}, description="by node, why it lacks a value")
 
 
 class ResultShown(Body):
     """One node's evaluation of a version, or a private evaluation by many."""
 
-    node: str = Field(description="of a private evaluation: whom it was for, in words")
+    node: str = Field(description="of a private evaluation: whom it was for, as text")
     metrics: dict[str, float | None] = Field(description="null: not finite")
     examples: int = Field(description="its weight")
     problem: str = Field(description="why it lacks a value; empty: it does not")
     question: str | None = Field(None, description="of a private evaluation; else null")
-    basis: str | None = Field(None, description="its 95 % interval and its vehicles, in words")
+    basis: str | None = Field(None, description="its 95 % interval and its vehicles, as text")
     agreement: float | None = Field(
         None, description="of the model with its data: 1 is exact, 0 unrelated; null: not measured"
     )

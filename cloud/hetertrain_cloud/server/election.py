@@ -140,7 +140,7 @@ class Election(Leadership):
     def _unfit(self) -> str:
         """Return why another replica is to lead; empty: this one may."""
         if time.monotonic() - self._progress_at > STALL_SECONDS:
-            return f"its upkeep has made no progress for {STALL_SECONDS:g} s"
+            return f"its maintenance has made no progress for {STALL_SECONDS:g} s"
         lost_at = self._plane.broker_lost_at
         seconds = 0.0 if lost_at is None else (self._plane.now() - lost_at).total_seconds()
         if self._others_hear_broker and seconds > self._lease_seconds:

@@ -179,8 +179,8 @@ class CheckpointStore:
                 get_logger().error("checkpoint_unusable", path=str(path), error=str(error))
         if paths:
             raise StoreError(
-                f"no checkpoint in {self.directory} is whole and of this task: put one back from a "
-                "backup, or move the folder away to start again"
+                f"no checkpoint in {self.directory} is intact and belongs to this task: put one "
+                "back from a backup, or move the folder away to start again"
             )
         return None
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from hetertrain.labels import label
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.text import many, printable, size
 from hetertrain_cloud.client.parsing import parse
@@ -51,8 +52,8 @@ def _blocks(card: Row, release: ReleaseStory) -> Iterator[str]:
     yield _plain(manifest["caveat"])
     names = list({name: 0 for each in signed["groups"].values() for name in each["metrics"]})
     groups = (
-        (label, each["nodes"], *(number(each["metrics"].get(name)) for name in names))
-        for label, each in signed["groups"].items()
+        (pair, each["nodes"], *(number(each["metrics"].get(name)) for name in names))
+        for pair, each in signed["groups"].items()
     )
     yield _table(("Group", "Nodes", *names), groups)
     if signed["about"]:
@@ -83,7 +84,7 @@ def _about(card: Row) -> Iterator[tuple[str, object]]:
         days = f"{data['days_min']} to {data['days_max']} days (median {data['days_median']})"
         yield "Data", f"the recordings of {many(data['vehicles'], 'vehicle')} spanned {days}"
     else:
-        yield "Data", "its span is not known"
+        yield "Date range", "unknown"
     yield "ε spent", figure_text.epsilon(parse(PrivacyShown, about.get("privacy")))
     yield "Rule", manifest["watch"] or "none"
     yield "Verified with", manifest["runtime"]
@@ -118,7 +119,7 @@ def _counted(signed: Row) -> str:
 
 def _records(release: ReleaseStory) -> Iterator[tuple[str, object]]:
     yield "Created", f"{_time(release.created_at)} by {release.created_by}"
-    yield "For", _pairs(release.labels) or "all vehicles"
+    yield "Audience", _pairs(release.labels) or "all vehicles"
     promotion = release.origin.promotion
     yield "Shadow approved by", promotion and promotion.shadow_approved_by
     yield from _comparison(release.shadow, "shadow")
@@ -128,17 +129,17 @@ def _records(release: ReleaseStory) -> Iterator[tuple[str, object]]:
     for stage in release.stages:
         ended = f"{_time(stage.ended_at)}: {release_text.verdicts(stage)}"
         yield f"Stage of {100 * stage.share:g}% ended", ended
-    state = f"{release.state.replace('_', ' ')} since {_time(release.state_at)}"
+    state = f"{label(release.state)} since {_time(release.state_at)}"
     yield "State", ": ".join(filter(None, (state, release.reason)))
-    yield "Verdicts", release_text.verdicts(release)
+    yield "Canary results", release_text.verdicts(release)
 
 
 def _comparison(status: ShadowStatus | None, period: str) -> Iterator[tuple[str, str]]:
     if status:
         title = release_text.PERIODS[period]
         yield title, "; ".join(release_text.comparison(status))
-        for label, group in status.groups.items():
-            yield f"{title}, where {label}", "; ".join(release_text.comparison(status, group))
+        for pair, group in status.groups.items():
+            yield f"{title}, where {pair}", "; ".join(release_text.comparison(status, group))
 
 
 def _time(at: datetime | str) -> str:

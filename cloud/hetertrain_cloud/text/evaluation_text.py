@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
 
 CAVEATS = (
-    "It is the mean over vehicles, which weigh equally, of each one's clamped value. The 95 % "
-    "interval covers the privacy noise, not the vehicles that did not answer."
+    "This is the unweighted mean of the vehicles' clamped values. The 95 % interval covers the "
+    "privacy noise, not the vehicles that did not answer."
 )
 ASSUMPTION = (
     "This is the 95 % error if all have a result, and the mean is at a quarter of the range."
@@ -101,7 +101,7 @@ def warnings(figures: MetricFigures) -> list[str]:
     if mean.value is None:
         return found
     if mean.is_swamped:
-        return [*found, f"noise swamps {name}, so do not rely on its value"]
+        return [*found, f"noise dominates {name}, so do not rely on its value"]
     slack = (figures.high - figures.low) * 1e-9
     pairs = (figures.low, mean.low), (figures.high, mean.high)
     ends = [bound for bound, end in pairs if abs(end - bound) <= slack]

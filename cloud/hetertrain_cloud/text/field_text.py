@@ -1,4 +1,4 @@
-"""A release's error in the field in words, for alerts, the command line and the console."""
+"""A release's production error in words, for alerts, the command line and the console."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from hetertrain.labels import label
 from hetertrain.text import first_of, many
 from hetertrain_cloud.text.figure_text import number
 
@@ -14,17 +15,17 @@ if TYPE_CHECKING:
 
 
 NO_WINDOWS = (
-    "no vehicle has sent a recent measurement: each begins after it has passed the release, if it "
-    "shares its verdicts and has an agent of 0.5.0 or later"
+    "no vehicle has sent a recent measurement: a vehicle starts measuring once the release has "
+    "passed on it, if it shares its results and has an agent of 0.5.0 or later"
 )
 IF_RETRAINING_FAILS = (
     "If training does not help, old recordings may contradict the new ones: let the task leave "
     "them out. After that or any other change of code, release once without --if-better."
 )
 _MEANINGS = {
-    "holds": "the rule holds",
+    "holds": "the rule is met",
     "uncertain": "that breaks the rule, but is within the noise",
-    "decayed": "the release has decayed",
+    "decayed": "the release has degraded",
     "unknown": "too few vehicles report to judge it",
     "unwatched": "there is no rule to judge it by",
 }
@@ -35,6 +36,11 @@ def value_text(value: float | None) -> str:
     return "not finite" if value is None else number(value)
 
 
+def state(code: str) -> str:
+    """Write the state of a release's production error for a table's cell."""
+    return {"holds": "rule met", "unwatched": "no rule"}.get(code) or label(code)
+
+
 def brief(field: FieldStatus) -> str:
     """Write the fleet's recent value for a table's cell; empty if there is none."""
     return f"{field.metric} {value_text(field.value)}".strip() if field.vehicles else ""
@@ -43,24 +49,24 @@ def brief(field: FieldStatus) -> str:
 def figure(field: FieldStatus) -> str:
     """Say what the fleet's recent error is, and what the rule allows."""
     num = field.vehicles
-    where = "on 1 vehicle" if num == 1 else f"on the median of {num:,} vehicles"
-    text = f"{field.metric or 'the error'} is {value_text(field.value)} {where}"
+    what = "median " * (num > 1) + (field.metric or "error")
+    text = f"{what} is {value_text(field.value)} ({many(num, 'vehicle')})"
     if field.limit is None:
         return text
-    return f"{text}, and the rule asks for {field.sign} {number(field.limit)}"
+    return f"{text}; the rule requires {field.sign} {number(field.limit)}"
 
 
 def summary(field: FieldStatus) -> str:
-    """Describe a release's state in the field in one sentence; empty if the release has ended."""
+    """Describe a release's state in production in one sentence; empty if the release has ended."""
     if field.state == "ended":
         return ""
     if not field.vehicles:
         is_decayed = field.state == "decayed"
-        return "it had decayed when vehicles last reported" if is_decayed else NO_WINDOWS
-    silent = f" ({field.silent:,} more report nothing recent)" if field.silent else ""
+        return "it had degraded when vehicles last reported" if is_decayed else NO_WINDOWS
+    silent = f" ({field.silent:,} more not reporting)" if field.silent else ""
     meaning = _MEANINGS[field.state]
     if field.state == "unwatched" and field.shortfall:
-        meaning = "some vehicles do far worse than the evaluation promised"
+        meaning = "some vehicles are far worse than the held-out result"
     if field.state == "holds" and field.breaking:  # The median may be just beyond the limit.
         meaning += f" on {field.vehicles - field.breaking:,} of them"
     return f"{figure(field)}: {meaning}{silent}"

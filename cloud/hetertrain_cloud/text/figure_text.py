@@ -179,7 +179,7 @@ def epsilon(privacy: PrivacyShown | None) -> str:
     if privacy is None:
         return ""
     if privacy.epsilon is None:
-        return "unbounded: masks without noise"
+        return "unbounded: secure aggregation without noise"
     spent = epsilon_text(privacy.epsilon)
     return f"{spent} of {privacy.epsilon_max:.4g} (δ = {delta_text(privacy.delta)})"
 
@@ -195,6 +195,8 @@ def _with_rest(named: list[str], total: int) -> list[str]:
 
 def download(case: DownloadShown) -> str:
     """Say what a vehicle downloads of a release, given what it has."""
-    text = f"{size(case.bytes)} for a vehicle that has {case.having}"
+    text = f"{size(case.bytes)} if the vehicle already has {case.having}"
+    if case.having == "nothing":
+        text = f"{size(case.bytes)} in full"
     alone = [f"{name} {size(num)}" for name, num in case.formats.items() if num < case.bytes]
     return f"{text} (with model_formats: {', '.join(alone)})" if alone else text

@@ -75,7 +75,7 @@ def warnings(question: QuestionPreview, column: ColumnFigures) -> list[str]:
     swamped = [FIGURES[name] for name, each in figures(column).items() if each.is_swamped]
     swamped += ["histogram"] if column.histogram[0].share.is_swamped else []
     if swamped:
-        found.append(f"Noise swamps these, so do not rely on them: {', '.join(swamped)}.")
+        found.append(f"Noise dominates these, so do not rely on them: {', '.join(swamped)}.")
     if (column.rows.value or 0) > 0.8 * question.rows_cap * (column.vehicles.value or 0):
         found.append("Most vehicles seem to reach the cap on rows, so the fleet has more rows.")
     return found
@@ -104,7 +104,7 @@ def cost(question: QuestionPreview) -> str:
     """Say what a question costs, and who is trusted."""
     spent = f"ε = {question.epsilon:.4g} (δ = {delta_text(question.delta)}) for each vehicle"
     if not question.epsilon:
-        spent = "masks without noise"
+        spent = "secure aggregation without noise"
     return f"{spent}; key holder: {question.key_holder}"
 
 

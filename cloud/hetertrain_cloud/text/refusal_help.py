@@ -69,7 +69,8 @@ EXPLANATIONS: dict[str, Explanation] = {
         "A weight or a buffer moved by more than 1,024, and far more than is usual in the fleet.",
         "If the node's loss grows, check its data's units and lower the learning rate. If not, the "
         "values are large, as a price or a BatchNorm variance is: upgrade the node and its "
-        "gateway, pass loss= in a loop of your own, or scale inputs and targets with constants.",
+        "gateway, pass loss= in your own training loop, or scale inputs and targets with "
+        "constants.",
     ),
     "norm": Explanation(
         "A gateway's partial moves the model further than its listed updates could.",
@@ -94,7 +95,7 @@ EXPLANATIONS: dict[str, Explanation] = {
         "Update the gateway's software. If it persists, do not trust it: revoke it.",
     ),
     "content": Explanation(
-        "The payload is not an update, is corrupt, or claims to be from another node.", _HOSTILE
+        "The payload is not an update, is corrupt, or pretends to be from another node.", _HOSTILE
     ),
     "privacy": Explanation(
         "A plain update was sent to a private job, or a masked report to a plain one.",
@@ -135,7 +136,7 @@ EXPLANATIONS: dict[str, Explanation] = {
     "frame_digest": Explanation("A message was corrupted in transit.", _DAMAGED),
     "frame_header": Explanation("A message had an invalid field.", _VERSIONS_DIFFER),
     "frame_identity": Explanation(
-        "A node impersonated another node, or claimed to be many nodes.", _HOSTILE
+        "A node impersonated another node, or pretended to be many nodes.", _HOSTILE
     ),
     "frame_signature": Explanation(
         "A node's announcement is not signed with that node's key.",
@@ -149,10 +150,13 @@ EXPLANATIONS: dict[str, Explanation] = {
     ),
     "frame_results": Explanation(
         "A gateway relayed evaluation results of more than 10,000 nodes for one version.",
-        "Divide the cell, if it is that large. Otherwise revoke the gateway.",
+        "Split the gateway's nodes over several gateways, if it has that many. Otherwise revoke "
+        "the gateway.",
     ),
     "frame_direction": Explanation("A node sent what only an aggregator may send.", _HOSTILE),
-    "frame_tier": Explanation("A node named a tier that the job does not have.", _VERSIONS_DIFFER),
+    "frame_tier": Explanation(
+        "A node named a bandwidth class that the job does not have.", _VERSIONS_DIFFER
+    ),
     "frame_size": Explanation(
         "A node announced an update that is larger than the job's model allows.",
         "Install the job's task on the node.",

@@ -57,8 +57,8 @@ def rule(release: ReleaseStory) -> str:
     """Write a release's rule, and what a stage needs to end; empty if it has no rule."""
     if not release.watch:
         return ""
-    least = f"reports: {release.reports_min}; vehicles: half of a stage, at least "
-    text = f"{release.watch} (minimum {least}{release.vehicles_min})"
+    least = f"{many(release.reports_min, 'report')} per vehicle, from half of a stage's vehicles"
+    text = f"{release.watch} (needs {least} and at least {release.vehicles_min})"
     if release.canary:
         text += "; the fleet's comparison decides, so a vehicle can pass despite a small miss"
     return text

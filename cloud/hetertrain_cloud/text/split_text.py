@@ -8,6 +8,11 @@ if TYPE_CHECKING:
     from hetertrain_cloud.schemas.jobs import JobShown, PartShown
 
 
+def why_yielding(code: str) -> str:
+    """Say why other jobs get a job's vehicles first."""
+    return "it has stopped improving" if code == "resting" else f"it is {code}"
+
+
 def split_rows(job: JobShown) -> list[tuple[PartShown, str]]:
     """Return a job's ``split``, each part with a note on why its share differs, if it does."""
     parts = job.split
@@ -16,7 +21,7 @@ def split_rows(job: JobShown) -> list[tuple[PartShown, str]]:
     for part in parts:
         notes = [f"priority {part.priority}"] if has_ranks else []
         if part.yields:
-            notes.append(f"yields because it is {part.yields}")
+            notes.append(f"deprioritised because {why_yielding(part.yields)}")
         if part.planned:
             notes.append(f"its privacy plan needs {part.planned:,}")
         rows.append((part, ", ".join(notes)))

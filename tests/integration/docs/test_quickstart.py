@@ -66,7 +66,7 @@ def test_the_quickstart_releases_a_new_task_to_three_secured_vehicles(fleet):
     folder, models = fleet.folder, fleet.models()
     assert not COMMANDS[1].missing(fleet.log("cloud"))
     assert [line for line in fleet.log("cloud").splitlines() if line.startswith("{")] == []
-    assert "In the field" not in fleet.released  # No vehicle can have reported yet.
+    assert "Production" not in fleet.released  # No vehicle can have reported yet.
     assert len({(model.path / "model.onnx").read_bytes() for model in models}) == 1
     current = re.search(r"`(car-1/\S+/current/)`", PAGE.text)[1]
     assert (folder / current).resolve() == models[0].path

@@ -48,7 +48,7 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         def has_learnt(drift_min=0.0):
             said = terminal.run(status)
             best = re.search(r"Best +version \d+: mae ([\d.]+)", said)
-            drift = re.search(r"Drift .* is ([\d.]+) on the present data", said)
+            drift = re.search(r"Drift .* is ([\d.]+) on the current data", said)
             return best and float(best[1]) < 0.5 and float(drift[1] if drift else 0) >= drift_min
 
         def cut_power():
@@ -72,7 +72,7 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         ask_until(has_learnt, "the summer model")
         terminal.repeat(status)
         apps = [terminal.start(app.replace("car-1", car), f"app-{car}", "") for car in CARS]
-        assert "none to fall back to" in terminal.run(release)
+        assert "there is no earlier release" in terminal.run(release)
         (first,) = wait_for_errors(lambda error: error < 1, "the first release")
         ask_until(
             lambda: "2 vehicles" in (said := terminal.run(field)) and not field.missing(said), field
@@ -91,7 +91,7 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         terminal.run(frost)
         cut_power()
         check_that_pairs_keep_the_release(terminal, show)
-        ask_until(lambda: "battery-1 has decayed" not in terminal.run(alerts), "the alert's end")
+        ask_until(lambda: "battery-1 has degraded" not in terminal.run(alerts), "the alert's end")
 
         terminal.run(summer)
         wait_until(lambda: '": 20,' in (tmp_path / "car-1.json").read_text(), "the summer")
@@ -135,7 +135,8 @@ def replace_through_a_shadow(terminal, commands, logs, cut_power):
     name, before = made["name"], {printed(log)[-1][0] for log in logs}
     show, promote, card = (each.replace("battery-3", name) for each in (show, promote, card))
     links = [terminal.folder / f"{car}/state/{car}/releases/battery/shadow" for car in CARS]
-    wait_until(lambda: all(link.exists() for link in links), "the shadow in both cars")
+    # The link leads to an earlier release for as long as the last canary period compares with it.
+    wait_until(lambda: {link.resolve().name for link in links} == {made["digest"]}, "the shadow")
     files = [(link / "model.onnx").stat().st_ino for link in links]
     cut_power()
 

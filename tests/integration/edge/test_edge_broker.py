@@ -162,7 +162,7 @@ def test_one_renewal_brings_a_cell_its_certificate_and_silences_a_revoked_node(c
     connection, events = cell.connect("hostile", broker=cell.south)
     try:
         assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
-        assert "a cell's own broker" in cell.json("node", "revoke", "hostile")["warning"]
+        assert "a gateway's own broker" in cell.json("node", "revoke", "hostile")["warning"]
         assert may_publish()
         cell.run("broker", "renew", "--url", cell.url, "--directory", str(cell.south.directory))
         wait_until(lambda: not may_publish(), "the end of its rights in an open session")

@@ -69,7 +69,7 @@ def move_key(fleet):
     before, old = shown(fleet), shutil.copytree(key.parent, fleet.directory / "old")
     assert "stop the agent" in enroll(fleet, "--node", "car").stderr
     stop(fleet)
-    assert "create a claim for it" in enroll(fleet).stderr
+    assert "create an enrolment token for it" in enroll(fleet).stderr
     assert "is for a gateway" in enroll(fleet, "--node", "car", "--role", "edge").stderr
     assert key.read_bytes() == (old / "node.key").read_bytes()
     assert enroll(fleet, "--node", "car").returncode == 0

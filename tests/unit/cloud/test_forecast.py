@@ -60,7 +60,7 @@ def test_a_large_fleet_on_a_plateau_shares_few_turns_and_evaluations():
     [
         (40, 200, "beginning on day 1"),
         (900, 200, "beginning on day 1"),
-        (40, 700, "only towards the top"),
+        (40, 700, "only near the top"),
         (40, 9000, "not expected"),
     ],
 )

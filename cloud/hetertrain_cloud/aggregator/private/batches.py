@@ -175,7 +175,7 @@ class Batches:
         if node != content.node:
             fault = f"its envelope names {node}"
         elif not report.fits(self.plan):
-            fault = "it is of another plan or size"
+            fault = "it belongs to another plan, or has the wrong size"
         elif not 1 <= number <= self.plan.terms.reports:
             fault = REASONS["number"]
         if fault:
@@ -183,13 +183,13 @@ class Batches:
         if known := self._accounts.get(node, _Account()).tag(number):
             if known == tag_of(report):
                 return duplicate(content), None
-            detail = f"report {number}: another report of this vehicle has had this number"
+            detail = f"report {number}: the vehicle has already used this number"
             return quarantine(content, Reason.REPEATED, detail), None
         if node in self.excluded:
             detail = f"report {number}: the vehicle is excluded: {self.excluded[node]}"
             return quarantine(content, Reason.BATCH_NORM, detail), None
         if self.is_over:
-            return quarantine(content, Reason.ENDED, f"report {number}: the plan is over"), None
+            return quarantine(content, Reason.ENDED, f"report {number}: the plan has ended"), None
         return accept(content), report
 
     def add(self, held: Held) -> None:
@@ -282,7 +282,7 @@ class Batches:
         if len(fleet) - len(out) + held < self.size:
             return Waiting("reports_spent", f"{text}; {why}: add vehicles, {stop}")
         if is_overdue:
-            text += f", and none has come for {idle_seconds // 3600:.0f} hours"
+            text += f", and no report has arrived for {idle_seconds // 3600:.0f} hours"
             advice = f"see why the others do not report, add vehicles, {stop}"
             return Waiting("reports_overdue", f"{text}; {why}: {advice}")
         return Waiting("reports", f"{text}; no vehicle that is online can report now; {why}")

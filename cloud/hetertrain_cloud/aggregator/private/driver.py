@@ -467,7 +467,7 @@ class PrivateJobDriver:
         nodes = sorted(node for node, _, _ in closed.members)
         if not (has_passed := is_clipped_sum(self._terms, total, len(nodes))):
             detail = f"batch {closed.number} is dropped: one of its reports was not clipped"
-            detail += f". It had {', '.join(self._shown(nodes))}"
+            detail += f". Its vehicles were {', '.join(self._shown(nodes))}"
             self.cell.refuse(FrameRefused(Reason.BATCH_NORM.value, detail))
         for node in self._spoilers.judge(closed, has_passed=has_passed):
             self._note_excluded(node, batches.excluded[node])

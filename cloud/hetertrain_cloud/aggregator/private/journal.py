@@ -138,7 +138,9 @@ def replay_private(directory: Path, layout: ParameterLayout) -> Replay:
         rows = _versions(database)
     oldest = store.load(is_oldest=True)
     if oldest is None:
-        raise StoreError(f"{directory} has no checkpoint of this task: nothing to begin from")
+        raise StoreError(
+            f"{directory} has no checkpoint of this task: there is nothing to replay from"
+        )
     first = oldest.checkpoint.version
     starts = [
         first,

@@ -49,8 +49,9 @@ CATALOGUE = {
         "server",
         "critical",
         "No replica has been the leader for three leases.",
-        "Training continues, but orders, releases and broker access rights are not updated. Search "
-        "the replicas' logs for election_failed and leader_resigned, and restart those that hang.",
+        "Training continues, but assignments, releases and broker access rights are not updated. "
+        "Search the replicas' logs for election_failed and leader_resigned, and restart those that "
+        "hang.",
     ),
     "job_failed": Entry(
         "job",
@@ -62,7 +63,7 @@ CATALOGUE = {
     "aggregator_silent": Entry(
         "job",
         "critical",
-        "An aggregator runs, but has been silent for a minute.",
+        "An aggregator is running, but has not responded for a minute.",
         "Check the cloud's log. Pause the job and start it again.",
     ),
     "store_failed": Entry(
@@ -75,7 +76,7 @@ CATALOGUE = {
     "supervisor_silent": Entry(
         "job",
         "critical",
-        "With a shared store: the supervisor that has a job's journal is silent.",
+        "With a shared store: the supervisor that has a job's journal is not responding.",
         "Start that supervisor again, with its volume. If the volume is lost, use `hetertrain job "
         "move NAME --force`, which loses the updates since the newest checkpoint.",
     ),
@@ -95,7 +96,8 @@ CATALOGUE = {
     "journal_mismatch": Entry(
         "job",
         "warning",
-        "In the last 24 hours, a job's journal replayed to another model than was published.",
+        "In the last 24 hours, a job's journal replayed to a model that differs from the published "
+        "one.",
         "The job continues from its last verified version, and later updates are lost. Check that "
         "a custom strategy is deterministic and unchanged, that the cloud's software is "
         "unmodified, and that the disk is healthy.",
@@ -132,7 +134,7 @@ CATALOGUE = {
         "runs or completed in the last 24 hours. Info unless the model is released and a better "
         "version is ready.",
         "Let the job train on the new data, then run `hetertrain release create JOB --if-better "
-        "3%` with the --watch rule and labels of the present release. A rollback does not cure "
+        "3%` with the --watch rule and labels of the current release. A rollback does not cure "
         "drift.",
     ),
     "job_without_nodes": Entry(
@@ -148,7 +150,7 @@ CATALOGUE = {
         "warning",
         "The job's last rollback failed.",
         "The job continues from its newest version. Roll it back again, or to another version "
-        "whose model is kept.",
+        "whose model is available.",
     ),
     "updates_refused": Entry(
         "job",
@@ -161,20 +163,20 @@ CATALOGUE = {
         "job",
         "warning",
         "A job's task has raised an error, or found no data, on a vehicle that has not recovered. "
-        "After the job's end, it lasts while its release is in use, or else for 7 days unless "
-        "another job's release replaces the model.",
-        "Run `hetertrain node show NODE` for details, and correct the data or the task. To go "
-        "without the vehicle, run `hetertrain job exclude JOB NODE`. For many, narrow the job's "
-        "eligible_labels or needs.",
+        "After the job ends, the alert lasts while its release is in use, or else for 7 days "
+        "unless another job's release replaces the model.",
+        "Run `hetertrain node show NODE` for details, and correct the data or the task. To "
+        "continue without the vehicle, run `hetertrain job exclude JOB NODE`. For many vehicles, "
+        "narrow the job's eligible_labels or needs.",
     ),
     "job_declined": Entry(
         "job",
         "warning",
         "An eligible vehicle declines a job, for example because it lacks a library or does not "
-        "trust the package. It lasts as long as trainers_failing does.",
-        "Run `hetertrain node show NODE` for details, and give the vehicle what it lacks. To go "
-        "without it, run `hetertrain job exclude JOB NODE`. For many, narrow the job's "
-        "eligible_labels.",
+        "trust the package. The alert lasts as long as trainers_failing does.",
+        "Run `hetertrain node show NODE` for details, and install or allow what is missing. To "
+        "continue without it, run `hetertrain job exclude JOB NODE`. For many vehicles, narrow the "
+        "job's eligible_labels.",
     ),
     "nodes_held": Entry(
         "job",
@@ -203,8 +205,8 @@ CATALOGUE = {
     "release_decayed": Entry(
         "release",
         "warning",
-        "The recent error of the median vehicle clearly breaks a release's rule. It clears when "
-        "the rule holds again, or a newer release is complete.",
+        "A release's production error (the median over vehicles) clearly breaks its rule. The "
+        "alert clears when the rule holds again, or a newer release is complete.",
         "Vehicles keep the release. Let its job train on the new data, then run `hetertrain "
         "release create JOB --if-better 3%` with the same labels and --watch rule.",
     ),
@@ -228,18 +230,18 @@ CATALOGUE = {
     "release_kept": Entry(
         "release",
         "warning",
-        "Over a fifth of a complete release's vehicles have rolled it back, but it has decayed or "
-        "there is none to fall back to. Or a vehicle has failed a release that stays, and has no "
-        "model.",
-        "The vehicles that passed it keep it. Those that failed it run an earlier release, or have "
-        "no model. See `hetertrain release vehicles NAME`, and release a better version.",
+        "Over a fifth of a complete release's vehicles have rolled it back, but it stays in use, "
+        "because it has degraded or there is no earlier release. Or the release has failed on a "
+        "vehicle, which now has no model.",
+        "Vehicles on which it passed keep it. Those on which it failed run an earlier release, or "
+        "have no model. See `hetertrain release vehicles NAME`, and release a better version.",
     ),
     "release_stalled": Entry(
         "release",
         "warning",
-        "A stage cannot get enough passes, or for 24 hours no vehicle has come closer to a verdict "
-        "or added to the fleet's comparison.",
-        "See `hetertrain release vehicles NAME`. Remove the cause, or take the release back.",
+        "A stage cannot get enough passes, or for 24 hours no vehicle has progressed in its canary "
+        "period or added to the fleet's comparison.",
+        "See `hetertrain release vehicles NAME`. Remove the cause, or roll the release back.",
     ),
     "release_failing": Entry(
         "release",
@@ -271,9 +273,10 @@ CATALOGUE = {
     "cell_lost": Entry(
         "cell",
         "warning",
-        "A cell has been silent for two minutes, and had not drained or still has a backlog.",
+        "A shard has been silent for two minutes, and had not drained or still has a backlog.",
         "Start it again with its volume, which may hold acknowledged updates. If the volume is "
-        "lost, use `hetertrain shard remove NAME --force`. Its vehicles use other cells meanwhile.",
+        "lost, use `hetertrain shard remove NAME --force`. Its vehicles use other shards "
+        "meanwhile.",
         page="/gateways",
     ),
     "nodes_pending": Entry(
@@ -402,8 +405,8 @@ CATALOGUE = {
         "critical",
         "The ledger of the cloud's own key holder is missing, damaged or belongs to another key "
         "holder.",
-        "Private jobs and questions of the cloud's own key holder cannot run. Move its ledger "
-        "back, or if that is lost, run `hetertrain cloud replace-key-holder` on its machine.",
+        "Private jobs and queries of the cloud's own key holder cannot run. Move its ledger back, "
+        "or if that is lost, run `hetertrain cloud replace-key-holder` on its machine.",
     ),
     "disk_low": Entry(
         "server",

@@ -38,7 +38,7 @@ def _claims(transaction: Transaction, now: datetime) -> Iterator[Alert]:
     for claim in (each for each in transaction.scalars(query) if is_ending(each, now)):
         whom = claim.node or ("gateways" if claim.role == GATEWAY_ROLE else "vehicles")
         labels = ", ".join(f"{key}={value}" for key, value in claim.labels.items())
-        text = f"The claim {claim.id} for {whom}" + (f" with {labels}" if labels else "")
+        text = f"The enrolment token {claim.id} for {whom}" + (f" with {labels}" if labels else "")
         text += f" expires at {time_text(claim.expires_at)}, and nobody has used it."
         yield raised("claim_expiring", text, name=claim.id)
 
@@ -66,7 +66,10 @@ def _standing_secrets(transaction: Transaction, now: datetime) -> Iterator[Alert
     found = transaction.scalars(claims.order_by(Claim.expires_at))
     for claim in {(c.role, frozenset(c.labels.items())): c for c in found}.values():
         if claim.uses and claim.created_at + STANDING < claim.expires_at < soon:
-            text = f"The claim {claim.id} is in use, and expires at {time_text(claim.expires_at)}."
+            text = (
+                f"The enrolment token {claim.id} is in use, and expires at "
+                f"{time_text(claim.expires_at)}."
+            )
             advice = "Create another one for the nodes that are still to come, or revoke this one."
             yield raised("claim_expiring", text, name=claim.id, advice=advice)
 

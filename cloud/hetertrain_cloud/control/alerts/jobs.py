@@ -49,8 +49,8 @@ PARKED_GAP_SECONDS = 3600.0
 WITHOUT_NODES = {
     "no_eligible_nodes": "Enrol nodes, or give them the labels that the job asks for.",
     "nodes_elsewhere": "Give this job the other one's priority or a higher one (`hetertrain job "
-    "change NAME --priority`), or pause the other one. "
-    "Nodes whose own settings name a `job` stay with that.",
+    "change NAME --priority`), or pause the other one. Nodes whose own settings name a `job` stay "
+    "with that job.",
     "nodes_decline": "`hetertrain node list` gives each node's reason. Install a missing library "
     "on the vehicles, or change what the job needs.",
     "no_active_nodes": CATALOGUE["job_without_nodes"].advice,
@@ -97,7 +97,7 @@ def job_alerts(
         failure = f"{name} could not be rolled back {job.rollback_failure}."
         yield raised("rollback_failed", failure, name=name)
     if code == "supervisor_silent":
-        yield raised("supervisor_silent", f"{name} waits: {text}.", name=name)
+        yield raised("supervisor_silent", f"{name} is waiting: {text}.", name=name)
         return
     if job.wanted != "running":
         return
@@ -127,7 +127,7 @@ def _progress(
             silent = f"The aggregator of {name} is running, but does not respond."
             yield raised("aggregator_silent", silent, name=name, since=job.state_at)
     elif code in WITHOUT_NODES:
-        without, advice = f"{name} waits for nodes: {text}.", WITHOUT_NODES[code]
+        without, advice = f"{name} is waiting for nodes: {text}.", WITHOUT_NODES[code]
         is_usual = code in ("no_active_nodes", "members") and _is_parked(times, now)
         severity: Severity = "info" if is_usual else "warning"
         yield raised(
@@ -151,8 +151,8 @@ def _progress(
         # One break in the broker's connection must not start a wait of days again.
         has_listened = live.listens_seconds > min(limit, FIRST_VERSION_SECONDS)
         if has_listened and (now - since).total_seconds() > limit:
-            stalled = f"{name} has made no version since {time_text(since)}{rate}. "
-            stalled += f"It waits for: {text}."
+            stalled = f"{name} has produced no version since {time_text(since)}{rate}. "
+            stalled += f"Waiting for: {text}."
             yield raised("job_stalled", stalled, name=name, since=since)
 
 
@@ -167,7 +167,7 @@ def _outliers(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
         text = f"In {job.name}, {found[0].text}."
         if others := [each.node for each in found[1:]]:
             text += (
-                f" Also differing: {some_names(others)}; see `hetertrain job status {job.name}`."
+                f" Other outliers: {some_names(others)}; see `hetertrain job status {job.name}`."
             )
         alert = raised("node_differs", text, name=job.name, advice=found[0].advice)
         yield replace(alert, node=found[0].node)

@@ -53,8 +53,8 @@ def _nodes(
     groups: dict[str, tuple[Sequence[str], str, str]] = {
         "nodes_pending": (
             find(Node.state == "pending") if counts.by_state()["pending"] else (),
-            "node waits for approval",
-            "nodes wait for approval",
+            "node is waiting for approval",
+            "nodes are waiting for approval",
         ),
         "certificates_expiring": (
             find(is_expiring) if counts.certificates_expiring else (),
@@ -83,8 +83,8 @@ def _nodes(
         ),
         "package_damaged": (
             sorted(filter(plane.live.is_online, damaged)),
-            "node has found its task's code damaged",
-            "nodes have found their task's code damaged",
+            "node has a damaged copy of its task's code",
+            "nodes have a damaged copy of their task's code",
         ),
     }
     for code, (names, one, more) in groups.items():
@@ -105,5 +105,5 @@ def _cells(transaction: Transaction, now: datetime) -> Iterator[Alert]:
         backlog = cells.total(cell, "backlog_updates")
         if cell.state == "lost" or (cell.state == "drained" and backlog):
             holds = f", and holds {many(backlog, 'acknowledged update')}" if backlog else ""
-            text = f"The cell {cell.name} has stopped responding{holds}."
+            text = f"The shard {cell.name} has stopped responding{holds}."
             yield raised("cell_lost", text, name=cell.name, since=cell.seen_at)

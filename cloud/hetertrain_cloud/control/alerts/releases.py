@@ -13,6 +13,7 @@ from sqlalchemy.orm import load_only
 
 from hetertrain.core.messages import NodeState
 from hetertrain.ota.lifecycle import OFFERED, Phase
+from hetertrain.ota.phrases import reworded
 from hetertrain.ota.record import FAULTS
 from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, first_sentence, raised
@@ -50,10 +51,10 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
             command = field_text.successor_command(job, row.labels, row.shares[0], row.watch)
             advice = f"Vehicles keep it. {_retraining(transaction, job)}, then run `{command}`"
             advice += f". {field_text.IF_RETRAINING_FAILS}"
-            text = f"{name} has decayed: {what}."
+            text = f"{name} has degraded: {what}."
             yield raised("release_decayed", text, name=name, since=status.decayed_at, advice=advice)
         elif status.shortfall is not None:
-            text = f"{name} does badly in production: {field_text.shortfall(status)}."
+            text = f"{name} underperforms in production: {field_text.shortfall(status)}."
             advice = CATALOGUE["release_underperforms"].advice.replace("NAME", name)
             yield raised("release_underperforms", text, name=name, advice=advice)
         if status.outliers:
@@ -63,7 +64,9 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
             yield replace(alert, node=next(iter(status.outliers)))
         texts = [status.kept] * bool(status.kept)
         if bare := stranded(transaction, name, row.model):
-            who = many(len(bare), "vehicle that failed it has", "vehicles that failed it have")
+            who = many(
+                len(bare), "vehicle on which it failed has", "vehicles on which it failed have"
+            )
             texts.append(f"{who} no model, such as {bare[0]}")
         if texts:
             text, summary = f"{name}: {'; '.join(texts)}.", first_sentence(f"{name}: {texts[-1]}")
@@ -80,13 +83,13 @@ def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:
             # A release without an ended stage was taken back by hand.
             if release.stages and not _has_successor(transaction, release):
                 result = aftermath(transaction, release)
-                text = f"{name} was taken back: {release.reason}. Now {result}."
-                summary = f"{name} was taken back, and now {result}."
+                text = f"{name} was rolled back: {release.reason}. Now {result}."
+                summary = f"{name} was rolled back, and now {result}."
                 yield raised("release_taken_back", text, name=name, since=since, summary=summary)
         elif release.state_at < now - UNSIGNED:
             waits = "a signature" if release.state == Phase.UNSIGNED else "approval"
             yield raised(
-                "release_waiting", f"{release.name} waits for {waits}.", name=name, since=since
+                "release_waiting", f"{release.name} is waiting for {waits}.", name=name, since=since
             )
 
 
@@ -126,7 +129,7 @@ def _troubled(transaction: Transaction) -> Iterator[Found]:
         found = defaultdict(list)
         for name, node, record in verdicts.read(transaction, which, is_active):
             if record.is_failing or which is has_returned:
-                found[name].append(f"{node}: {record.why}")
+                found[name].append(f"{node}: {reworded(record.why)}")
         for name, nodes in found.items():
             yield code, name, f"{name} {text} {many(len(nodes), 'vehicle')} ({min(nodes)})."
 

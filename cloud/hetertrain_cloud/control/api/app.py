@@ -68,9 +68,9 @@ PARTS = (
     system,
 )
 DESCRIPTION = (
-    "Which nodes are in the fleet, what they work on, and the results.\n\nEverything under "
-    "`/api/v1` needs a credential except enrolment, renewal, login and the "
-    "authority's\ncertificate; each call names the rights that it needs. Refusals are "
+    "Manage the fleet's nodes, jobs and releases, and read their results.\n\nEverything under "
+    "`/api/v1` needs a credential except enrolment, renewal, login and the authority's\n"
+    "certificate; each call names the rights that it needs. Refusals are "
     "`application/problem+json` with\na stable `code`."
 )
 

@@ -32,11 +32,12 @@ class BrokerRightsRequest(BrokerCredential):
     gateways: list[Name] = Field(
         [],
         max_length=GATEWAYS_MAX,
-        description="those whose cells it carries; empty: it is the cloud's broker",
+        description="the gateways that this broker serves; empty: it is the cloud's broker",
     )
     known: Annotated[str, StringConstraints(max_length=64)] = Field(
         "",
-        description="the `digest` that it has, or its `urgent_digest` to get urgent changes only",
+        description="the broker's current `digest`, or its `urgent_digest` to get urgent changes "
+        "only",
     )
     wait_seconds: float = Field(
         0, ge=0, le=WAIT_SECONDS_MAX, description="how long the answer may wait for a change"
@@ -61,8 +62,8 @@ class BrokerRights(Body):
 
 @router.post("/broker-rights", dependencies=[Depends(limited("rights", RENEWALS_PER_MINUTE))])
 async def fetch_broker_rights(body: BrokerRightsRequest, plane: Plane) -> BrokerRights:
-    """Get a Mosquitto's ACL file and revocation list, as soon as they differ from those that it
-    has; its key is the credential.
+    """Get a Mosquitto's ACL file and revocation list, as soon as they differ from its current ones.
+    The broker's key is the credential.
     """
     renewal.authenticate(plane.authority, plane.retired_broker_hosts, body)
     deadline = time.monotonic() + body.wait_seconds

@@ -30,22 +30,22 @@ class SignedCheckIn(Body):
 
     check_in: Annotated[str, StringConstraints(max_length=32_768)] = Field(description="JSON")
     signature: Annotated[str, StringConstraints(max_length=256)] = Field(
-        description="of the line `hetertrain check-in` and that text, by the cell's key; DER in "
+        description="the shard's signature of the line `hetertrain check-in` and that text; DER in "
         "hexadecimal"
     )
 
 
 @router.post("/cell-check-ins", dependencies=[Depends(limited("cell", CHECK_INS_PER_MINUTE))])
 def check_in(body: SignedCheckIn, plane: Plane) -> Instructions:
-    """Say how a cell is, and get its jobs, certificates and access rights; its enrolled key is the
-    credential.
+    """Report a shard's state, and get its jobs, certificates and access rights; its enrolled key is
+    the credential.
     """
     return operations.check_in(plane, body.check_in, body.signature)
 
 
 @router.get("/cells", dependencies=READ)
 def list_cells(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[CellShown]:
-    """List a data centre's cells, by name."""
+    """List a data centre's shards, by name."""
     query = by_name(Cell, cursor)
     return listed(
         plane.database, query, limit, "name", lambda cell: cells.describe(cell, plane.now())
@@ -54,20 +54,20 @@ def list_cells(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Pa
 
 @router.get("/cells/{name}", dependencies=READ)
 def show_cell(name: Name, plane: Plane) -> CellShown:
-    """Show a cell."""
+    """Show a shard."""
     return cells.describe(plane.database.find(Cell, name), plane.now())
 
 
 @router.post("/cells/{name}/drain", dependencies=WRITE)
 def drain_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
-    """Have a cell send its vehicles on and forward its backlog; it stays drained until resumed."""
+    """Drain a shard until it is resumed: move its vehicles, and forward its backlog."""
     with plane.change(caller.name) as change:
         return cells.describe(cells.order_drain(change, name, is_to_drain=True), change.now)
 
 
 @router.post("/cells/{name}/resume", dependencies=WRITE)
 def resume_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
-    """Let a cell that an operator has drained serve again."""
+    """Return a drained shard to service."""
     with plane.change(caller.name) as change:
         return cells.describe(cells.order_drain(change, name, is_to_drain=False), change.now)
 
@@ -79,5 +79,5 @@ def remove_cell(
     plane: Plane,
     force: Annotated[bool, Query(description="remove it even if it is not drained")] = False,
 ) -> None:
-    """Forget a drained cell, and decommission its gateways. Its name can enrol again."""
+    """Remove a drained shard, and decommission its gateways. Its name can enrol again."""
     operations.remove(plane, caller.name, name, is_forced=force)

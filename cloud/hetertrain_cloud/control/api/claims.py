@@ -52,7 +52,7 @@ class RenewalRequest(Body):
 
 @router.get("/authority")
 def show_authority(plane: Plane) -> Authority:
-    """Return the authority's certificate; a node with a claim compares it with the fingerprint."""
+    """Return the authority's certificate; a node checks it against its token's fingerprint."""
     authority = plane.authority
     return Authority(certificate=authority.pem, fingerprint=authority.fingerprint())
 
@@ -80,19 +80,19 @@ def list_claims(
     plane: Plane,
     is_usable: Annotated[
         bool | None,
-        Query(description="true: neither revoked nor expired nor used up; false: the others"),
+        Query(description="true: only usable tokens; false: only revoked, expired or used-up ones"),
     ] = None,
     limit: Limit = 50,
     cursor: NameCursor = None,
 ) -> Page[ClaimShown]:
-    """List claims, newest first."""
+    """List enrolment tokens, newest first."""
     query = enrolment.claims_query(cursor, plane.now(), is_usable=is_usable)
     return listed(plane.database, query, limit, "id", ClaimShown)
 
 
 @router.post("/claims", status_code=201, dependencies=[needs("claims:write")])
 def create_claim(body: NewClaim, caller: Caller, plane: Plane) -> ClaimMade:
-    """Create a claim."""
+    """Create an enrolment token."""
     with plane.change(caller.name) as change:
         claim, secret = enrolment.create_claim(change, body, plane.authority)
     return ClaimMade(claim=ClaimShown.of(claim), secret=secret)
@@ -100,13 +100,13 @@ def create_claim(body: NewClaim, caller: Caller, plane: Plane) -> ClaimMade:
 
 @router.get("/claims/{identifier}", dependencies=[needs("claims:read")])
 def show_claim(identifier: Name, plane: Plane) -> ClaimShown:
-    """Show a claim."""
+    """Show an enrolment token."""
     return ClaimShown.of(plane.database.find(Claim, identifier))
 
 
 @router.delete("/claims/{identifier}", status_code=204, dependencies=[needs("claims:write")])
 def revoke_claim(identifier: Name, caller: Caller, plane: Plane) -> None:
-    """Let nobody enrol with a claim any more; nodes that did stay."""
+    """Revoke an enrolment token. Nodes that have enrolled with it stay enrolled."""
     with plane.change(caller.name) as change:
         enrolment.revoke_claim(change, identifier)
 
@@ -119,7 +119,7 @@ def revoke_claim(identifier: Name, caller: Caller, plane: Plane) -> None:
 async def enrol(
     body: EnrolmentRequest, plane: Plane, request: Request, response: Response
 ) -> Enrolment:
-    """Join the fleet, with a claim; to ask again with the same key is harmless."""
+    """Join the fleet with an enrolment token. Repeating this with the same key is harmless."""
     # The claim limits enrolments that change something, and a factory enrols from one address.
     give_back = partial(limiter_of(request).give_back, "enrolment", caller_network(request))
     loop = asyncio.get_running_loop()
@@ -134,7 +134,7 @@ async def enrol(
 
 @router.post("/renewals", dependencies=[Depends(limited("enrolment", ENROLMENTS_PER_MINUTE))])
 def renew(body: RenewalRequest, plane: Plane) -> Enrolment:
-    """Get a new certificate; the request is signed with the enrolled key, and needs no more. While
-    the newest one is valid for long, that one is the answer.
+    """Renew a node's certificate. The enrolled key's signature is the only credential. While the
+    newest certificate is far from expiry, it is returned again.
     """
     return admission.renew(plane, body.request)

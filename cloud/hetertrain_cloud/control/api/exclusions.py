@@ -23,16 +23,16 @@ class Vehicles(Body):
 
 @router.post("/jobs/{name}/exclude", dependencies=WRITE)
 def exclude_nodes(name: JobName, body: Vehicles, caller: Caller, plane: Plane) -> JobShown:
-    """Leave vehicles out of a job's training, evaluation and quorums, within seconds. The newest
-    version that each has not harmed is promoted, so that it stays there to roll back to.
+    """Exclude vehicles from a job's training, evaluation and quorums, within seconds. The newest
+    version that each has not harmed is kept as a rollback target.
     """
     return job_shown(plane, exclusion.leave_out(plane.stores, caller.name, name, body.nodes))
 
 
 @router.post("/jobs/{name}/include", dependencies=WRITE)
 def include_nodes(name: JobName, body: Vehicles, caller: Caller, plane: Plane) -> JobShown:
-    """Let excluded or suspended vehicles count again. The job does not suspend them afterwards, nor
-    say that they differ.
+    """Readmit excluded or suspended vehicles. The job no longer suspends them, or reports them as
+    outliers.
     """
     with plane.change(caller.name) as change:
         exclusion.check_vehicles(change.transaction, body.nodes)

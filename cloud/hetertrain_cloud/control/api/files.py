@@ -22,7 +22,7 @@ Digest = Annotated[
 
 @router.put("/files/{digest}", status_code=204, dependencies=[needs("jobs:write")])
 async def upload_file(digest: Digest, request: Request, plane: Plane) -> None:
-    """Upload a file, to be named by a job within a day. To upload it again changes nothing."""
+    """Upload a file, which a job must refer to within a day. Uploading it again changes nothing."""
     files, hasher = plane.files, hashlib.sha256()
     with files.draft(digest) as draft:
         with draft.open("wb") as file:

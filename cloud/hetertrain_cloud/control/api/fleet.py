@@ -31,8 +31,8 @@ Wanted = Annotated[NodeFilter, Query()]
 
 @router.get("/fleet")
 def show_fleet(plane: Plane, wanted: Wanted) -> Fleet:
-    """Count the fleet, or the nodes for which all that is asked for holds; for overviews and menus
-    of filters. A large fleet is counted every few seconds.
+    """Count the fleet, or the nodes that match all filters. A large fleet is counted every few
+    seconds.
     """
     counts = plane.fleet.count(wanted, plane.now())
     labels = counts.labels()
@@ -57,7 +57,7 @@ def show_fleet(plane: Plane, wanted: Wanted) -> Fleet:
 
 @router.get("/fleet/positions")
 def list_positions(plane: Plane, wanted: Wanted) -> Positions:
-    """Say where nodes are for which all that is asked for holds; to draw a map."""
+    """List the positions of the nodes that match all filters."""
     with plane.database.read() as transaction:
         found = plane.fleet.find(transaction, wanted, plane.now(), order=Node.name)
     items = []
@@ -78,5 +78,5 @@ def show_history(plane: Plane) -> History:
 
 @router.get("/gateways")
 def list_gateways(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[GatewayShown]:
-    """List gateways, by name; `/nodes?cell=NAME` lists the nodes of a cell."""
+    """List gateways, by name; `/nodes?cell=NAME` lists a gateway's nodes."""
     return gateway_page(plane.stores, plane.fleet, plane.live, limit, cursor)

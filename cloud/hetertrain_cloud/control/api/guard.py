@@ -66,7 +66,7 @@ class Guard:
 
 def _refusal(scope: Scope) -> ProblemError | None:
     if scope["method"] not in SAFE_METHODS and not _may_change(Headers(scope=scope)):
-        text = "a page of another site sent this request: only the console's pages may"
+        text = "a page of another site sent this request: only the console's pages are allowed"
         return ProblemError(403, "cross_site", text)
     if "\0" in scope["path"] or b"%00" in scope["query_string"]:  # PostgreSQL takes none.
         return ProblemError(422, "request_invalid", "the address has a NUL character")
@@ -117,7 +117,7 @@ class _Body:
 
     def _check_size(self, num_bytes: int) -> None:
         if num_bytes > self._bytes_max:
-            raise HTTPException(413, f"a request has at most {self._bytes_max} bytes")
+            raise HTTPException(413, f"a request may have at most {self._bytes_max} bytes")
 
 
 def _check_values(content: bytearray) -> None:

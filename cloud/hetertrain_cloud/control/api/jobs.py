@@ -50,7 +50,7 @@ def show_job_schema(
         Query(description="with the parameters of this job's task, if it declares them"),
     ] = None,
 ) -> JobForm:
-    """Describe what can be chosen for a job, for forms; keys in TOML files are the same."""
+    """Describe a job's options, for building forms. TOML files use the same keys."""
     schema, parameters = rules.JobSpecification.model_json_schema(), None
     if job is not None:
         with plane.database.read() as transaction:
@@ -82,7 +82,7 @@ def list_jobs(
 
 @router.post("/jobs", status_code=201, dependencies=WRITE)
 def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
-    """Add a job, which does not run yet. To add the same job again changes nothing. A private job
+    """Create a job without starting it. Creating the same job again changes nothing. A private job
     is refused if its model cannot train privately; examining the model may take seconds.
     """
     job, warnings = operations.create_job(plane, caller.name, body)
@@ -106,9 +106,9 @@ def change_job(
     response: Response,
     if_match: IfMatch = None,
 ) -> JobShown:
-    """Give a job other options, or other code. `x-applies` in the job schema says when each takes
-    effect: `live` and `restart` within seconds, the latter by a restart of the job's aggregator;
-    `code` once `waiting_for` is no longer `code_changing`; `beginning` only with a new model.
+    """Change a job's options or code. `x-applies` in the job schema says when each takes effect:
+    `live` and `restart` within seconds, the latter by a restart of the job's aggregator; `code`
+    once `waiting_for` is no longer `code_changing`; `beginning` only with a new model.
     """
     job, warnings = operations.change_job(plane, caller.name, name, body, if_match)
     set_etag(response, job.revision)
@@ -158,5 +158,5 @@ def list_refusals(
     limit: Limit = 50,
     cursor: NumberCursor = None,
 ) -> RefusalPage:
-    """List what the job's aggregator refused, newest first; what gateways refused is with them."""
+    """List what the job's aggregator refused, newest first. Gateways keep their own refusals."""
     return refusal_page(plane.stores, name, limit, cursor, node=node, reason=reason)

@@ -18,7 +18,7 @@ router = APIRouter(prefix="/api/v1", tags=["fleet"])
 
 @router.get("/nodes/{name}/recordings", dependencies=[needs("nodes:read", "jobs:read")])
 def list_node_recordings(name: NodeName, plane: Plane) -> Page[NodeRecording]:
-    """List how a vehicle's recording stands, for each job that asks it to record."""
+    """List a vehicle's recording status, for each job that asks it to record."""
     return Page(items=node_work.recordings(plane.database, plane.live, name), next_cursor=None)
 
 

@@ -8,6 +8,7 @@ from fastapi import APIRouter, Path, Query, Response
 
 from hetertrain.core.software import UNKNOWN
 from hetertrain.identity.security import reported_key_store
+from hetertrain.ota.phrases import reworded
 from hetertrain.wire.node.received import by_cause
 from hetertrain_cloud.control.api.convention import Caller, IfMatch, Limit, Plane, needs, set_etag
 from hetertrain_cloud.control.db.database import find
@@ -55,7 +56,7 @@ class NodeChange(Body):
 
 @router.get("/nodes", dependencies=READ)
 def list_nodes(plane: Plane, wanted: Annotated[NodeQuery, Query()]) -> NodePage:
-    """List the nodes for which all that is asked for holds."""
+    """List the nodes that match all filters."""
     with plane.database.read() as transaction:
         nodes, next_cursor, total = plane.fleet.page(transaction, wanted, plane.now())
     items = [_shown(plane, node) for node in nodes]
@@ -72,7 +73,7 @@ def show_node(name: NodeName, plane: Plane, response: Response) -> NodeShown:
 
 @router.get("/nodes/{name}/explanation", dependencies=[needs("nodes:read", "jobs:read")])
 def explain_node(name: NodeName, plane: Plane) -> Explanation:
-    """Say why a node does not train: what must hold, in order, and what to do about the first check
+    """Diagnose why a node does not train: the checks in order, and the remedy for the first one
     that fails.
     """
     found = operations.explain(plane, name)
@@ -97,8 +98,8 @@ def list_node_events(
         Query(description="next_cursor of the previous page"),
     ] = None,
 ) -> Page[Happening]:
-    """List what happened to a node, newest first: what was done to it, and what it said of itself,
-    of which the newest 200 events are kept.
+    """List a node's events, newest first: operators' actions, and the newest 200 events that the
+    node reported.
     """
     with plane.database.read() as transaction:
         find(transaction, Node, name)
@@ -117,7 +118,7 @@ def change_node(
     response: Response,
     if_match: IfMatch = None,
 ) -> NodeShown:
-    """Give a node other labels, and with them the jobs that ask for these."""
+    """Change a node's labels, which decide the jobs that it is eligible for."""
     with plane.change(caller.name) as change:
         node = change.find(Node, name)
         check_revision(if_match, node.revision)
@@ -129,14 +130,14 @@ def change_node(
 
 @router.post("/nodes/{name}/approve", dependencies=WRITE)
 def approve_node(name: NodeName, caller: Caller, plane: Plane) -> NodeShown:
-    """Let a node join that waits for approval."""
+    """Approve a pending node."""
     wanted = NodeActions(action="approve", nodes=[name])
     return _shown(plane, operations.act_on_one(plane, caller.name, wanted))
 
 
 @router.post("/nodes/{name}/revoke", dependencies=WRITE)
 def revoke_node(name: NodeName, caller: Caller, plane: Plane) -> NodeShown:
-    """Take all rights from a node at once, as from a stolen one; its session at the broker ends.
+    """Revoke all access of a node at once, as when it is stolen, and end its session at the broker.
     503 `broker_unreachable`: it is saved, but the broker has not confirmed it.
     """
     wanted = NodeActions(action="revoke", nodes=[name])
@@ -145,7 +146,7 @@ def revoke_node(name: NodeName, caller: Caller, plane: Plane) -> NodeShown:
 
 @router.post("/nodes/{name}/decommission", dependencies=WRITE)
 def decommission_node(name: NodeName, caller: Caller, plane: Plane) -> NodeShown:
-    """Take a node out of the fleet for good."""
+    """Remove a node from the fleet permanently."""
     wanted = NodeActions(action="decommission", nodes=[name])
     return _shown(plane, operations.act_on_one(plane, caller.name, wanted))
 
@@ -162,13 +163,13 @@ def forget_node(name: NodeName, caller: Caller, plane: Plane) -> Erasure:
 
 @router.post("/nodes/actions", dependencies=WRITE)
 def act_on_nodes(body: NodeActions, caller: Caller, plane: Plane) -> ActionResults:
-    """Approve, revoke, decommission or label many nodes, each by itself."""
+    """Approve, revoke, decommission or label many nodes, independently of each other."""
     return operations.act_on_each(plane, caller.name, body)
 
 
 @router.get("/nodes/{name}/log", dependencies=[needs("logs:read")])
 def read_node_log(name: NodeName, caller: Caller, plane: Plane) -> LogTail:
-    """Ask a node for the last lines of its log. The audit trail notes request and reading."""
+    """Ask a node for the last lines of its log. The request and the reading are audited."""
     return operations.read_log(plane, caller.name, name)
 
 
@@ -184,6 +185,7 @@ def _shown(plane: ControlPlane, node: Node) -> NodeShown:
             seen.state,
             **more,
             **budget,
+            waiting_for=reworded(seen.state.waiting_for),
             bytes_down_by_cause=by_cause(seen.state),
             reasons=sorted(map(str, reasons_of(seen.state))),
         )

@@ -86,7 +86,7 @@ def _shown(question: Question) -> QuestionShown:
 def preview_evaluation(
     name: JobName, version: VersionNumber, body: NewEvaluation, plane: Plane
 ) -> QuestionPreview:
-    """Say what a private evaluation would cost, and what error to expect. No vehicle is asked."""
+    """Preview a private evaluation's cost and expected error. No vehicle is asked."""
     question = subject_named(plane.stores, name).draft(version, body, plane.key_holders).question
     return QuestionPreview.of(question, **_asked(question))
 
@@ -95,7 +95,7 @@ def preview_evaluation(
 def create_evaluation(
     name: JobName, version: VersionNumber, body: NewEvaluation, caller: Caller, plane: Plane
 ) -> QuestionShown:
-    """Ask the vehicles to evaluate a private job's version. From then on it is a question like any
+    """Ask the vehicles to evaluate a private job's version. From then on it is a query like any
     other, and the version's model is kept.
     """
     return _shown(
@@ -105,7 +105,7 @@ def create_evaluation(
 
 @router.post("/question-previews", dependencies=WRITE)
 def preview_question(body: NewQuestion, plane: Plane) -> QuestionPreview:
-    """Say what a question would cost, and what errors to expect. No vehicle is asked."""
+    """Preview a query's cost and expected errors. No vehicle is asked."""
     with plane.database.read() as transaction:
         question = rules.draft(transaction, body, plane.key_holders).question
     return QuestionPreview.of(question, **_asked(question))
@@ -113,7 +113,7 @@ def preview_question(body: NewQuestion, plane: Plane) -> QuestionPreview:
 
 @router.post("/questions", status_code=201, dependencies=WRITE)
 def create_question(body: NewQuestion, caller: Caller, plane: Plane) -> QuestionShown:
-    """Ask the fleet about a table. Each vehicle that answers spends ε for good."""
+    """Query the fleet's tables. Each vehicle that answers spends ε permanently."""
     return _shown(rules.ask(plane.stores, plane.key_holders, caller.name, body))
 
 
@@ -121,19 +121,19 @@ def create_question(body: NewQuestion, caller: Caller, plane: Plane) -> Question
 def list_questions(
     plane: Plane, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[QuestionListed]:
-    """List questions, newest first."""
+    """List queries, newest first."""
     return listed(plane.database, newest_first(Question, cursor), limit, "name", _listed)
 
 
 @router.get("/questions/{name}", dependencies=READ)
 def show_question(name: Name, plane: Plane) -> QuestionShown:
-    """Show a question's progress or result."""
+    """Show a query's progress or result."""
     return _shown(plane.database.find(Question, name))
 
 
 @router.post("/questions/{name}/close", dependencies=WRITE)
 def close_question(name: Name, caller: Caller, plane: Plane) -> QuestionShown:
-    """Have the result computed from the answers so far."""
+    """Close a query, and compute its result from the answers so far."""
     with plane.change(caller.name) as change:
         question = rules.close(change, name)
     return _shown(question)
@@ -141,7 +141,7 @@ def close_question(name: Name, caller: Caller, plane: Plane) -> QuestionShown:
 
 @router.post("/questions/{name}/cancel", dependencies=WRITE)
 def cancel_question(name: Name, caller: Caller, plane: Plane) -> QuestionShown:
-    """End a question without a result; vehicles that have answered get no ε back."""
+    """Cancel a query without a result; vehicles that have answered get no ε back."""
     with plane.change(caller.name) as change:
         question = rules.cancel(change, name)
     return _shown(question)
@@ -149,6 +149,6 @@ def cancel_question(name: Name, caller: Caller, plane: Plane) -> QuestionShown:
 
 @router.delete("/questions/{name}", status_code=204, dependencies=WRITE)
 def delete_question(name: Name, caller: Caller, plane: Plane) -> None:
-    """Delete a question that has ended, and its result."""
+    """Delete a query that has ended, and its result."""
     with plane.change(caller.name) as change:
         rules.remove(change, name)

@@ -56,7 +56,7 @@ AUDIT = [needs("audit:read")]
 
 @router.get(f"{API}/alerts", dependencies=[needs("nodes:read", "jobs:read", "claims:read")])
 def list_alerts(plane: Plane) -> Alerts:
-    """List what requires attention now, with what to do: the present state, nothing of the past."""
+    """List the active alerts and their remedies. Past alerts are not listed."""
     found = alerts.alerts(plane)
     return Alerts(
         items=[AlertShown.of(alert) for alert in found[:ALERTS_MAX]],
@@ -80,7 +80,7 @@ def list_entries(
     limit: Limit = 50,
     cursor: NumberCursor = None,
 ) -> Page[Entry]:
-    """List changes, newest first."""
+    """List audit entries, newest first."""
     query = audit.entries_query(
         cursor, kind=kind, key=object, actor=actor, since=since, until=until
     )
@@ -89,7 +89,7 @@ def list_entries(
 
 @router.get(f"{API}/audit/verification", dependencies=AUDIT)
 def verify_entries(plane: Plane) -> Verification:
-    """Walk along the whole chain of changes, and say whether one was altered or removed."""
+    """Verify that no entry of the audit trail was altered or removed."""
     with plane.database.read() as transaction:
         return Verification.of(audit.verify(transaction))
 
@@ -106,8 +106,8 @@ async def stream_events(
         float, Query(gt=0, le=86400, description="end the stream after this time")
     ] = 3600.0,
 ) -> AsyncIterator[ServerSentEvent]:
-    """Stream what changes: events ``node`` and ``job``, each with the newest state, once a second
-    at most. The stream ends with the session or token that it was asked for with.
+    """Stream changes: events ``node`` and ``job``, each with the newest state, once a second at
+    most. The stream ends with the session or token that requested it.
     """
 
     def is_still_in() -> bool:
@@ -129,8 +129,8 @@ async def stream_events(
 
 @router.get(f"{API}/settings", dependencies=[needs("settings:read")])
 def show_settings(plane: Plane) -> SettingsShown:
-    """Show the settings in force, and what the control plane runs on. Whether the audit trail is
-    whole is a call of its own: ``/api/v1/audit/verification``.
+    """Show the settings in force, and what the control plane runs on. To verify the audit trail,
+    call ``/api/v1/audit/verification``.
     """
     share, num_bytes = alerts.disk_free(plane.jobs_directory)
     brokers = {name: each.expires_at for name, each in plane.broker_certificates().items()}
@@ -160,13 +160,13 @@ def show_settings(plane: Plane) -> SettingsShown:
 # Both probes run on the event loop and have no dependencies, which would wait for a thread.
 @router.get("/healthz")
 async def show_health() -> Health:
-    """Say that the process lives."""
+    """Report that the process is alive."""
     return Health(status="ok")
 
 
 @router.get("/readyz", responses={503: {"model": Readiness, "description": "not ready"}})
 async def show_readiness(request: Request, response: Response) -> Readiness:
-    """Say whether the database can be used, which alone decides, and how the broker is."""
+    """Report readiness, which depends only on the database, and the broker's state."""
     plane = plane_of(request)
     probe: DatabaseProbe = request.app.state.probe
     await asyncio.wait([asyncio.wrap_future(probe.check())], timeout=probe.wait_seconds)
@@ -184,5 +184,5 @@ async def show_readiness(request: Request, response: Response) -> Readiness:
     dependencies=[needs("metrics:read")],
 )
 def show_metrics(plane: Plane) -> Response:
-    """Give figures to Prometheus."""
+    """Return the metrics for Prometheus."""
     return Response(scrape(plane), media_type="text/plain; version=0.0.4")

@@ -52,8 +52,8 @@ GivenPassword = Annotated[str, StringConstraints(max_length=128)]
 OwnPassword = Annotated[
     GivenPassword,
     Field(
-        description="the password of the user who asks: a credential alone changes no user. A "
-        "single sign-on user sends an empty text, in a session with `has_recent_login`"
+        description="the caller's own password, because a session or token alone cannot change "
+        "users. A single sign-on user sends an empty text, in a session with `has_recent_login`"
     ),
 ]
 router = APIRouter(prefix="/api/v1", tags=["users"])
@@ -156,14 +156,14 @@ def log_out(caller: Caller, plane: Plane, response: Response) -> None:
 
 @router.get("/me")
 def who_am_i(caller: Caller) -> Me:
-    """Say who calls, and what they may do."""
+    """Show the caller and the caller's rights."""
     csrf_token = caller.session and users.csrf_token_of(caller.session)
     return Me.of(caller, rights=sorted(caller.rights), csrf_token=csrf_token)
 
 
 @router.put("/me/password", status_code=204)
 def change_own_password(body: PasswordChange, caller: Caller, request: Request) -> None:
-    """Change one's own password, in a session. All other sessions end, and all API tokens."""
+    """Change your own password, in a session. All your other sessions and API tokens end."""
     _passwords(request).change_own(caller, body.old, body.new)
 
 
@@ -230,14 +230,14 @@ def list_tokens(
     limit: Limit = 50,
     cursor: NameCursor = None,
 ) -> Page[TokenShown]:
-    """List one's own API tokens, newest first; an admin sees all."""
+    """List your own API tokens, newest first; an admin sees all."""
     query = users.tokens_query(caller, user, cursor)
     return listed(plane.database, query, limit, "id", TokenShown)
 
 
 @router.post("/tokens", status_code=201)
 def create_token(body: NewToken, caller: Caller, plane: Plane) -> TokenMade:
-    """Make an API token with some of one's own rights."""
+    """Create an API token with some of your own rights."""
     with plane.change(caller.name) as change:
         token, secret = users.create_token(change, caller, body)
     return TokenMade(token=TokenShown.of(token), secret=secret)
@@ -252,7 +252,7 @@ def revoke_token(identifier: Name, caller: Caller, plane: Plane) -> None:
 
 @router.get("/me/filters", dependencies=[needs("nodes:read")])
 def list_filters(caller: Caller, plane: Plane) -> Filters:
-    """List one's own saved filters."""
+    """List your own saved filters."""
     with plane.database.read() as transaction:
         rows = users.filters_of(transaction, caller.name)
     return Filters(items=[FilterShown.of(row) for row in rows])
@@ -263,7 +263,7 @@ FilterName = Annotated[Title, Path(description="the filter's name")]
 
 @router.put("/me/filters/{name}", dependencies=[needs("nodes:read")])
 def save_filter(name: FilterName, body: FilterChange, caller: Caller, plane: Plane) -> FilterShown:
-    """Save a filter, in place of one's own of the same name; in a session, not with a token."""
+    """Save a filter, replacing yours of the same name. This needs a session, not a token."""
     _require_session(caller)
     with plane.change(caller.name) as change:
         row = users.save_filter(change, name, body.query)
@@ -272,7 +272,7 @@ def save_filter(name: FilterName, body: FilterChange, caller: Caller, plane: Pla
 
 @router.delete("/me/filters/{name}", status_code=204, dependencies=[needs("nodes:read")])
 def delete_filter(name: FilterName, caller: Caller, plane: Plane) -> None:
-    """Delete one of one's own filters; in a session, not with a token."""
+    """Delete one of your filters. This needs a session, not a token."""
     _require_session(caller)
     with plane.change(caller.name) as change:
         users.delete_filter(change, name)

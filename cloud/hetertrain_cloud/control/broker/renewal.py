@@ -94,7 +94,7 @@ def authenticate(
         raise ProblemError(403, "broker_refused", text)
     if certified_role(certificate) == CELL_UNIT:  # Else it would outlive its cell's revocation.
         raise ProblemError(
-            403, "broker_refused", "a cell's broker gets all this with its check-ins"
+            403, "broker_refused", "a shard's broker gets all this with its check-ins"
         )
     if retired := normal_hosts(hosts) & normal_hosts(retired_hosts):
         raise ProblemError(403, "broker_refused", f"{min(retired)} is in retired_broker_hosts")

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from hetertrain.errors import HetertrainError
+from hetertrain.labels import label
 from hetertrain.text import first_of
 from hetertrain.text import many as many
 
@@ -32,7 +33,7 @@ class ProblemError(HetertrainError):
 
 def not_found(kind: str, name: object) -> ProblemError:
     """Say that something does not exist."""
-    return ProblemError(404, f"{kind}_unknown", f"there is no {kind} {name}")
+    return ProblemError(404, f"{kind}_unknown", f"there is no {label(kind)} {name}")
 
 
 def conflict(problem: str, detail: str) -> ProblemError:
@@ -59,5 +60,5 @@ def check_revision(if_match: str | None, revision: int) -> None:
     if if_match is None:
         raise ProblemError(428, "if_match_missing", "send the ETag of what you read as If-Match")
     if if_match.strip() not in ("*", f'"{revision}"'):
-        text = "somebody else has changed it meanwhile: read it again, then change it"
+        text = "somebody else has changed it in the meantime: read it again, then change it"
         raise ProblemError(412, "changed_meanwhile", text)

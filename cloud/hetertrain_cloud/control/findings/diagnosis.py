@@ -19,6 +19,8 @@ from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeSt
 from hetertrain.core.reasons import Code
 from hetertrain.core.rules.eligibility import NETWORK, TIME, Rule
 from hetertrain.core.rules.recording import AWAITED, Status
+from hetertrain.labels import label
+from hetertrain.ota.phrases import reworded
 from hetertrain.text import first_of
 from hetertrain.url_paths import url_path
 from hetertrain.wire import topics
@@ -162,12 +164,12 @@ def _enrolled(case: Case) -> str | Fault:
     link = url_path("nodes", case.node.name)
     match case.node.state:
         case "active":
-            return f"as {case.node.role}"
+            return f"as {label(case.node.role)}"
         case "pending":
-            text = "The node waits for approval"
+            text = "The node is waiting for approval"
             return Fault(text, "approve it, if you know the device", link, "waiting")
         case state:
-            advice = "to readmit it, create a claim for this node and enrol it again"
+            advice = "to readmit it, create an enrolment token for this node and enrol it again"
             return Fault(f"The node was {state}: it has no access", advice, link)
 
 
@@ -265,9 +267,11 @@ def _online(case: Case) -> str | Fault:
         return Fault(f"The node has been offline since {time_text(last)}" if last else text, advice)
     said, ago = seen.state, _time(case.live.clock() - seen.at)
     if case.is_online:
-        return f"heard {ago} ago" + (f", through gateway {seen.via}" if seen.via else "")
+        return f"last report {ago} ago" + (f", through gateway {seen.via}" if seen.via else "")
     if seen.via:
-        text = f"The node is offline: its gateway {seen.via} last heard from it {ago} ago"
+        text = (
+            f"The node is offline: its gateway {seen.via} last received a report from it {ago} ago"
+        )
         return Fault(
             text, f"check gateway {seen.via} first; then {advice}", url_path("nodes", seen.via)
         )
@@ -326,7 +330,7 @@ def _ordered(case: Case) -> str | Fault:
     if doing_of(said) != "resting":
         return ""
     text = f"The node does not know yet that job {said.job} runs"
-    advice = "wait a few seconds; if this persists, check the node's log for a rejected job order"
+    advice = "wait a few seconds; if this persists, check the node's log for a rejected assignment"
     return Fault(text, advice, url_path("jobs", said.job), "waiting")
 
 
@@ -336,7 +340,7 @@ def _eligible(case: Case) -> str | Fault:
         return said.budgets
     if Code.RECORDINGS in reasons_of(said):
         code = (said.recording or {}).get(said.job, Status.COLLECTING)
-        text = f"The node waits for {AWAITED}: {MEANINGS.get(code, code)}"
+        text = f"The node is waiting for {AWAITED}: {MEANINGS.get(code, code)}"
         if code in (Status.COLLECTING, Status.CONDITION_UNMET):
             return Fault(text, "wait for more trips", url_path("jobs", said.job), "waiting")
         return Fault(text, "run `hetertrain vehicle inspect --recordings` on it for details")
@@ -363,7 +367,7 @@ def _trainer(case: Case) -> str | Fault:
         advice = "make the node's task build the same tensors as the job's, frozen ones included"
         return Fault(f"Its model does not match the job's: {said.failure}", advice)
     if Code.TRAINER_ENDED in reasons_of(said):
-        text = f"The gateway collects for its cell, but does not train: {own}"
+        text = f"The gateway collects updates, but does not train: {own}"
         return Fault(text, "see the gateway's log")
     if Code.TRAINER_STARTING in reasons_of(said):
         return Fault("The gateway's own training is starting", "wait a moment", None, "waiting")
@@ -387,41 +391,43 @@ def _model(case: Case) -> str | Fault:
         newest = f" of {status.version}" if status else ""
         return f"version {said.version}{newest}" if said.version >= 0 else ""
     which = "the newest version" if is_private_vehicle(said) else "its first model"
-    text, cell = f"The node waits for {which}", said.cell
+    text, cell = f"The node is waiting for {which}", said.cell
     is_direct = cell in (topics.CLOUD_CELL, said.node)
     if not is_direct and case.live.status(said.job, cell) is None:
-        text += f", but {cell}, the gateway of its cell, does not respond"
+        text += f", but {cell}, its gateway, does not respond"
         return Fault(text, "start the gateway", url_path("nodes", cell))
     return Fault(text, "wait: on a slow link a model takes minutes", None, "waiting")
 
 
 def _taking_part(case: Case) -> str | Fault:
     said = _said(case)
-    doing, waits = doing_of(said), said.waiting_for
+    doing, waits = doing_of(said), reworded(said.waiting_for)
     if is_private_vehicle(said) and doing in ("training", "flushing"):
-        return f"The node {'makes' if doing == 'training' else 'delivers'} a masked report."
+        return f"The node is {'creating' if doing == 'training' else 'delivering'} a masked report."
     if is_private_vehicle(said) and doing == STANDBY:
         advice = "nothing to do: a private job invites each vehicle for a few reports"
-        return Fault(f"The node waits for {waits}", advice, url_path("jobs", said.job), "waiting")
+        return Fault(
+            f"The node is waiting for {waits}", advice, url_path("jobs", said.job), "waiting"
+        )
     if doing == "training":
-        return f"The node trains on version {said.version}."
+        return f"The node is training on version {said.version}."
     if doing in ("flushing", "holding"):
-        does = "sends its progress" if doing == "flushing" else "pauses"
-        text = f"The node {does} for a short time, for {waits}"
+        does = "is sending its progress" if doing == "flushing" else "is pausing"
+        text = f"The node {does} briefly for {waits}"
         return Fault(text, "nothing to do: it resumes automatically", None, "waiting")
     if doing == STANDBY:
         advice = "nothing to do: this saves data and energy; with fixed pacing, it never pauses"
         return Fault(
-            f"The node is on standby until {waits}", advice, url_path("jobs", said.job), "waiting"
+            f"The node is idle until {waits}", advice, url_path("jobs", said.job), "waiting"
         )
     if doing == "collecting":
         if Code.INBOX_FULL in reasons_of(said):
             text = f"The gateway accepts no more updates: {waits}"
             return Fault(text, "check why the cloud does not accept the gateway's updates")
         if Code.NO_MEMBERS in reasons_of(said):
-            text = "No node of the gateway's cell is connected"
-            return Fault(text, "check the nodes of the cell", None, "waiting")
-        return f"The gateway collects the updates of its cell; it waits for {waits}."
+            text = "No node is connected to the gateway"
+            return Fault(text, "check the gateway's nodes", None, "waiting")
+        return f"The gateway is collecting its nodes' updates, and waiting for {waits}."
     if not doing:
         text = "The node is online and has not reported its activity yet"
         return Fault(text, "wait for its next heartbeat", None, "unknown")

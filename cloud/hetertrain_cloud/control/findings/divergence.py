@@ -269,13 +269,14 @@ def _obstacle(stores: Stores, job: Job, headline: Headline, kept: int | None) ->
         return ""
     if kept in taken_back_versions(stores.database, job):
         return (
-            f"The best version, {kept}, was taken back from vehicles. Remove the cause, then let "
-            f"the job train on, or choose another one with `hetertrain version list {job.name}`."
+            f"The best version, {kept}, was released and rolled back. Remove the cause, then let "
+            "the job keep training, or choose another one with `hetertrain version list "
+            f"{job.name}`."
         )
     record = stores.history(job.name).evaluations([kept]).get(kept)
     if record is not None and record.is_complete and headline.name not in record.summary.figures:
         return (
-            f"The best version, {kept}, has no value on the present data either, so a rollback "
+            f"The best version, {kept}, has no value on the current data either, so a rollback "
             "will not help: check the held-out data first."
         )
     return ""

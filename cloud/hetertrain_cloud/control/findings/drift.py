@@ -110,7 +110,7 @@ def _drift(
     first, value, gain = model.first.value, model.score.value, model.gain
     name = f"version {model.version}" + (f" ({release})" if release else "")
     what = f"the median {metric}" if model.score.is_median else metric
-    text = f"{what} of {name} was {number(first)}, and is {number(value)} on the present data"
+    text = f"{what} of {name} was {number(first)}, and is {number(value)} on the current data"
     is_beaten = gain is not None and gain.reaches(WORTHWHILE_GAIN)
     is_replaceable = is_beaten and not is_taken_back and best not in used
     advice = []

@@ -74,8 +74,8 @@ def _outlier(
     sound = max((version for version in versions if version <= limit), default=None)
     state = "differs from the fleet" + (" and is suspended" if suspect.is_suspended else "")
     advice = (
-        "Check its sensors and units; an unusual but healthy vehicle looks the same. To leave it "
-        f"out: `hetertrain job exclude {job} {node}`. If it is healthy: `hetertrain job include "
+        "Check its sensors and units; an unusual but healthy vehicle looks the same. To exclude "
+        f"it: `hetertrain job exclude {job} {node}`. If it is healthy: `hetertrain job include "
         f"{job} {node}`. "
     )
     if sound:

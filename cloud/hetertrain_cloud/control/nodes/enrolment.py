@@ -62,8 +62,8 @@ class NewClaim(Body):
         None,
         min_length=1,
         max_length=64,
-        description="its gateways may be a data centre's cells, and get a certificate for a broker "
-        "at one of these hosts",
+        description="its gateways may be a data centre's shards, and get a certificate for a "
+        "broker at one of these hosts",
         examples=[["{node}.cells.example.org"]],
     )
 
@@ -141,12 +141,15 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
         return Enrolled(node, is_expired)
     _check_claim(claim, name, change.now)
     if claim.role == GATEWAY_ROLE and reported_key_store(request_pem) == "tpm":
-        text = "the claim is for a gateway, whose key cannot be in a TPM"
+        text = "the enrolment token is for a gateway, whose key cannot be in a TPM"
         raise ProblemError(422, "request_invalid", text)
     if node is None and change.transaction.get(ForgottenNode, name) is not None:
         raise conflict("name_forgotten", f"{name} was forgotten: enrol under another name")
     if node is not None and claim.node != name and not _is_cell_again(change, node, claim):
-        text = f"there is already a node {name}: choose another name, or create a claim for it"
+        text = (
+            f"there is already a node {name}: choose another name, or create an enrolment token "
+            "for it"
+        )
         raise conflict("node_exists", text)
     if node is None or node.public_key != digest:  # Nodes that already share a key may keep it.
         _check_key_is_unused(change, digest)
@@ -363,7 +366,9 @@ def _claim(change: Change, text: str) -> Claim:
     if len(parts) == 4 and parts[0] == CLAIM_PREFIX:
         claim = change.transaction.get(Claim, parts[1], with_for_update=True)
     if claim is None or not hmac.compare_digest(claim.digest, digest_of(parts[2])):
-        raise ProblemError(403, "claim_refused", "this claim does not exist: create another one")
+        raise ProblemError(
+            403, "claim_refused", "this enrolment token does not exist: create another one"
+        )
     return claim
 
 
@@ -376,7 +381,7 @@ def _check_claim(claim: Claim, name: str, now: datetime) -> None:
     )
     for code, text, applies in reasons:
         if applies:
-            raise ProblemError(403, code, f"the claim is {text}: create another one")
+            raise ProblemError(403, code, f"the enrolment token is {text}: create another one")
 
 
 def _check_barred_certificates(change: Change, name: str, public_key: str) -> None:
@@ -393,7 +398,7 @@ def _check_barred_certificates(change: Change, name: str, public_key: str) -> No
     if expires_at is not None:
         raise conflict(
             "old_certificate_valid",
-            f"{name} was taken out of the fleet, and an old certificate with that name is valid "
+            f"{name} was removed from the fleet, and an old certificate with that name is valid "
             f"until {time_text(expires_at)}: enrol the new device under another name, or wait",
         )
 

@@ -22,6 +22,8 @@ from hetertrain.core.aggregation.newest_work import STATE_COPIED
 from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeState
 from hetertrain.core.private import PrivateState
 from hetertrain.core.reasons import Code
+from hetertrain.labels import label
+from hetertrain.ota.phrases import reworded
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.tables import AuditEntry, Node, NodeEvent
 from hetertrain_cloud.control.nodes.node_reasons import held_by, reasons_of
@@ -138,13 +140,13 @@ def printable(text: str) -> str:
 
 
 def differences(
-    before: NodeState | None, after: NodeState, *, was_online: bool, label: str
+    before: NodeState | None, after: NodeState, *, was_online: bool, software: str
 ) -> Iterator[tuple[str, str]]:
     """Yield kind and text of what happened between two heartbeats. ``before`` is None for the
-    first; ``label`` is what the node's agent last called itself.
+    first; ``software`` is what the node's agent last called itself.
     """
     if before is not None:
-        yield from _moves(before, after, label)
+        yield from _moves(before, after, software)
     if not after.is_online:
         if was_online:
             yield OFFLINE, _farewell(after)
@@ -152,7 +154,7 @@ def differences(
     does = _activity(after)
     if not was_online:
         job = "" if after.job == topics.NO_JOB else f"job {after.job}, "
-        yield "online", f"{job}cell {after.cell}, tier {after.tier}; {does}"
+        yield "online", f"{job}cell {after.cell}, bandwidth class {after.tier}; {does}"
     is_new = not was_online or before is None or not before.is_online
     known = None if is_new else before
     yield from _reporting(known, after) if is_private_vehicle(after) else _work(known, after, does)
@@ -160,16 +162,16 @@ def differences(
 
 def _activity(state: NodeState) -> str:
     """Say what a node does. Its heartbeat has a code, and what it waits for."""
-    doing, waits = state.doing, state.waiting_for
+    doing, waits = state.doing, reworded(state.waiting_for)
     if doing == "no_job":
         return "it has no job"
     if doing == "resting":
-        return "resting while its job does not run"
+        return "idle: the job is not running"
     if doing == "training" and is_private_vehicle(state):
-        return "it makes a masked report"
+        return "creating a masked report"
     if waits and doing in (STANDBY, "loading", "joining", "flushing", "holding"):
-        return f"it waits for {waits}"
-    return ": ".join(part for part in (doing.replace("_", " "), waits) if part)
+        return f"waiting for {waits}"
+    return ": ".join(part for part in (label(doing), waits) if part)
 
 
 def _reporting(before: NodeState | None, after: NodeState) -> Iterator[tuple[str, str]]:
@@ -193,13 +195,13 @@ def _farewell(state: NodeState) -> str:
     return "it exited, or lost its connection"
 
 
-def _moves(before: NodeState, after: NodeState, label: str) -> Iterator[tuple[str, str]]:
+def _moves(before: NodeState, after: NodeState, software: str) -> Iterator[tuple[str, str]]:
     for kind in ("job", "cell", "tier"):
         old, new = getattr(before, kind), getattr(after, kind)
         if old != new:
             yield f"{kind}_changed", f"from {old} to {new}"
-    if after.label and label and after.label != label:
-        yield "agent_changed", f"from {label} to {after.label}"
+    if after.label and software and after.label != software:
+        yield "agent_changed", f"from {software} to {after.label}"
 
 
 def _work(before: NodeState | None, after: NodeState, does: str) -> Iterator[tuple[str, str]]:
@@ -350,7 +352,7 @@ def _text_of(kind: str, entry: AuditEntry) -> str:
     if kind == "enrolled":
         labels = ", ".join(f"{key}={value}" for key, value in after["labels"].items())
         again = "again, " if before else ""
-        return f"{again}as {after['role']}, labels: {labels or 'none'}"
+        return f"{again}as {label(after['role'])}, labels: {labels or 'none'}"
     if kind == "relabelled":
         old, new = before["labels"], after["labels"]
         gone = [f"without {key}" for key in old if key not in new]

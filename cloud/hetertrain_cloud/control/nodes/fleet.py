@@ -87,7 +87,7 @@ class NodeFilter(BaseModel):
         "`offline`: it is missing",
         examples=["training"],
     )
-    tier: Word | None = Field(None, description="its tier, by its newest heartbeat")
+    tier: Word | None = Field(None, description="its bandwidth class, by its newest heartbeat")
     cell: Word | None = Field(None, description="its cell, by its newest heartbeat")
     job: Word | None = Field(None, description="its job, by its newest heartbeat")
     is_online: bool | None = None
@@ -139,8 +139,8 @@ class NodeQuery(NodeFilter):
 
     sort: Literal["name", "version", "updates", "bytes_up", "seen"] = Field(
         "name",
-        description="the sort key, from the newest heartbeat; `seen`: nodes that are online are "
-        "seen now. Nodes for which it is not known come last, equal ones by name",
+        description="the sort key, from the newest heartbeat; `seen`: online nodes count as seen "
+        "now. Nodes without a value come last, and ties are sorted by name",
     )
     descending: bool = Field(False, description="sort in descending order")
     limit: int = Field(50, ge=1, le=200, description="maximum number of items")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain.ota.phrases import reworded
 from hetertrain_cloud.control.db.pages import by_name, page_of
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.nodes.fleet import Fleet, most
@@ -35,6 +36,7 @@ def _gateway(live: LiveFleet, node: Node, members: dict[str, int]) -> GatewaySho
         {name: getattr(said, name, None) for name in GatewayShown.model_fields}
         | {"name": node.name, "state": node.state, "seen_at": node.seen_at}
         | {"is_online": is_online, "members": members}
+        | {"waiting_for": None if said is None else reworded(said.waiting_for)}
         | {"has_own_broker": live.has_own_broker(node.name)}
         | {"local": status and status.local, "cell_bytes_up": status and status.uplink_bytes}
     )

@@ -233,7 +233,7 @@ class LiveFleet:
         if before is not None or self.listens_seconds >= settling_seconds:
             said = None if before is None else before.state
             was_online, label = state.node in self._online, self._labels.get(state.node, "")
-            for kind, text in differences(said, state, was_online=was_online, label=label):
+            for kind, text in differences(said, state, was_online=was_online, software=label):
                 self.events.add(Event(state.node, kind, text, seen.at))
         if state.label:
             self._labels[state.node] = state.label
@@ -290,7 +290,7 @@ class LiveFleet:
                         is_online=False,
                         active=0,
                         doing=OFFLINE,
-                        waiting_for="the node, which its gateway does not hear",
+                        waiting_for="the node, which is not reporting to its gateway",
                         reasons={},
                     )
                     self._put(state, seen.at, report.cell)
@@ -433,7 +433,7 @@ class LiveFleet:
         for name in silent:
             seen = self._nodes[name]
             through = f" through {seen.via}" if seen.via else ""
-            text = f"nothing was heard of it{through} for {now - seen.at:.0f} s"
+            text = f"no report{through} for {now - seen.at:.0f} s"
             self.events.add(Event(name, OFFLINE, text, now))
 
 

@@ -9,6 +9,7 @@ from sqlalchemy import func, select
 
 from hetertrain.core.results.evaluation import NAMED_MAX, Headline
 from hetertrain.ota.lifecycle import Phase
+from hetertrain.ota.phrases import reworded
 from hetertrain_cloud.control.coverage.result import caution, coverage_of, why_not_stopping
 from hetertrain_cloud.control.db.declaration import declaration_of, record_of
 from hetertrain_cloud.control.db.pages import by_name, page_of
@@ -147,7 +148,9 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
         waiting_for=WaitingFor(
             code=code,
             text=text,
-            summary=status.waiting_for if status and status.waiting_code == code else text,
+            summary=reworded(status.waiting_for)
+            if status and status.waiting_code == code
+            else text,
         ),
         nodes_eligible=num_eligible,
         vehicles_eligible=census.num_vehicles(job),
@@ -218,7 +221,7 @@ def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> lis
     if newest is None:
         return found
     summary = newest.summary
-    lacks = f"version {newest.version} has no value of"
+    lacks = f"version {newest.version} has no value for"
     has = f"(it has {', '.join(summary.figures) or 'no metric'})"
     if headline is not None and headline.name not in summary.figures:
         found.append(f"{lacks} the headline metric {headline.name} {has}, so it cannot be the best")
@@ -230,7 +233,7 @@ def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> lis
     if summary.approximate:
         found.append(
             f"{summary.approximate} of {summary.answered} nodes have an older agent, which "
-            "evaluates its own copy of a version, so figures are approximate: update the agents"
+            "evaluates its own copy of a version, so the metrics are approximate: update the agents"
         )
     return found
 

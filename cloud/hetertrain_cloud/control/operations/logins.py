@@ -83,7 +83,7 @@ class Passwords:
             with self.stores.change(caller.name) as change:
                 is_changed = users.change_own_password(change, user, password_hash, caller.session)
         if not is_changed:
-            raise conflict("password_wrong", "that is not your present password")
+            raise conflict("password_wrong", "that is not your current password")
 
     def require(self, caller: Principal, password: str) -> None:
         """Insist on the caller's password.

@@ -42,7 +42,7 @@ def _gauge_fleet(registry: CollectorRegistry, plane: ControlPlane) -> None:
     gauge("broker_connected", "1 if the broker is connected, else 0").set(is_connected)
     leadership = plane.leadership
     gauge("leader", "1 if this control plane leads, else 0").set(leadership.term is not None)
-    gauge("replicas", "Control planes that run").set(len(leadership.members()))
+    gauge("replicas", "Running control planes").set(len(leadership.members()))
     lost = "Node events dropped because the queue was full, since the control plane started"
     gauge("node_events_lost", lost).set(plane.live.events.num_lost)
     needing = gauge("alerts", "Active alerts", "code", "severity")
@@ -93,11 +93,11 @@ def _gauge_cells(registry: CollectorRegistry, plane: ControlPlane) -> None:
     def gauge(name: str, text: str, *labels: str) -> Gauge:
         return Gauge(f"hetertrain_cell_{name}", text, ["cell", *labels], registry=registry)
 
-    up = gauge("up", "1 if the cell has checked in within 30 seconds, else 0")
-    state = gauge("state", "1 for the cell's current state", "state")
-    sessions = gauge("sessions", "Vehicles connected to the cell's gateways")
-    updates = gauge("backlog_updates", "Acknowledged updates that the cell has not forwarded")
-    num_bytes = gauge("backlog_bytes", "Size of the cell's backlog")
+    up = gauge("up", "1 if the shard has checked in within 30 seconds, else 0")
+    state = gauge("state", "1 for the shard's current state", "state")
+    sessions = gauge("sessions", "Vehicles connected to the shard's gateways")
+    updates = gauge("backlog_updates", "Acknowledged updates that the shard has not forwarded")
+    num_bytes = gauge("backlog_bytes", "Size of the shard's backlog")
     with plane.database.read() as transaction:
         found = [cells.describe(cell, plane.now()) for cell in transaction.scalars(select(Cell))]
     for cell in found:
@@ -118,10 +118,15 @@ def _gauge_releases(registry: CollectorRegistry, plane: ControlPlane) -> None:
 
     median = "The median of the vehicles' recent values; an empty label means all vehicles"
     error = gauge("field_error", median, "metric", "label")
-    limit = gauge("field_limit", "The median of what the rule allows them", "metric", "label")
-    vehicles = gauge("field_vehicles", "Vehicles behind that median", "metric", "label")
+    limit = gauge(
+        "field_limit",
+        "The median of the limits that the rule sets for the vehicles",
+        "metric",
+        "label",
+    )
+    vehicles = gauge("field_vehicles", "Vehicles that the median is based on", "metric", "label")
     outliers = gauge("field_outliers", "Vehicles whose recent value is far from the others'")
-    state = gauge("field_state", "1 for the release's current state in the field", "state")
+    state = gauge("field_state", "1 for the release's current state in production", "state")
     with plane.database.read() as transaction:
         found = list(watched(transaction))
     for name, job, status in found:

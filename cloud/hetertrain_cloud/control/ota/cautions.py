@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.export import GRAPH
 from hetertrain.ota.detections import COSTS, COUNTS
 from hetertrain.ota.lifecycle import ENDED, UNDER_WAY
+from hetertrain.ota.phrases import reworded
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import Manifest, WatchRule, is_portable_watch
 from hetertrain.ota.rollout import measured_vehicles
@@ -33,8 +34,8 @@ from hetertrain_cloud.control.ota.verdicts import has_code, read
 REASONS_SHOWN, GROUPS_SHOWN = 3, 10
 UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
 UNREADABLE = (
-    "agents of 0.2.0 and 0.3.0 cannot read the metric's name in its --watch rule, so they "
-    "refuse the release and give no verdict: upgrade them, or use a name of letters, digits and _"
+    "agents of 0.2.0 and 0.3.0 cannot read the metric's name in its --watch rule, so they refuse "
+    "the release and report no result: upgrade them, or use a name of letters, digits and _"
 )
 _NO_MEAN = re.compile(
     r"(?:^|[_/.])(?:auc|auroc|auprc|r2|average_precision|quantile|percentile|[pq](?:50|75|9\d+))"
@@ -66,8 +67,8 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
         is_staged = release.stage + 1 < len(release.shares)
         if is_staged and (who := _undisclosed(transaction, release, nodes)):
             found.append(
-                f"{who}: a stage stalls if too few of its vehicles give one. If most are pinned, "
-                "release without --share"
+                f"{who}: a stage stalls if too few of its vehicles report a result. If most are "
+                "pinned, release without --share"
             )
     return found
 
@@ -149,8 +150,8 @@ def _beyond_predictions(release: Release, declared: SignalInput) -> list[str]:
         return []
     own = f"only {' and '.join(reported)}" if reported else "no metric without a target"
     return [
-        f"its --watch rule needs {metric}, but hetertrain.predictions reports {own}: vehicles give "
-        f"no verdict unless the application reports {metric}"
+        f"its --watch rule needs {metric}, but hetertrain.predictions reports {own}: vehicles "
+        f"cannot pass or fail it unless the application reports {metric}"
     ]
 
 
@@ -165,7 +166,7 @@ def _held_back(transaction: Transaction, release: Release) -> list[str]:
     )
     rows = transaction.execute(query.group_by(why).order_by(count.desc(), why)).all()
     found = [
-        f"it does not run on {node}{f' and {num - 1:,} more' * (num > 1)}: {text}"
+        f"it does not run on {node}{f' and {num - 1:,} more' * (num > 1)}: {reworded(text)}"
         for text, num, node in rows[:REASONS_SHOWN]
     ]
     if rest := sum(num for _, num, _ in rows[REASONS_SHOWN:]):
@@ -183,7 +184,7 @@ def _beyond_job(transaction: Transaction, release: Release) -> list[str]:
         return []
     return [
         f"{num:,} of its {many(len(reached), 'vehicle')} {'is' if num == 1 else 'are'} outside the "
-        f"job's eligible_labels ({', '.join(map('='.join, eligible))}). To leave them out, take it "
+        f"job's eligible_labels ({', '.join(map('='.join, eligible))}). To leave them out, roll it "
         "back and create it with --eligible-only"
     ]
 
@@ -215,7 +216,10 @@ def _undisclosed(transaction: Transaction, release: Release, nodes: set[str]) ->
         select(ReleaseVerdict.node).where(ReleaseVerdict.state == Standing.UNDISCLOSED).distinct()
     )
     if num := len(nodes.intersection(transaction.scalars(query))):
-        return f"{num} of its {many(len(nodes), 'vehicle')} disclosed no verdict on a release"
+        return (
+            f"{num} of its {many(len(nodes), 'vehicle')} did not disclose the result of an earlier "
+            "release"
+        )
     if release.origin.privacy:
-        return "vehicles that have pinned a key holder disclose no verdict without share_verdicts"
+        return "vehicles that have pinned a key holder disclose no result without share_verdicts"
     return ""

@@ -127,7 +127,7 @@ def _check_not_taken_back(
     same = (each for each in withdrawn if version == each.version or digest == each.origin.digest)
     if (release := next(same, None)) is None:
         return []
-    text = f"version {version} was taken back as {release.name} ({release.reason})"
+    text = f"version {version} was rolled back as {release.name} ({release.reason})"
     if is_default:
         advice = "Let the job train a better one, or name a version with --version"
         raise conflict("version_taken_back", f"the best {text}. {advice}")

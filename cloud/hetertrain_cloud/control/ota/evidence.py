@@ -53,11 +53,13 @@ def evidence_for(
     if summary.differing:
         raise conflict(
             "frozen_tensors_differ",
-            f"the nodes evaluated other frozen tensors than the release would have: "
-            f"{', '.join(summary.differing)}. Let the task build them alike everywhere",
+            "the nodes evaluated frozen tensors that differ from the release's: "
+            f"{', '.join(summary.differing)}. Let the task build them identically on every node",
         )
     if record.digest != digest:
-        return Evidence(caveat=f"no metrics: those of version {version} are of an averaged model")
+        return Evidence(
+            caveat=f"no metrics: those of version {version} were measured on an averaged model"
+        )
     if not record.is_complete:
         return Evidence(caveat=f"no metrics: nodes are still evaluating version {version}")
     if names := _local_arrays(stores, job):
@@ -90,11 +92,11 @@ def _weakness(record: Record) -> str:
         return f"approximate metrics: {summary.approximate} older agents evaluated their own copies"
     first = next(iter(summary.figures.values()), None)
     if first is not None and first.dominant:
-        what = "pooled figure" if first.pooled else "mean"
+        what = "pooled metric" if first.pooled else "mean"
         return f"one node dominates the {what} of the headline metric"
     nodes = 0 if first is None else first.nodes
     fleet = summary.answered + record.num_absent
-    return f"the metrics rest on only {nodes} of {fleet} nodes" if 2 * nodes <= fleet else ""
+    return f"the metrics are based on only {nodes} of {fleet} nodes" if 2 * nodes <= fleet else ""
 
 
 def _local_arrays(stores: Stores, job: Job) -> list[str]:

@@ -42,8 +42,8 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
     if num := names[""]:
         some = f"{num:,} of " * (num < names.total())
         who = "its vehicle" if names.total() == 1 else f"{some}its {names.total():,} vehicles"
-        return f"a rollback would leave {who} without a model: there is none to fall back to", True
-    return f"after a take-back, its vehicles run {' or '.join(sorted(names))}" * bool(names), False
+        return f"a rollback would leave {who} without a model: there is no earlier release", True
+    return f"its vehicles would return to {' or '.join(sorted(names))}" * bool(names), False
 
 
 def stranded(transaction: Transaction, name: str, job: str) -> list[str]:
@@ -89,5 +89,5 @@ def _running(states: dict[str, str], taken_back: str) -> tuple[str, str, str]:
     if others := [name for name in active if name != taken_back]:
         return "vehicle runs", "vehicles run", f" {others[0]}"
     if states[taken_back] in PRESENT:
-        return "vehicle has", "vehicles have", f" not yet reported giving up {taken_back}"
+        return "vehicle has", "vehicles have", f" not yet confirmed the rollback of {taken_back}"
     return "vehicle has", "vehicles have", " no model"

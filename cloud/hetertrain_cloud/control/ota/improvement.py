@@ -48,7 +48,7 @@ def check_none_under_way(stores: Stores, job: Job, model: str | None = None) -> 
             if release.state not in UNDER_WAY:
                 continue
             if why := _why_stuck(transaction, release, stores.now()):
-                raise conflict("release_stuck", f"{release.name} {why}, or take it back")
+                raise conflict("release_stuck", f"{release.name} {why}, or roll it back")
             state = release.state.replace("_", " ").replace("shadow", "a shadow")
             raise conflict("release_under_way", f"{release.name} is still {state}")
 
@@ -58,7 +58,7 @@ def _why_stuck(transaction: Transaction, release: Release, now: datetime) -> str
         return f"was never signed: run hetertrain release sign {release.name}"
     if release.state == Phase.ROLLING_OUT:
         step = rules.next_step(transaction, release, now)
-        return f"is stalled ({step.reason}): see to its vehicles" if step.is_stalled else ""
+        return f"is stalled ({step.reason}): check its vehicles" if step.is_stalled else ""
     return ""
 
 
@@ -89,7 +89,7 @@ def check_better(
     others = [each for each in replaced if each.version != version or each not in releases]
     covering = [each for each in replaced if each.labels.items() <= labels.items()]
     if covering and not others:
-        text = f"the best version, {version}, is released already, as {covering[0].name}"
+        text = f"the best version, {version}, is already released as {covering[0].name}"
         raise conflict("already_released", text)
     last = next((each for each in releases if each.version == version), None)
     if last is not None and last.state == Phase.FAILED and not wanted.other_interface:
@@ -155,7 +155,7 @@ def _against_other_job(
             "privacy"
         ):
             gain = Gain(gain_between(headline, new.mean, old.mean), new.nodes)
-            basis_text = f"by that release's own figure ({old.basis})"
+            basis_text = f"by that release's own metric ({old.basis})"
             found.append((gain, verdict_text(name, gain, release.name, basis_text)))
     if stands_for(job, release):
         try:
@@ -168,8 +168,8 @@ def _against_other_job(
     if not found:
         raise conflict(
             "not_comparable",
-            f"{release.name} is of the job {release.job}, and has no {name} on the same held-out "
-            "data. Compare the two in vehicles with --shadow, without --if-better",
+            f"{release.name} belongs to the job {release.job}, and has no {name} on the same "
+            "held-out data. Compare the two in vehicles with --shadow, without --if-better",
         )
     return min(found, key=lambda each: each[0].share)
 
@@ -191,7 +191,7 @@ def _check_take_backs(releases: Sequence[Release], labels: Mapping[str, str]) ->
     back = [each for each in signed[:TAKE_BACKS_MAX] if each.state == Phase.TAKEN_BACK]
     if len(back) == TAKE_BACKS_MAX:
         names = " and ".join(each.name for each in reversed(back))
-        text = f"{names} were taken back: remove the cause, and release once without --if-better"
+        text = f"{names} were rolled back: remove the cause, and release once without --if-better"
         raise conflict("release_stuck", text)
 
 

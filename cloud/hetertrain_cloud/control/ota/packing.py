@@ -45,7 +45,7 @@ class Packing:
         self.files: dict[str, ReleaseFile] = {}
         for path in sorted(exported.iterdir()):
             if not path.is_file() or path.is_symlink():
-                raise TaskError(f"the task exports {path.name}, which is no plain file")
+                raise TaskError(f"the task exports {path.name}, which is not a plain file")
             plain = store_file(path, store)
             self.files[path.name] = ReleaseFile(sha256=plain, bytes=path.stat().st_size)
         if not self.files:

@@ -15,6 +15,7 @@ from hetertrain.core.frames import unpack_as
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.lifecycle import OFFERED, UNDER_WAY, Phase
 from hetertrain.ota.messages import Release as SignedRelease
+from hetertrain.ota.phrases import reworded
 from hetertrain.ota.record import Record
 from hetertrain.ota.shadow import Paired
 from hetertrain.ota.standing import Standing
@@ -116,6 +117,7 @@ def _vehicle(release: Release, name: str, record: Record) -> VehicleShown:
     return VehicleShown.of(
         record,
         name=name,
+        why=reworded(record.why),
         recent=_recent(record),
         comparison=own,
         change=None if ratio is None else ratio - 1,
@@ -143,7 +145,7 @@ def of_node(database: Database, name: str) -> list[NodeRelease]:
     with database.read() as transaction:
         find(transaction, Node, name)
         return [
-            NodeRelease.of(row, state=said.state, why=said.why)
+            NodeRelease.of(row, state=said.state, why=reworded(said.why))
             for row, said in transaction.execute(query.order_by(Release.created_at.desc()))
         ]
 

@@ -18,6 +18,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
+from hetertrain.labels import label
 from hetertrain.moved import forward_names
 from hetertrain.ota.lifecycle import ENDED, UNDER_WAY, Cause, Phase, after
 from hetertrain.ota.messages import Release as SignedRelease
@@ -63,14 +64,17 @@ class NewRelease(Body):
         examples=["error <= 1.05 * current for 2h"],
     )
     reports: int = Of(
-        20, ge=1, le=1_000_000, description="minimum number of reports for a vehicle's verdict"
+        20,
+        ge=1,
+        le=1_000_000,
+        description="minimum number of reports before a vehicle passes or fails it",
     )
     vehicles: int = Of(
         1,
         ge=1,
         le=1_000_000,
-        description="minimum number of vehicles in a stage, and of verdicts that the stage "
-        "waits for",
+        description="minimum number of vehicles in a stage, and of results that the stage waits "
+        "for",
     )
     worst: Annotated[str, StringConstraints(max_length=256), AfterValidator(valid_worst)] | None = (
         Of(
@@ -102,7 +106,7 @@ class NewRelease(Body):
     shadow: bool = Of(
         False,
         description="run it beside the active model in the first stage's vehicles, until it is "
-        "promoted or taken back",
+        "promoted or rolled back",
     )
 
 
@@ -117,7 +121,7 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Origin) -> 
     query = select(Release).where(mine, Release.state.in_(UNDER_WAY))
     if other := change.transaction.scalars(query).first():
         remedy = "promote it" if other.state == Phase.SHADOW else "wait for it to finish"
-        raise conflict("release_under_way", f"{other.name} is under way: {remedy}, or take it back")
+        raise conflict("release_under_way", f"{other.name} is under way: {remedy}, or roll it back")
     number = 1 + (change.transaction.scalar(select(func.max(Release.number)).where(mine)) or 0)
     release = Release(
         name=f"{model}-{number}",
@@ -193,7 +197,7 @@ def sign(change: Change, release: Release, signed: SignedRelease, *, needs_appro
         ProblemError: 409, it is not to be signed now.
     """
     if release.state != Phase.UNSIGNED:
-        raise conflict("release_not_unsigned", f"{release.name} is {release.state}")
+        raise conflict("release_not_unsigned", f"{release.name} is {label(release.state)}")
     with change.to(release, "release_signed", publisher=signed.publisher):
         if release.origin.is_shadow:
             release.shadow_frame = pack(signed)
@@ -225,7 +229,8 @@ def promote(
         ProblemError: 409, it is no shadow.
     """
     if release.state != Phase.SHADOW:
-        raise conflict("release_not_shadow", f"{release.name} is {release.state}, and no shadow")
+        text = f"{release.name} is {label(release.state)}, not a shadow"
+        raise conflict("release_not_shadow", text)
     with change.to(release, "release_promoted", publisher=signed.publisher):
         promotion = Promotion(
             by=change.actor,
@@ -263,7 +268,7 @@ def take_back(change: Change, release: Release, reason: str) -> None:
         ProblemError: 409, it has ended.
     """
     if release.state in ENDED:
-        raise conflict("release_ended", f"{release.name} is {release.state}")
+        raise conflict("release_ended", f"{release.name} is {label(release.state)}")
     with change.to(release, "release_taken_back"):
         _transition(change, release, Cause.TAKEN_BACK, reason)
 

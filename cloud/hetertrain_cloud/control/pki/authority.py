@@ -79,7 +79,7 @@ class Authority:
         try:
             self._certificate = x509.load_pem_x509_certificate(self.pem.encode())
         except ValueError as error:
-            raise CredentialError(f"{path} is no certificate: {error}") from error
+            raise CredentialError(f"{path} is not a certificate: {error}") from error
         if self._certificate.public_key() != self._key.public_key():
             raise CredentialError(f"{path} is not the certificate of {KEY_FILE} beside it")
         constraints = _extension(self._certificate, x509.BasicConstraints)

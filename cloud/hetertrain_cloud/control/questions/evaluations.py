@@ -71,7 +71,7 @@ class NewEvaluation(rules.Asking):
         description="the fixed time of each answer; unset: the job's evaluation_seconds",
     )
     hours: float = Field(HOURS, gt=0, le=24 * 90, description="maximum time that it stays open")
-    allow_swamped: bool = Field(False, description="ask even if noise will swamp the result")
+    allow_swamped: bool = Field(False, description="ask even if noise will dominate the result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +221,7 @@ class Subject:
         # A reserve has no other use.
         if drafted.is_swamped and not (wanted.allow_swamped or drafted.question.is_reserved):
             advice = "raise epsilon, ask more vehicles, or set allow_swamped"
-            raise conflict("result_swamped", f"noise would swamp the whole result: {advice}")
+            raise conflict("result_swamped", f"noise would dominate the whole result: {advice}")
         store_file(
             model_file(stores.models(self.job.name), version, is_promoted=True), stores.files
         )

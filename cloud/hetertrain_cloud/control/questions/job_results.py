@@ -197,8 +197,8 @@ class JobResults(JobHistory):
             found.append(f"the vehicles will not evaluate its last version, because {obstacle}")
         elif subject.is_due and not self.newest() and self._expects_swamped(subject):
             found.append(
-                "noise will swamp the evaluation of its last version: that takes more vehicles, "
-                "or a higher epsilon or evaluation_share"
+                "noise will dominate the evaluation of its last version, which needs more "
+                "vehicles, or a higher epsilon or evaluation_share"
             )
         elif not (subject.is_due or self._whole or self._history.metrics(1)):
             found.append(

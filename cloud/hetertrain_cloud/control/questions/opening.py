@@ -113,7 +113,7 @@ class Opener:
         assert seen.plan is not None, "it is open"
         if (plan := holder.make_plan(Terms.decode(seen.terms))) != read_plan(seen.plan):
             holder.end(plan)
-            self._note(seen, "the key holder has lost the question's plan", is_final=True)
+            self._note(seen, "the key holder has lost the query's plan", is_final=True)
             return
         if seen.problem:
             self._note(seen, "", is_final=False)

@@ -53,7 +53,7 @@ def store(change: Change, name: str, replies: Sequence[Reply]) -> list[Reply]:
         elif reply.refusal and not reply.report:
             reason = printable(reply.refusal)[:REASON_CHARACTERS_MAX]
             if (_TABLES_ONLY if question.model_digest else _UNKNOWN_FIELD).fullmatch(reason):
-                reason = "its agent is too old for this question: upgrade it"
+                reason = "its agent is too old for this query: upgrade it"
             note_refusal(transaction, question, reply.node, reason)
         elif report is None or not report.fits(plan) or report.envelope.node != reply.node:
             note_refusal(transaction, question, reply.node, "its report is malformed")

@@ -175,7 +175,7 @@ def draft_any(
     if len(eligible) < needed:
         which = " with these labels" if wanted.labels else ""
         text = f"the fleet has {many(len(eligible), 'active vehicle')}{which}"
-        text += f", and the question needs {needed:,} answers"
+        text += f", and the query needs {needed:,} answers"
         raise conflict(
             "too_few_vehicles", f"{text} ({'enough' if wanted.enough else 'vehicles_min'})"
         )
@@ -224,13 +224,13 @@ def create(change: Change, drafted: Draft, hours: float) -> Question:
     transaction, question = change.transaction, drafted.question
     transaction.scalars(select(AuditHead).with_for_update()).one()  # Replicas count in turn.
     if transaction.get(Question, question.name) is not None:
-        raise conflict("question_exists", f"there is a question {question.name} already")
+        raise conflict("question_exists", f"there is already a query {question.name}")
     count = select(func.count()).select_from(Question)
     if transaction.scalars(count.where(Question.state.in_(UNFINISHED))).one() >= UNFINISHED_MAX:
-        text = f"{UNFINISHED_MAX} questions are open: close or cancel one"
+        text = f"{UNFINISHED_MAX} queries are open: close or cancel one"
         raise conflict("too_many_questions", text)
     if transaction.scalars(count).one() >= QUESTIONS_MAX:
-        raise conflict("too_many_questions", f"{QUESTIONS_MAX:,} questions are kept: delete one")
+        raise conflict("too_many_questions", f"{QUESTIONS_MAX:,} queries are kept: delete one")
     question.created_by, question.created_at = change.actor, change.now
     question.closes_at = change.now + timedelta(hours=hours)
     change.add(question, "question_created")
@@ -312,7 +312,7 @@ def files_in_use(transaction: Transaction) -> set[str]:
 def _in_state(change: Change, name: str, *states: str) -> Question:
     question = change.find(Question, name)
     if question.state not in states:
-        text = f"{name} is {question.state}, and for this it must be {' or '.join(states)}"
+        text = f"{name} is {question.state}, but must be {' or '.join(states)}"
         raise conflict("question_state", text)
     return question
 

@@ -114,8 +114,8 @@ def move(change: Change, name: str, to: str | None, *, is_forced: bool) -> Job:
     elif source not in live:
         raise conflict(
             "supervisor_silent",
-            f"the supervisor {source} has the journal of {name}, and is silent: bring it back, or "
-            "force the move and lose the updates since the newest checkpoint",
+            f"the supervisor {source} has the journal of {name}, and is not responding: bring it "
+            "back, or force the move and lose the updates since the newest checkpoint",
         )
     else:
         placement.move_to = None if target == source else target

@@ -120,15 +120,15 @@ def figure_doubts(
             continue
         if not figure.pooled and record.source == "nodes":
             why = f": {figure.unpooled:,} gave no statistics, as behind an older gateway"
-            yield f"{name} is a mean over nodes, not a pooled figure{why * bool(figure.unpooled)}"
+            yield f"{name} is a mean over nodes, not a pooled metric{why * bool(figure.unpooled)}"
         if figure.dominant:
             if place:  # ``dominated`` has the headline.
                 yield _dominance(job, record.version, name, figure)
         elif figure.pooled == "quantile" and 0 < USUAL_FACTOR * (figure.usual or 0) < figure.mean:
             yield (
-                f"a few nodes decide {name}: it is {number(figure.mean)}, and "
-                f"{number(figure.usual)} on the median node. "
-                f"See hetertrain version results {job} {record.version}"
+                f"a few nodes dominate {name}: it is {number(figure.mean)}, and "
+                f"{number(figure.usual)} on the median node. See hetertrain version results {job} "
+                f"{record.version}"
             )
 
 

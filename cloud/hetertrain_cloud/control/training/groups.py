@@ -160,7 +160,10 @@ def check_worst(groups: Groups, rule: str, current: Groups | None = None) -> Non
         label, value = worst(failing, key=lambda each: each[1])
         raise conflict("group_too_bad", f"{metric} is {value:.4g} where {label}: {rule}")
     if lacking := sorted(found.keys() - dict(values).keys()):
-        text = f"no node has a value of {metric} where {', '.join(lacking)}, so {rule} is not shown"
+        text = (
+            f"no node has a value of {metric} where {', '.join(lacking)}, so {rule} cannot be "
+            "checked"
+        )
         raise conflict("groups_unknown", text)
 
 
@@ -181,4 +184,4 @@ def _check_relative(values: dict[str, float], current: Groups, rule: WatchRule, 
     ]
     if zero and rule.sign.startswith(">"):
         where = f"{rule.metric} is 0 where {', '.join(zero)}"
-        raise conflict("groups_unknown", f"{where} with both models, which compares nothing")
+        raise conflict("groups_unknown", f"{where} with both models, so they cannot be compared")

@@ -54,7 +54,7 @@ def job_state(stores: Stores, job: Job, census: Census, live: LiveFleet) -> JobS
     name = supervisor.name
     if supervisor.seen_at <= now - SILENT:
         if is_to_run(job) or state in ("starting", "running", "silent"):
-            text = f"its supervisor {name} has been silent since {time_text(supervisor.seen_at)}"
+            text = f"its supervisor {name} has not responded since {time_text(supervisor.seen_at)}"
             state, waiting = "silent", ("supervisor_silent", text)
     elif placement.move_to is not None:
         waiting = "job_moving", f"the job is moving from {name} to {placement.move_to}"

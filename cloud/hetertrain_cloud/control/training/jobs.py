@@ -30,6 +30,7 @@ from hetertrain.core.private import PRIVATE_NEED
 from hetertrain.core.rules.eligibility import parse_rules
 from hetertrain.core.rules.recording import AWAITED, RecordPlans
 from hetertrain.core.strategies import FEDAVG
+from hetertrain.ota.phrases import reworded
 from hetertrain.ota.task_declaration import Declaration
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.audit import Change
@@ -435,7 +436,7 @@ def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
         most = "" if num == declined.total() else f", {num} of them with"
         counts += f", {many(declined.total(), 'declines', 'decline')} it{most}: {reason}"
     if status.active or status.waiting_code in OWN_REASONS:
-        return status.waiting_code, f"{status.waiting_for} ({counts})"
+        return status.waiting_code, f"{reworded(status.waiting_for)} ({counts})"
     return _why_idle(job, census, counts)
 
 
@@ -483,8 +484,8 @@ def _next_start(job: Job) -> str:
 
 def _in_words(nodes: Counts, num_eligible: int) -> str:
     """Say how many nodes may work on a job, how many do, and what holds the others."""
-    text = f"{num_eligible} may take part, {nodes.online} online"
-    held = {"held by a rule": nodes.not_eligible, "with a closed link": nodes.links_closed}
+    text = f"{num_eligible} eligible, {nodes.online} online"
+    held = {"blocked by a rule": nodes.not_eligible, "with a closed link": nodes.links_closed}
     for what, rules in held.items():
         if rules:
             ((rule, num),) = rules.most_common(1)

@@ -117,7 +117,7 @@ def _find(store: FileStore, folders: Iterable[str], version: int) -> Path:
     paths = (store.fetch(_name(folder, version)) for folder in folders)
     found = next(filter(None, paths), None)
     if found is None:
-        raise not_found("version", f"{version} whose model is kept")
+        raise not_found("version", f"{version} whose model is still available")
     return found
 
 

@@ -66,7 +66,7 @@ def completed(transaction: Session, name: str, wanted: JobSpecification) -> JobS
 def check_unchanged(job: Job, wanted: JobSpecification) -> None:
     """Raise a ``ProblemError`` (409) unless a job keeps its privacy, whose plan is immutable."""
     if wanted.privacy != privacy_of(job):
-        raise conflict("privacy_fixed", "a job keeps its [privacy]: create another job")
+        raise conflict("privacy_fixed", "a job's [privacy] cannot change: create another job")
 
 
 def check_key_holder(key_holders: KeyHolders, privacy: PrivacyOptions) -> None:

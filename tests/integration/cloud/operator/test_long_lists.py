@@ -36,7 +36,7 @@ def test_a_long_field_counts_its_other_entries(printed):
 @pytest.mark.parametrize("flags", [(), ("--json",)])
 def test_a_list_says_that_its_limit_has_cut_it(operator, flags):
     assert "2 more" in operator.run("node list", "--limit", "1", *flags).err
-    assert "more than 1" in operator.run("claim list", "--limit", "1", *flags).err
+    assert "more than 1" in operator.run("enrolment-token list", "--limit", "1", *flags).err
     assert not operator.run("node list", "--limit", "3", *flags).err
 
 

@@ -290,7 +290,7 @@ def evaluate(self, model, node):
     assert "the same error (0.3) for other weights" in ignored
     assert lost.startswith("7 of 7 steps computed gradients for 1.weight, 1.bias")
     assert lost.endswith(place)
-    assert re.search("(?s)packs the.*rehearses the.*export.*uploads the package.*initial", said)
+    assert re.search("(?s)Packing the.*Starting dry.*export.*Uploading the package.*initial", said)
 
 
 FAULTS = {

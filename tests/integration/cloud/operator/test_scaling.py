@@ -66,7 +66,7 @@ def test_a_figure_that_is_swamped_or_missing_is_refused_unless_it_is_given(tmp_p
     assert scaling_parameters(saved(tmp_path, result()), {}) == SCALED
     assert "top_speed_std" in scaling_parameters(saved(tmp_path, result(name="Top Speed")), {})
     for content, cause in (
-        (result(noise=5), "noise swamps metres_std"),
+        (result(noise=5), "noise dominates metres_std"),
         ({"state": "open", "result": None}, "it is open"),
         ([1], "is not what"),
     ):

@@ -84,7 +84,7 @@ def test_a_revoked_publishers_signature_vouches_for_nothing(run, alter, keys, tm
     assert "was revoked" in run("release promote fuel-2").err
     card = run(f"release card fuel-1 --directory {tmp_path}")
     assert (card.code, "Verified" in card.out, "was revoked" in card.err) == (0, False, True)
-    run("release take-back fuel-2 revoked")
+    run("release rollback fuel-2 revoked")
     assert "--as" in run("release create fleet --version 7").err
 
 
@@ -94,7 +94,7 @@ def test_a_wrong_clock_blocks_no_later_release(bench, run, alter, monkeypatch):
     monkeypatch.setattr("hetertrain_cloud.operator.publishing.time", clock)
     bench.clock.move(days=9)
     assert "in the future" in run("release create fleet").err
-    run("release take-back fleet-1 clock")
+    run("release rollback fleet-1 clock")
     bench.clock.move(days=-9)
     assert run("release create fleet").code == 0
     alter("fleet-2", state="complete")
@@ -192,7 +192,7 @@ def test_a_person_confirms_terms_that_the_cloud_chose(
 def test_a_login_with_only_a_company_ca_still_creates_tokens(run, tmp_path, monkeypatch):
     (file := tmp_path / "company.crt").write_text(certificate_pem(AUTHORITY))
     monkeypatch.setenv(AUTHORITY_VARIABLE, str(file))
-    made = run("claim create")
+    made = run("enrolment-token create")
     assert made.out.startswith("htc.")
     assert "not in this login's authority file" in made.err
 

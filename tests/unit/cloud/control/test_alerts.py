@@ -144,7 +144,7 @@ def test_a_claim_is_named_by_what_it_lets_join(bench: Bench) -> None:
             {
                 "1 active node has a certificate that expires within 7 days: a0.",
                 "1 active vehicle has not been seen for 7 days: a0.",
-                "1 node waits for approval: b0.",
+                "1 node is waiting for approval: b0.",
             },
         ),
         (
@@ -153,7 +153,7 @@ def test_a_claim_is_named_by_what_it_lets_join(bench: Bench) -> None:
                 "7 active nodes have certificates that expire within 7 days: "
                 "a0, a1, a2, a3, a4 and 2 more.",
                 "7 active vehicles have not been seen for 7 days: a0, a1, a2, a3, a4 and 2 more.",
-                "7 nodes wait for approval: b0, b1, b2, b3, b4 and 2 more.",
+                "7 nodes are waiting for approval: b0, b1, b2, b3, b4 and 2 more.",
             },
         ),
     ],

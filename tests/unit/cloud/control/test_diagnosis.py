@@ -36,7 +36,7 @@ def left(doing: str, waiting_for: str) -> Case:
 
 OTHER = {"region": "south", "model": "x"}
 REASONS: dict[str, tuple[Case, str, str, str]] = {
-    "pending": (well(state="pending"), "enrolled", "waiting", "waits for approval"),
+    "pending": (well(state="pending"), "enrolled", "waiting", "is waiting for approval"),
     "cannot sign": (
         says("train_failed", failure="the TPM was cleared", reasons={"signature": ()}),
         *("trainer", "failing", "cannot sign what it sends: the TPM was cleared"),
@@ -114,7 +114,7 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
         case(via="rsu-7", seconds_ago=45.0),
         "online",
         "failing",
-        "The node is offline: its gateway rsu-7 last heard from it 45 s ago.",
+        "The node is offline: its gateway rsu-7 last received a report from it 45 s ago.",
     ),
     "offline": (
         left("offline", "the node, which is not connected"),
@@ -218,19 +218,19 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
         says("joining", "the first model", version=-1, cell="rsu-7"),
         "model",
         "failing",
-        "waits for its first model, but rsu-7, the gateway of its cell, does not respond.",
+        "is waiting for its first model, but rsu-7, its gateway, does not respond.",
     ),
     "flushing": (
         says("flushing", "sync 4: the flush of its progress"),
         "taking_part",
         "waiting",
-        "The node sends its progress for a short time, for sync 4: the flush of its progress.",
+        "The node is sending its progress briefly for sync 4: the flush of its progress.",
     ),
     "holding": (
         says("holding", "sync 4: the synchronisation's model"),
         "taking_part",
         "waiting",
-        "The node pauses for a short time, for sync 4",
+        "The node is pausing briefly for sync 4",
     ),
     "nothing said": (says(""), "taking_part", "unknown", "has not reported"),
     "another agent": (says("dreaming", "sheep"), "taking_part", "unknown", "dreaming"),
@@ -239,7 +239,7 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
         gateway("collecting", "no active node is connected"),
         "taking_part",
         "waiting",
-        "No node of the gateway's cell is connected",
+        "No node is connected to the gateway",
     ),
     "gateway full": (
         gateway("collecting", "the inbox is full (64 of 64 MiB), nodes keep their updates"),
@@ -252,7 +252,7 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
         gateway("collecting; own work ended with code 3, its log says why; again in 2 s", "x"),
         "trainer",
         "failing",
-        "The gateway collects for its cell, but does not train: own work ended with code 3",
+        "The gateway collects updates, but does not train: own work ended with code 3",
     ),
 }
 

@@ -29,7 +29,7 @@ def test_who_was_there_when_we_came_is_no_news_and_who_comes_later_is(fleet: Fle
     fleet.say("car-1", doing="training")
     fleet.say("car-2", doing="loading", waiting_for="the trainer")
     assert fleet.told() == [
-        ("online", "job fleet, cell cloud, tier t2; it waits for the trainer"),
+        ("online", "job fleet, cell cloud, bandwidth class t2; waiting for the trainer"),
     ]
 
 
@@ -50,7 +50,7 @@ def test_who_was_there_when_we_came_is_no_news_and_who_comes_later_is(fleet: Fle
         ),
         ({"doing": NOT_ELIGIBLE, "waiting_for": "a == 1: it is 2"}, (NOT_ELIGIBLE, "a == 1: it")),
         ({"doing": "train_failed", "waiting_for": "another trainer: x"}, ("train_failed", "x")),
-        ({"doing": "resting", "waiting_for": "the job's start"}, ("training_stopped", "resting")),
+        ({"doing": "resting", "waiting_for": "the job's start"}, ("training_stopped", "idle")),
         ({"doing": "training", "tier": "t0"}, ("tier_changed", "from t2 to t0")),
         ({"doing": "training", "cell": "rsu-1"}, ("cell_changed", "from cloud to rsu-1")),
         ({"doing": "training", "job": "next"}, ("job_changed", "from fleet to next")),

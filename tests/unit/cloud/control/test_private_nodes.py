@@ -37,7 +37,7 @@ def test_a_private_jobs_ordinary_life_is_told_by_its_reports_and_never_in_amber(
         fleet.live.see(state)
     told = fleet.told()
     assert told == [
-        ("online", "cell cloud, tier t2; it has no job"),
+        ("online", "cell cloud, bandwidth class t2; it has no job"),
         ("job_changed", "from none to fleet"),
         ("report_made", "a masked report for job fleet"),
         ("reports_completed", ALL_SENT),
@@ -55,14 +55,14 @@ def test_nobody_is_told_to_start_a_completed_private_job_again():
 @pytest.mark.parametrize(
     ("said", "state", "text"),
     [
-        (private(), "waiting", "waits for an invitation to report. nothing to do: a private"),
+        (private(), "waiting", "is waiting for an invitation to report. nothing to do: a private"),
         (private(NOT_ELIGIBLE, ALL_SENT), "waiting", "has done its part of job fleet"),
         (
             private(NOT_ELIGIBLE, "its owner has pinned another"),
             "failing",
             "not reporting at the moment: its",
         ),
-        (private("joining", "the newest version"), "waiting", "waits for the newest version"),
+        (private("joining", "the newest version"), "waiting", "is waiting for the newest version"),
         (private("link_closed", "its rules", is_online=False), "waiting", "because of its rules"),
     ],
 )

@@ -174,7 +174,7 @@ def test_a_release_shows_that_it_waits_for_the_job_and_for_the_export(monkeypatc
     with pytest.raises(TaskError, match="no memory"):
         publishing.create_release(stub_client(client), arguments)
     said = capsys.readouterr().err
-    assert said.index("waits for the job's result …") < said.index("waits for the export …")
+    assert said.index("Waiting for the job's result …") < said.index("Waiting for the export …")
 
 
 def test_a_change_shows_that_it_waits_for_the_new_code(monkeypatch, capsys) -> None:
@@ -182,4 +182,4 @@ def test_a_change_shows_that_it_waits_for_the_new_code(monkeypatch, capsys) -> N
     changing, done = ({"name": "j", "waiting_for": {"code": c}} for c in ("code_changing", "nodes"))
     client = stub_client(MagicMock(**{"get.return_value": done}))
     assert as_sent(job_requests._wait_for_code(client, parse(JobShown, changing))) == done
-    assert "waits for the job to take the new code …" in capsys.readouterr().err
+    assert "Waiting for the job to switch to the new code …" in capsys.readouterr().err

@@ -128,5 +128,5 @@ def test_one_false_alarm_does_not_make_a_car_an_outlier():
 def test_a_group_without_positives_is_not_shown_to_be_as_good_as_before():
     summaries = (summarise(fleet("f1", each, 0).values()) for each in (NOISY, GOOD))
     new, old = ({"a=b": {"metrics": s.metrics, "basis": {"m": s.basis("m")}}} for s in summaries)
-    with pytest.raises(ProblemError, match="compares nothing"):
+    with pytest.raises(ProblemError, match="cannot be compared"):
         check_worst(new, "m >= current by a", old)

@@ -181,8 +181,8 @@ def test_a_silent_cell_raises_an_alert_unless_it_drained_completely(bench: Bench
         bench.clock.move(seconds=20)
         centre.check_in("well")
     assert alerts() == {
-        "killed": "The cell killed has stopped responding.",
-        "stranded": "The cell stranded has stopped responding, and holds 3 acknowledged updates.",
+        "killed": "The shard killed has stopped responding.",
+        "stranded": "The shard stranded has stopped responding, and holds 3 acknowledged updates.",
     }
     centre.check_in("killed")
     assert list(alerts()) == ["stranded"]

@@ -61,14 +61,16 @@ def test_decay_raises_an_alert_that_outlasts_a_restart_and_clears(any_bench):
     report(cloud, 1, 0.3, 0.31, 0.32)
     cloud.restart()
     assert cloud.alerts() == {
-        "release_decayed": "slope-1 has decayed: error is 0.3100 on the median of 3 vehicles, "
-        "and the rule asks for <= 0.2000."
+        "release_decayed": "slope-1 has degraded: median error is 0.3100 (3 vehicles); "
+        "the rule requires <= 0.2000."
     }
     (alert,) = (each for each in alerts.alerts(cloud.bench.plane) if each.kind == "release")
     assert "create slope --if-better 3% --watch 'error <= 0.2 for 5s'`" in alert.advice
     assert "old recordings" in alert.advice
     page = visit(cloud.bench, ONE, name="slope-1")
-    assert page.index("has decayed") < page.index("Recent error") < page.index("before the release")
+    assert (
+        page.index("has degraded") < page.index("Recent error") < page.index("before the release")
+    )
     with cloud.bench.plane.database.read() as transaction:
         assert list(field.decayed_jobs(transaction)) == ["slope"]
     assert cloud.show(1)["state"] == "complete"
@@ -142,8 +144,8 @@ def test_labels_are_shown_by_the_api_prometheus_and_the_command(cloud, monkeypat
     by_label = {sample.labels["label"]: sample.value for sample in errors.samples}
     assert by_label == {"": 0.1, "region=north": 0.1, "region=south": 0.25}
 
-    lines = run_command(cloud, monkeypatch, capsys, "release field", "slope-1").splitlines()
-    assert lines[0].startswith("slope-1: error is 0.1000 on the median of 5 vehicles")
+    lines = run_command(cloud, monkeypatch, capsys, "release monitor", "slope-1").splitlines()
+    assert lines[0].startswith("slope-1: median error is 0.1000 (5 vehicles)")
     rows = [line.replace("│", " ").split() for line in lines]
     assert ["region=south", "0.2500", "0.2000", "2", "2"] in rows
 
@@ -172,7 +174,7 @@ def test_the_command_and_the_page_say_what_they_leave_out(cloud, monkeypatch, ca
     for error in (0.11, 0.12, 0.13):
         report(cloud, 1, *[error] * 7)
     monkeypatch.setattr(field_command, "ROWS_MAX", 2)
-    assert "2 of 4 samples" in run_command(cloud, monkeypatch, capsys, "release field", "slope-1")
+    assert "2 of 4 samples" in run_command(cloud, monkeypatch, capsys, "release monitor", "slope-1")
     with cloud.bench.plane.database.begin() as transaction:
         release = transaction.get_one(Release, "slope-1")
         release.origin = release.origin.changed(contributors={"car-0": 0.5}, num_contributors=7)
@@ -192,7 +194,7 @@ def test_a_label_with_too_many_values_is_named(cloud, monkeypatch, capsys):
     report(cloud, 1, *[0.11] * 7)
 
     said = "too many values to be listed: region"
-    assert said in run_command(cloud, monkeypatch, capsys, "release field", "slope-1")
+    assert said in run_command(cloud, monkeypatch, capsys, "release monitor", "slope-1")
     assert said in visit(cloud.bench, ONE, name="slope-1")
 
 
@@ -210,7 +212,9 @@ def test_a_jobs_page_finds_its_complete_release_behind_many_newer_ones(cloud):
 def test_late_failures_leave_a_fleet_its_only_model(cloud):
     frame = cloud.frames(0)[0]
     cloud.say(1, 3, state="taken_back", is_good=False)
-    assert "1 vehicle that failed it has no model, such as car-3" in cloud.alerts()["release_kept"]
+    assert (
+        "1 vehicle on which it failed has no model, such as car-3" in cloud.alerts()["release_kept"]
+    )
     cloud.say(1, 4, state="taken_back", is_good=False)
     assert "no earlier release" in cloud.alerts()["release_kept"]
     assert (cloud.show(1)["state"], cloud.frames(0)[0]) == ("complete", frame)
@@ -233,7 +237,7 @@ def test_only_a_release_without_a_predecessor_warns_of_that(bench):
     report(cloud, 1, 0.1, 0.1, 0.1)
     cloud.release()
     shown = cloud.show(2)
-    assert (shown["warnings"], shown["fallback"][-11:]) == ([], "run slope-1")
+    assert (shown["warnings"], shown["fallback"][-17:]) == ([], "return to slope-1")
 
 
 def test_a_take_back_says_what_vehicles_run_now(cloud):
@@ -246,7 +250,7 @@ def test_a_take_back_says_what_vehicles_run_now(cloud):
     text = cloud.alerts()["release_taken_back"]
     assert "2 vehicles have no model" in text
     assert "1 vehicle runs slope-1" in text
-    assert "1 vehicle has not yet reported giving up slope-2" in text
+    assert "1 vehicle has not yet confirmed the rollback of slope-2" in text
 
 
 def test_a_successor_does_not_take_back_the_release_that_it_falls_back_to(cloud):
@@ -314,6 +318,6 @@ def test_a_new_window_is_stored_however_soon_it_follows_other_figures(cloud):
 
 def test_a_median_above_the_limit_is_not_said_to_meet_it(cloud):
     assert field_text.summary(parse(FieldStatus, report(cloud, 1, 0.19, 0.19, 0.25, 0.25))) == (
-        "error is 0.2200 on the median of 4 vehicles, and the rule asks for <= 0.2000: "
-        "the rule holds on 2 of them"
+        "median error is 0.2200 (4 vehicles); the rule requires <= 0.2000: "
+        "the rule is met on 2 of them"
     )

@@ -119,7 +119,7 @@ def test_a_version_that_was_taken_back_is_released_only_by_its_number(rounds):
     assert attempt(rounds) == "version_taken_back"
     assert code(client.post(PATH, json={"job": "fleet"})) == "version_taken_back"
     named = client.post(PATH, json={"job": "fleet", "version": 7}).json()
-    assert named["warnings"][0] == "version 7 was taken back as fleet-1 (a test says so)"
+    assert named["warnings"][0] == "version 7 was rolled back as fleet-1 (a test says so)"
 
 
 def test_a_timer_stops_after_two_take_backs_in_a_row(rounds):

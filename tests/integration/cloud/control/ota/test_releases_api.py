@@ -349,9 +349,7 @@ def test_a_release_says_what_a_vehicle_downloads(bench: Bench, client: TestClien
     new, upgraded = sign(client, "fleet-2")["origin"]["downloads"]
     assert (whole["having"], new["having"], upgraded["having"]) == ("nothing", "nothing", "fleet-1")
     assert upgraded["bytes"] < new["bytes"] == new["formats"]["safetensors"]
-    assert figure_text.download(parse(DownloadShown, new)).endswith(
-        " kB for a vehicle that has nothing"
-    )
+    assert figure_text.download(parse(DownloadShown, new)).endswith(" kB in full")
 
 
 def evaluate_scores(bench, scores_by_node, **more):
@@ -389,8 +387,8 @@ def test_a_vehicles_program_reads_the_pooled_threshold_from_the_signed_manifest(
     ("others", "more", "warning"),
     [
         ({"car-7": 1000 * SCORES}, {}, "car-7 dominates the pooled threshold of version 7"),
-        ({"car-7": 1000 * SCORES, "car-8": 1000 * SCORES}, {}, "a few nodes decide threshold"),
-        ({"car-7": 1.0}, {}, "threshold is a mean over nodes, not a pooled figure: 1 gave no"),
+        ({"car-7": 1000 * SCORES, "car-8": 1000 * SCORES}, {}, "a few nodes dominate threshold"),
+        ({"car-7": 1.0}, {}, "threshold is a mean over nodes, not a pooled metric: 1 gave no"),
         ({}, {"is_complete": False}, "the release lacks threshold"),
     ],
 )

@@ -79,7 +79,7 @@ def test_vehicles_get_it_as_the_next_release_with_a_delta_and_a_way_back(jobs):
     second.play(7, {7: [0.5] * 4})
     made = jobs.release("next --as fleet")
     assert [made[key] for key in ("name", "job", "model")] == ["fleet-2", "next", "fleet"]
-    assert made["fallback"] == "after a take-back, its vehicles run fleet-1"
+    assert made["fallback"] == "its vehicles would return to fleet-1"
     assert "fleet-1" in [each["having"] for each in made["origin"]["downloads"]]
     (rollouts := Rollouts(jobs.bench.plane)).advance()
     manifest = json.loads(unpack(rollouts.frames("car-0", {}, [])[0]).manifest)
@@ -145,7 +145,7 @@ def test_a_discarded_shadow_leaves_the_job_its_own_name(jobs):
     jobs.release("fleet")
     jobs.second().play(7, {7: ONES})
     assert jobs.run("release create next --as fleet --shadow").code == 0
-    jobs.run("release take-back fleet-2 enough")
+    jobs.run("release rollback fleet-2 enough")
     assert jobs.release("next --version 7")["name"] == "next-1"
 
 
@@ -184,7 +184,7 @@ def test_another_interface_is_refused_by_name_unless_the_user_insists(jobs, monk
     )
     ran = jobs.run("release create next --as fleet --other-interface")
     assert (ran.code, "warning: its interface differs" in ran.err) == (0, True)
-    jobs.run("release take-back fleet-4 unwanted")
+    jobs.run("release rollback fleet-4 unwanted")
     exports(3, outputs=2)
     ran = jobs.run(
         "release create next --version 7 --other-interface --watch 'mae <= current for 2h'"

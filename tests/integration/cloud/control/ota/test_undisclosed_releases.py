@@ -1,4 +1,4 @@
-"""Releases to vehicles that disclose no verdict."""
+"""Releases to vehicles that disclose no result."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def test_a_release_to_all_completes_without_verdicts_and_the_next_staged_one_war
     assert (cloud.show(1)["state"], cloud.show(1)["good"]) == ("complete", 0)
     cloud.release(share=0.1)
     (warning,) = cloud.show(2)["warnings"]
-    assert "5 of its 10 vehicles disclosed no verdict" in warning
+    assert "5 of its 10 vehicles did not disclose the result" in warning
 
 
 @pytest.mark.slow
@@ -47,4 +47,4 @@ def test_the_first_staged_release_of_a_private_job_warns(cloud, share):
         wanted = releases.NewRelease(job="slope", watch="error <= 1 for 5s", share=share)
         row = releases.create(change, wanted, 1, ORIGIN.changed(privacy={"epsilon": 1.0}))
         found = releases.warnings(change.transaction, row)
-    assert ["disclose no verdict" in text for text in found] == [True] * (share < 1)
+    assert ["disclose no result" in text for text in found] == [True] * (share < 1)

@@ -190,7 +190,7 @@ def test_three_vehicles_give_a_release_with_a_metric_that_is_called_swamped(flee
     assert fleet.questions()[0]["answered"] == 3
     # Once in some hundred runs, the noise happens to look like an exact result.
     is_swamped = origin["evaluation"]["figures"]["mae"]["private"]["mean"]["is_swamped"]
-    assert ("noise swamps mae" in origin["caveat"]) == is_swamped
+    assert ("noise dominates mae" in origin["caveat"]) == is_swamped
 
 
 @pytest.mark.slow
@@ -257,8 +257,8 @@ def test_the_command_previews_asks_and_prints_the_result(fleet, run):
     assert fleet.questions() == []
     shown = json.loads(run(f"{asked} --bounds 0:8 --name q --json"))
     assert shown["evaluation"]["result"]["mean"]["value"] == pytest.approx(2, abs=0.3)
-    assert f"rmse of {JOB}, version 2 in 24 vehicles" in run("question show q")
-    assert f"version 2 of {JOB}" in run("question list")
+    assert f"rmse of {JOB}, version 2 in 24 vehicles" in run("query show q")
+    assert f"version 2 of {JOB}" in run("query list")
 
 
 @pytest.mark.parametrize(
@@ -267,7 +267,7 @@ def test_the_command_previews_asks_and_prints_the_result(fleet, run):
         ({"headline_bounds": None}, {}, "the bounds of mae are unknown: give --bounds"),
         ({"headline_metric": None}, {}, "its task declares no headline_metric"),
         ({}, {"evaluation_share": 0}, "will not evaluate it unless you ask"),
-        ({}, {"epsilon": 4}, "noise will swamp the evaluation"),
+        ({}, {"epsilon": 4}, "noise will dominate the evaluation"),
         ({"headline_metric": "val_accuracy", "headline_bounds": None}, {}, ""),
         ({}, {"epsilon": 4, "vehicles": 1000}, ""),
     ],
@@ -321,7 +321,7 @@ def test_an_agent_that_knows_only_tables_refuses_at_no_cost(fleet):
     )
     fleet.run()
     shown = fleet.client.get(f"/api/v1/questions/{fleet.questions()[0]['name']}").json()
-    assert shown["refusals"] == {"its agent is too old for this question: upgrade it": 2}
+    assert shown["refusals"] == {"its agent is too old for this query: upgrade it": 2}
     assert fleet.settings["car-0"].privacy_budget().describe()["plans"] == []
 
 

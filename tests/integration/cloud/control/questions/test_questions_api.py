@@ -307,7 +307,7 @@ def test_nobody_pays_for_a_question_whose_key_holder_has_lost_its_plan(fleet, mo
     shown = fleet.run(seconds=15)
 
     assert (shown["state"], fleet.asked) == ("failed", [])
-    assert "lost the question's plan" in shown["problem"]
+    assert "lost the query's plan" in shown["problem"]
     assert [plan["state"] for plan in describe_ledger(ledger, 1e-6)["plans"]] == ["ended"]
 
 
@@ -350,7 +350,7 @@ def test_an_agent_of_2f97f46_answers_for_a_table_and_refuses_others_for_free(fle
 
     fleet.agents["car-0"], fleet.online = agent, {"car-0"}
     fleet.ask(file=file)
-    assert fleet.run()["refusals"] == {"its agent is too old for this question: upgrade it": 1}
+    assert fleet.run()["refusals"] == {"its agent is too old for this query: upgrade it": 1}
     assert fleet.accounts("car-0") == []
     fleet.ask(name="plain")
     fleet.run()
@@ -365,7 +365,7 @@ def test_the_commands_show_errors_first_and_then_progress_a_result_and_a_plot(
     monkeypatch.setattr(question_commands, "sleep", lambda _: fleet.run(1))
     words, plot = ["stats", "trips.csv", "--column", "metres=0:2000"], tmp_path / "plot.svg"
     assert main([*words, "--epsilon", "0.5", "--dry-run"]) == 0
-    assert "noise will swamp all but the counts" in capsys.readouterr().out
+    assert "noise will dominate all but the counts" in capsys.readouterr().out
     plot.write_text("mine")
     words += ["--column", "<b>=0:1", "--epsilon", "50", "--name", "q", "--plot", str(plot)]
     assert main(words) != 0

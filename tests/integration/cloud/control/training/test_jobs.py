@@ -101,7 +101,7 @@ def test_a_job_says_why_it_does_not_go_on(bench: Bench) -> None:
     heard = make_status()
     bench.plane.live.on_status(heard)
     text = client.get("/api/v1/jobs/fleet").json()["waiting_for"]["text"]
-    assert text.startswith("2 needed, 1 present (3 may take part, 3 online, 2 held by a rule")
+    assert text.startswith("2 needed, 1 present (3 eligible, 3 online, 2 blocked by a rule")
     assert text.endswith(": Vehicle.Speed < 1)")
     client.post("/api/v1/jobs", json=JOB | {"name": "second"})
     client.post("/api/v1/jobs/second/start")

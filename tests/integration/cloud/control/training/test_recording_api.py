@@ -115,7 +115,7 @@ def test_a_nodes_diagnosis_names_the_recordings_that_it_waits_for(bench):
     )
     case = Case(SimpleNamespace(name="car"), [], bench.plane.live, bench.plane.now())
     assert CHECKS["eligible"][1](case).detail.endswith(
-        "enough recordings: the disk is full or fails"
+        "enough recordings: the disk is full or failing"
     )
 
 
@@ -159,7 +159,7 @@ def test_a_new_job_is_told_from_a_stopped_one_and_blames_no_other_jobs(bench, ca
     assert (job["state"], job["is_new"]) == ("stopped", True)
     assert job["recording"] == {"not_told": 1, "too_many_jobs": 1}
     assert "Job fleet: not started" in text
-    assert "1 not_told: the vehicle has not confirmed the order yet" in text
+    assert "1 not told: the vehicle has not confirmed the assignment yet" in text
     bench.clock.move(seconds=1)
     client.post("/api/v1/jobs/fleet/stop")
     job, text = status_of(client, capsys)
