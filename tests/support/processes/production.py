@@ -155,7 +155,10 @@ class Production:
     def run(self, *arguments: str, code: int = 0) -> str:
         """Run a command to its end; return what it printed."""
         done = self._command(*arguments)
-        assert done.returncode == code, f"{arguments}: {done.stdout}{done.stderr}"
+        said = f"{arguments}: {done.stdout}{done.stderr}"
+        if done.returncode != code and "control_unreachable" in said and "cloud" in self.processes:
+            said += f"The cloud's log ends with:\n{self.logs('cloud')[-4000:]}"
+        assert done.returncode == code, said
         return done.stdout
 
     def _command(self, *arguments: str) -> subprocess.CompletedProcess[str]:

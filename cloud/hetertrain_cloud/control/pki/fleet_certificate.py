@@ -1,4 +1,4 @@
-"""Serves the fleet CA's certificate beside an operator's own.
+"""Serves the API's current certificate, and the fleet CA's beside an operator's own.
 
 Nodes, cells and brokers trust only the fleet CA. With a public CA's certificate alone, none of them
 could enrol or renew. So each of the API's hosts that it does not name keeps the fleet CA's.
@@ -14,25 +14,22 @@ from pathlib import Path
 from cryptography import x509
 
 from hetertrain.errors import CredentialError
+from hetertrain.identity.security import read_certificate
 from hetertrain_cloud.control.pki.authority import normal_hosts
 
 
-def serve_beside(
-    context: ssl.SSLContext, theirs: x509.Certificate, ours: Path, hosts: Iterable[str]
-) -> None:
-    """Let ``context``, which serves ``theirs``, serve ``ours`` to clients that ask for another of
-    ``hosts``. A client that connects to an IP address names no host; it gets ``ours`` if such an
-    address is among them, other than loopback.
+def serve(context: ssl.SSLContext, main: Path, fleet: Path, hosts: Iterable[str]) -> None:
+    """Let the API's ``context`` present these certificates, whose keys lie beside them.
+
+    A client that asks for one of the ``hosts`` that ``main`` does not name gets ``fleet``. A client
+    that connects to an IP address names no host; it gets ``fleet`` if such an address is among
+    those hosts, other than loopback. All others get ``main``.
 
     Raises:
-        CredentialError: ``ours`` or the key beside it cannot be loaded.
+        CredentialError: a certificate or its key cannot be loaded. The earlier ones stay in use.
     """
-    fleet = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    try:
-        fleet.load_cert_chain(ours, ours.with_suffix(".key"))
-    except OSError as error:
-        raise CredentialError(f"cannot serve {ours}: {error}") from error
-    named, asked = _names(theirs), set[str]()
+    usual, other = _load(main), _load(fleet)
+    named, asked = _names(read_certificate(main)), set[str]()
     for host in normal_hosts(hosts) - named:
         try:
             if not ipaddress.ip_address(host).is_loopback:
@@ -42,10 +39,19 @@ def serve_beside(
                 asked.add(host)
 
     def choose(connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, _: object) -> None:
-        if (name or "").lower() in asked:
-            connection.context = fleet
+        connection.context = other if (name or "").lower() in asked else usual
 
+    # OpenSSL does not lock a context, so loading into this one could free what the server reads.
     context.sni_callback = choose
+
+
+def _load(certificate: Path) -> ssl.SSLContext:
+    context, key = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), certificate.with_suffix(".key")
+    try:
+        context.load_cert_chain(certificate, key)
+    except OSError as error:
+        raise CredentialError(f"cannot serve {certificate} with {key}: {error}") from error
+    return context
 
 
 def _names(certificate: x509.Certificate) -> set[str]:

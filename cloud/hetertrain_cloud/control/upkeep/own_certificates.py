@@ -9,7 +9,7 @@ from pathlib import Path
 from cryptography import x509
 from sqlalchemy import update
 
-from hetertrain.errors import CredentialError, HetertrainError
+from hetertrain.errors import HetertrainError
 from hetertrain.identity.certificate_watch import CertificateWatch
 from hetertrain.identity.security import read_certificate
 from hetertrain.logging import get_logger
@@ -17,7 +17,7 @@ from hetertrain.transport.endpoint import Endpoint
 from hetertrain_cloud.control.broker.access import AGGREGATOR, CONTROL
 from hetertrain_cloud.control.db.tables import Job, number_after
 from hetertrain_cloud.control.pki.authority import CLOCK_SKEW, write_own, write_server
-from hetertrain_cloud.control.pki.fleet_certificate import serve_beside
+from hetertrain_cloud.control.pki.fleet_certificate import serve
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.settings import CloudSettings
 
@@ -31,7 +31,6 @@ class OwnCertificates:
         self._settings, self._plane = settings, plane
         self._directory = settings.directory / "credentials"
         self._api_file = certificate_files(settings)[API]
-        self._served: x509.Certificate | None = None
         self._signing: x509.Certificate | None = None
 
     def renew(self, context: ssl.SSLContext | None) -> None:
@@ -44,27 +43,13 @@ class OwnCertificates:
             hosts = self._settings.host_names
             write_server(plane.authority, self._directory, "api", hosts, plane.now())
             if context is not None:
-                self._serve(context)
-            if context is not None and self._settings.tls_directory is not None:
-                assert self._served is not None, "it was just loaded"
-                serve_beside(context, self._served, self._directory / "api.crt", hosts)
+                expires_at = read_certificate(self._api_file).not_valid_after_utc
+                serve(context, self._api_file, self._directory / "api.crt", hosts)
+                plane.served = {API: expires_at}
         except HetertrainError as failure:
             error = str(failure)
             get_logger(part="control").error("certificate_not_renewed", error=error)
         plane.renewal_error = error
-
-    def _serve(self, context: ssl.SSLContext) -> None:
-        certificate, key = read_certificate(self._api_file), self._api_file.with_suffix(".key")
-        if certificate == self._served:
-            return
-        try:
-            # On a spare one first: a pair that does not match leaves a context without a key.
-            for each in (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), context):
-                each.load_cert_chain(self._api_file, key)
-        except OSError as error:
-            raise CredentialError(f"cannot serve {self._api_file} with {key}: {error}") from error
-        self._served = certificate
-        self._plane.served = {API: certificate.not_valid_after_utc}
 
     def outdate_orders(self) -> bool:
         """Return whether all orders must be signed again, because our certificate is new: brokers

@@ -48,3 +48,15 @@ def test_hosts_that_the_operators_certificate_lacks_keep_the_fleets(
     for authority, own in ((public, theirs), (fleet, ours)):
         for host in own:
             shake_hands(context, authority, host)
+
+
+def test_a_renewal_never_loads_into_the_context_that_accepts_connections(tmp_path: Path) -> None:
+    fleet = Authority(tmp_path / "fleet", utc_now())
+    settings = CloudSettings(state_directory=tmp_path, hosts="localhost,10.96.0.10")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    OwnCertificates(settings, SimpleNamespace(authority=fleet, now=utc_now)).renew(context)
+    for host in ("localhost", "10.96.0.10"):
+        shake_hands(context, fleet, host)
+    context.sni_callback = None
+    with pytest.raises(ssl.SSLError, match=r"NO_SHARED_CIPHER|NO_SUITABLE_SIGNATURE"):
+        shake_hands(context, fleet, "localhost")
