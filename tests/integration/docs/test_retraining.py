@@ -3,11 +3,12 @@
 import json
 import re
 import shutil
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
 
+from hetertrain.ota.released import MANIFEST
 from tests.support.paths import ROOT
 from tests.support.processes.page import Page
 from tests.support.processes.terminal import Terminal, ask_until
@@ -103,6 +104,12 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         assert apps[1].poll() is None
 
 
+def number_behind(link):
+    """Return the number of the release that a link leads to, or None if there is none."""
+    with suppress(FileNotFoundError):
+        return json.loads((link / MANIFEST).read_text())["number"]
+
+
 def has_reported_a_pair(folder, car):
     """Read the application's reports, because a heartbeat would use up the canary period."""
     reports = folder / car / "state" / car / "releases" / "battery" / "reports"
@@ -136,7 +143,7 @@ def replace_through_a_shadow(terminal, commands, logs, cut_power):
     show, promote, card = (each.replace("battery-3", name) for each in (show, promote, card))
     links = [terminal.folder / f"{car}/state/{car}/releases/battery/shadow" for car in CARS]
     # The link leads to an earlier release for as long as the last canary period compares with it.
-    wait_until(lambda: {link.resolve().name for link in links} == {made["digest"]}, "the shadow")
+    wait_until(lambda: set(map(number_behind, links)) == {made["number"]}, "the shadow")
     files = [(link / "model.onnx").stat().st_ino for link in links]
     cut_power()
 
