@@ -188,7 +188,7 @@ def _without_texts(plan: Rehearsal, from_cloud: Collection[str]) -> Rehearsal:
 def _hub_files(plan: Rehearsal, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:
     """Download a task's hub files, and list them before they are signed."""
     check_no_token(files.values())
-    scratch = plan.scratch.with_name("Fetching")
+    scratch = plan.scratch.with_name("fetching")
     with working("Fetching hub files"):
         fetched = fetch_hub_files(replace(plan, code=import_root(source), scratch=scratch))
     for name, path in fetched.items():
