@@ -16,6 +16,8 @@ _LABELS = {
     "claims": "enrolment tokens",
     "decayed": "degraded",
     "edge": "gateway",
+    "not_heard": "not reporting",
+    "not_told": "assignment pending",
     "question": "query",
     "question_cancelled": "query cancelled",
     "question_closed": "query closed",

@@ -66,7 +66,7 @@ def shortened(line: str) -> str:
     # A short run stands for the demo's minute; what it prints and writes is the same.
     if line.startswith("script/demo"):
         line = line.replace("script/demo --", "hetertrain demo --")
-        return f"{line} --seconds 5 --vehicles 2 --edges 1 --no-baseline"
+        return f"{line} --seconds 5 --vehicles 2 --gateways 1 --no-baseline"
     for full, short in SHORTENED.items():
         line = line.replace(full, short)
     return line

@@ -1,6 +1,6 @@
 """The quickstart as it stands, and the pages that continue with its fleet.
 
-An export costs more than anything else here, so only the quickstart's rehearsal has one. The
+An export costs more than anything else here, so only the quickstart's dry run has one. The
 releases export both tasks.
 """
 
@@ -75,7 +75,7 @@ def test_the_quickstart_releases_a_new_task_to_three_secured_vehicles(fleet):
     assert float(litres) == pytest.approx(8.4, abs=1)  # By the formula of the sample data.
     assert all("tls_certificate_file" in fleet.settings(car).read_text() for car in CARS)
     assert not [*(folder / "state").rglob("fleet.key"), *(folder / "state").rglob("admin.key")]
-    for secret in (PASSWORD, (folder / "claim").read_text().split(".")[2]):
+    for secret in (PASSWORD, (folder / "vehicle-token").read_text().split(".")[2]):
         assert [name for name in ("terminal", "cloud", *CARS) if secret in fleet.log(name)] == []
 
 

@@ -159,7 +159,7 @@ def test_a_new_job_is_told_from_a_stopped_one_and_blames_no_other_jobs(bench, ca
     assert (job["state"], job["is_new"]) == ("stopped", True)
     assert job["recording"] == {"not_told": 1, "too_many_jobs": 1}
     assert "Job fleet: not started" in text
-    assert "1 not told: the vehicle has not confirmed the assignment yet" in text
+    assert "1 assignment pending: the vehicle has not confirmed the assignment yet" in text
     bench.clock.move(seconds=1)
     client.post("/api/v1/jobs/fleet/stop")
     job, text = status_of(client, capsys)
