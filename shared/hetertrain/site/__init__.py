@@ -1,5 +1,4 @@
-"""Training on a multi-machine node: several machines that act as one, through
-``torch.distributed``.
+"""Training on a multi-machine node, whose machines act as one through ``torch.distributed``.
 
 Start the same script on every machine with ``torchrun``. Each process is a rank, and all ranks must
 make the same calls in the same order. ``pipeline`` splits a model over the ranks, ``data_parallel``
