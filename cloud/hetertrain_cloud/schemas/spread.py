@@ -29,7 +29,7 @@ class Spread(Body):
     )
     median: float | None = Field(None, description="null: no vehicle has a value")
     worst: dict[str, float | None] = Field(
-        {}, description=f"the {NAMED_MAX} worst vehicles, in order; null: it has no value"
+        {}, description=f"at most {NAMED_MAX} vehicles, worst first; then those without a value"
     )
     percentiles: list[float] = Field([], description="the 0th, 10th, 90th and 100th")
     bins: list[Bin] = Field([], description="a histogram, lowest first")

@@ -62,6 +62,10 @@ NO_EPSILON = {
     "ε spent": "not reported",
     "Basis": "The vehicle keeps its own ledger, and reports ε only in a private job.",
 }
+NO_INVENTORY = (
+    "Not reported. A vehicle reports them only if it accepts uploaded code, and not during a "
+    "private job. Older agents never do."
+)
 EVENT_TONES: dict[str, Tone] = {
     "online": "good",
     "approved": "good",
@@ -248,7 +252,7 @@ def show_software(machine: Machine | None) -> None:
     with card("Platform and libraries"):
         if machine is None:
             facts({"Architecture": "unknown", "Libraries": "unknown"})
-            tag("p", "The vehicle has not reported them. Older agents never do.", "note")
+            tag("p", NO_INVENTORY, "note")
             return
         installed = dict(sorted(machine.distributions.items()))
         platform = {"Architecture": machine.architecture, "Python": machine.python}

@@ -65,7 +65,7 @@ def read_spread(history: JobHistory, version: int, metric: str | None) -> Spread
 
     def rank(node: str) -> float:
         value = values[node]
-        return -inf if value is None else -value if is_error else value
+        return inf if value is None else -value if is_error else value
 
     ranked = sorted(value for value in values.values() if value is not None)
     last, fleet = len(ranked) - 1, summary.sample.fleet if summary.sample else 0

@@ -172,7 +172,7 @@ def test_a_nodes_page_has_its_recordings_and_contribution_before_its_log(bench):
     note_version(folder, 0)
     note_version(folder, 1, ["car", 1, 0, 1, 1, 1.0], other)
     note_version(folder, 2, other)
-    assert "Not heard since" in visit(bench, node.SCREEN, name="car")
+    assert "No report since" in visit(bench, node.SCREEN, name="car")
     say(bench, "car", doing="training", recording={"fleet": "enough"}, spans={"fleet": (3, 90)})
     text = visit(bench, node.SCREEN, name="car")
     parts = ("Ready to train", "3 days; the vehicle can keep 90", "12.5 %", "Activity", "Log")

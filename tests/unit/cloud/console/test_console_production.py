@@ -161,7 +161,7 @@ def evaluated(bench, errors, sample=None):
 
 def test_a_job_names_each_of_a_few_vehicles_worst_first(bench):
     text, names, series = evaluated(bench, [1.0, 3.0, nan])
-    assert (names, series) == (["car-2 (no value)", "car-1", "car-0"], {"mae": [None, 3, 1]})
+    assert (names, series) == (["car-1", "car-0", "car-2 (no value)"], {"mae": [3, 1, None]})
     assert "Median mae2of 2 vehiclesRange1 to 3of 2 vehiclesNo value1 vehicle" in text
 
 
