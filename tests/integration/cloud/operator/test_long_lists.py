@@ -91,7 +91,7 @@ def test_the_menu_of_filters_and_the_map_count_what_they_lack(bench, monkeypatch
             assert [text for _, text in menu[group]][1:] == ["2 more are not listed"]
         await page.unfold("Map")
 
-    assert "The map lacks 2 more nodes" in visit(bench, nodes.SCREEN, look)
+    assert "The map omits 2 more nodes" in visit(bench, nodes.SCREEN, look)
 
 
 def test_a_comparison_counts_the_jobs_that_it_lacks(bench, monkeypatch):

@@ -69,7 +69,9 @@ def test_decay_raises_an_alert_that_outlasts_a_restart_and_clears(any_bench):
     assert "old recordings" in alert.advice
     page = visit(cloud.bench, ONE, name="slope-1")
     assert (
-        page.index("has degraded") < page.index("Recent error") < page.index("before the release")
+        page.index("has degraded")
+        < page.index("Production error")
+        < page.index("before the release")
     )
     with cloud.bench.plane.database.read() as transaction:
         assert list(field.decayed_jobs(transaction)) == ["slope"]
@@ -185,7 +187,7 @@ def test_the_command_and_the_page_say_what_they_leave_out(cloud, monkeypatch, ca
 
     page = visit(cloud.bench, ONE, by_region, name="slope-1")
     assert "6 more contributors" in page
-    assert "The chart lacks 1 more label" in page
+    assert "The chart omits 1 more label" in page
 
 
 def test_a_label_with_too_many_values_is_named(cloud, monkeypatch, capsys):
