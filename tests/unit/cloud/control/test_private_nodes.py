@@ -85,8 +85,8 @@ def test_a_budget_is_remembered_over_a_last_will_and_a_plain_job():
     ("spent", "left", "shown"),
     [
         (None, None, []),
-        (0.0, None, ["0.00 in all", "no limit set by the owner"]),
-        (3.991, 6.5, ["4.00 in all", "6.50 for a further job"]),
+        (0.0, None, ["0.00 in total", "no limit set by the owner"]),
+        (3.991, 6.5, ["4.00 in total", "6.50 for a further job"]),
         (None, 0.0, ["unbounded", "0.00 for a further job"]),
     ],
 )
