@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain.core.results.outliers import AGREEMENT, agreement, compare, with_agreement
 from hetertrain.wire.evaluation import Candidate
-from hetertrain_cloud.evaluation.rounds import ROSTER_SECONDS, Entry
+from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry
 from hetertrain_cloud.evaluation.watch import Watch
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.suspects import read_suspects, write_suspects
@@ -101,6 +101,17 @@ def states(watch, *rounds, first=1):
 def test_two_results_in_a_row_name_or_suspend_a_node_and_two_readmit_it(suspends, wanted):
     rounds = (STUCK, SOUND, SOUND, STUCK, STUCK, SOUND, SOUND)
     assert states(Watch(suspends), *rounds) == wanted
+
+
+@pytest.mark.parametrize(
+    ("newer", "suspended"), [(SOUND, set()), (STUCK, {"odd"}), (None, {"odd"})]
+)
+def test_the_newest_version_of_a_round_decides_on_a_node(newer, suspended):
+    watch, best = Watch(suspends=True), entry(1, STUCK)
+    watch.judge([best], ERROR, 0.0, ())
+    best.results = {node: replace(each, request=2) for node, each in best.results.items()}
+    watch.judge([best, *([entry(2, newer)] if newer else [])], ERROR, 2 * FRESH_SECONDS, ())
+    assert watch.suspended == suspended
 
 
 def test_an_error_alone_names_a_node_and_never_suspends_it():
