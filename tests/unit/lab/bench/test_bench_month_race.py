@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from matplotlib.figure import Figure
 
 from hetertrain import cli
 from hetertrain.task import build_model, make_task
@@ -78,6 +79,19 @@ def test_the_lead_is_over_the_first_baseline_to_arrive():
     errors = [1, 0.13], [1, 1, 1, 0.13], [1, 1, 0.13], [1, 0.2]
     (row,) = standings.summarise(list(map(run_of, standings.SIDES, errors)))["race"]
     assert (row["best_baseline"], row["times_sooner"]) == ("FedAdam", 2)
+
+
+def test_the_road_chart_shows_the_most_accurate_baseline_if_none_arrives():
+    errors = [1, 0.3, 0.25], [1, 0.3, 0.2], [1, 0.5, 0.15], [1, 0.2, 0.2]
+    *_, (name, _, paint) = standings.plots(list(map(run_of, standings.SIDES, errors)))
+    figure = Figure()
+    paint(figure.subplots())
+    assert name == "road_sgd"
+    assert [text.get_text() for text in figure.axes[0].get_legend().texts] == [
+        "Heter-Train: 0.250, 2.00 MB",
+        "tuned FedAdam: 0.150, 2.00 MB",
+        "pooled data: 0.100",
+    ]
 
 
 def test_an_error_that_is_never_reached_meets_no_target():

@@ -18,7 +18,7 @@ from hetertrain_lab.bench.learning.race.baselines import (
     pooled_error,
 )
 from hetertrain_lab.bench.learning.race.course import EVALUATION_SECONDS, Course, Point
-from hetertrain_lab.bench.learning.race.standings import OURS, figures, goals
+from hetertrain_lab.bench.learning.race.standings import OURS, figures
 from hetertrain_lab.bench.learning.race.task import RATES, small_images
 from hetertrain_lab.bench.learning.race.tuned import TUNED
 from hetertrain_lab.fashion import DEBIAN_DIRECTORY
@@ -59,19 +59,16 @@ def measure(
     settings: Settings | None = None,
     pooled_steps: int = POOLED_STEPS,
 ) -> Results:
-    """Run one side. A baseline has its stored settings by default, and ends at both goals."""
+    """Run one side to the course's end. A baseline has its stored settings by default."""
     torch.set_num_threads(1)
     began, pooled = time.process_time(), _pooled_error(course, pooled_steps)
     row = {key: getattr(course, key) for key in ("cars", "optimizer", "seed", "days", "arrives")}
     if side == OURS:
         curve = _simulate(course)
     else:
-        settings, curve = settings or TUNED[course.cars, course.optimizer][side], []
+        settings = settings or TUNED[course.cars, course.optimizer][side]
         row["settings"] = settings._asdict()
-        for point in Baseline(course, side, settings).points():
-            curve.append(point)
-            if all(point.error <= goal for goal in goals(pooled).values()):
-                break
+        curve = list(Baseline(course, side, settings).points())
     row |= {"side": side, "pooled_error": pooled} | figures(curve, pooled)
     return row | {"cpu_seconds": round(time.process_time() - began, 1), "curve": curve}
 

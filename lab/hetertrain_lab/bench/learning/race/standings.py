@@ -108,8 +108,7 @@ def _lead(sides: Sides) -> Results:
     """Compare with the first baseline at the fixed error; without two arrivals there is no lead."""
     costs = {side: medians([r["fixed_error"] for r in own], COSTS) for side, own in sides.items()}
     ours = costs.pop(OURS)
-    arrived = [side for side in costs if isfinite(costs[side]["days"])]
-    best = min(arrived, key=lambda side: costs[side]["days"], default=None)
+    best = best_baseline(sides) if any(isfinite(each["days"]) for each in costs.values()) else None
     ratios = {"times_sooner": "days", "times_fewer_bytes": "megabytes"}
     return {"best_baseline": best} | {
         name: costs[best][cost] / ours[cost] if best and 0 < ours[cost] < inf else nan
@@ -118,11 +117,57 @@ def _lead(sides: Sides) -> Results:
 
 
 def plots(runs: list[Results]) -> Iterator[Plot]:
-    """Yield a plot for each fleet and optimiser."""
+    """Yield a plot for each fleet and optimiser, and for each optimiser one of all its fleets that
+    drove for more than a day.
+    """
+    fleets: dict[str, dict[str, Sides]] = {}
     for case, sides in _cases(runs):
         title = f"{_title(case)}: error of the averaged model, with a line for each seed"
         paint = partial(_draw, title=title, sides=sides)
         yield f"race_{case['cars']}_{case['optimizer']}", title, paint
+        if OURS in sides and len(sides) > 1 and sides[OURS][0]["curve"][-1][0] > 1:
+            fleets.setdefault(case["optimizer"], {})[f"{case['cars']:,} cars"] = sides
+    for optimizer, own in fleets.items():
+        text = f"{optimizer}: error and traffic by day, beside the best baseline"
+        yield f"road_{optimizer}", text, partial(_draw_fleets, fleets=own)
+
+
+def best_baseline(sides: Sides) -> str:
+    """Name the first baseline at the fixed error, or else the one with the lowest error."""
+
+    def rank(side: str) -> tuple[float, float]:
+        days = median(run["fixed_error"]["days"] for run in sides[side])
+        return days, median(run["best_error"] for run in sides[side])
+
+    return min((side for side in sides if side != OURS), key=rank)
+
+
+def _draw_fleets(axes: Any, fleets: dict[str, Sides]) -> None:
+    """Replace the axes with a column for each fleet: the error above, and a car's traffic below."""
+    figure = axes.figure
+    axes.remove()
+    figure.set_figheight(5)
+    grid = figure.subplots(
+        2, len(fleets), sharex=True, sharey="row", squeeze=False, height_ratios=(5, 2)
+    )
+    pooled = [median(run["pooled_error"] for run in sides[OURS]) for sides in fleets.values()]
+    for (title, sides), error, (above, below) in zip(fleets.items(), pooled, grid.T, strict=True):
+        rival = best_baseline(sides)
+        for side, name, colour in ((OURS, OURS, BLUE), (rival, f"tuned {rival}", ORANGE)):
+            curves = [np.array(run["curve"]).T for run in sides[side]]
+            days, lasts = curves[0][0], []
+            for panel, column in ((above, 1), (below, 2)):
+                values = np.array([np.interp(days, each[0], each[column]) for each in curves])
+                panel.plot(days, np.median(values, 0), color=colour)
+                panel.fill_between(days, values.min(0), values.max(0), fc=colour, alpha=0.15)
+                lasts.append(np.median(values[:, -1]))
+            above.lines[-1].set_label(f"{name}: {lasts[0]:.3f}, {lasts[1]:.2f} MB")
+        above.axhline(error, color="black", ls="--", lw=1, label=f"pooled data: {error:.3f}")
+        above.set(title=title, ylim=(0.9 * min(pooled), 1.7 * max(pooled)), xlim=(0, days[-1]))
+        above.legend(frameon=False, loc="upper right")
+        below.set(xlabel="days")
+    grid[0, 0].set_ylabel("error on held-out data")
+    grid[1, 0].set(ylabel="MB per car", ylim=(0, None))
 
 
 def _draw(axes: Any, title: str, sides: Sides) -> None:
