@@ -53,7 +53,7 @@ def figure(field: FieldStatus) -> str:
     text = f"{what} is {value_text(field.value)} ({many(num, 'vehicle')})"
     if field.limit is None:
         return text
-    return f"{text}; the rule requires {field.sign} {number(field.limit)}"
+    return f"{text}, and the rule requires {field.sign} {number(field.limit)}"
 
 
 def summary(field: FieldStatus) -> str:

@@ -319,7 +319,8 @@ def _wait(stage: Stage, fleet: Fleet, needed: int, now: float) -> Step:
         elif record.is_good is None and not record.is_against:
             kind = "failing" if record.is_failing else record.state
             counts[kind] += 1
-            examples.setdefault(kind, f" ({node}: {reworded(record.why) or label(kind)})")
+            why = f": {reworded(record.why)}" if record.why else ""
+            examples.setdefault(kind, f" ({node}{why})")
             num_able += (
                 kind not in ("failing", Standing.REFUSED, Standing.UNDISCLOSED)
                 and not record.is_declined

@@ -61,7 +61,7 @@ def test_decay_raises_an_alert_that_outlasts_a_restart_and_clears(any_bench):
     report(cloud, 1, 0.3, 0.31, 0.32)
     cloud.restart()
     assert cloud.alerts() == {
-        "release_decayed": "slope-1 has degraded: median error is 0.3100 (3 vehicles); "
+        "release_decayed": "slope-1 has degraded: median error is 0.3100 (3 vehicles), and "
         "the rule requires <= 0.2000."
     }
     (alert,) = (each for each in alerts.alerts(cloud.bench.plane) if each.kind == "release")
@@ -320,6 +320,6 @@ def test_a_new_window_is_stored_however_soon_it_follows_other_figures(cloud):
 
 def test_a_median_above_the_limit_is_not_said_to_meet_it(cloud):
     assert field_text.summary(parse(FieldStatus, report(cloud, 1, 0.19, 0.19, 0.25, 0.25))) == (
-        "median error is 0.2200 (4 vehicles); the rule requires <= 0.2000: "
+        "median error is 0.2200 (4 vehicles), and the rule requires <= 0.2000: "
         "the rule is met on 2 of them"
     )
