@@ -196,7 +196,7 @@ FAULTS: list[tuple[str, str, Callable[[Scene], Changes]]] = [
     ("clock", "NTP", lambda s: {"control_url": f"http://127.0.0.1:{s.web()}"}),
     ("clock", "before the certificate's", lambda s: s.certificate(1, 9)),
     ("certificate", "expired", lambda s: s.certificate(-9, -1)),
-    ("certificate", "not of car-1", lambda s: s.certificate(-1, 9, "car-7")),
+    ("certificate", "not to car-1", lambda s: s.certificate(-1, 9, "car-7")),
     ("certificate", "role edge", lambda s: s.certificate(-1, 9, role="edge")),
     ("certificate", "not the key", lambda s: {"tls_key_file": s.of("car-2", "node.key")}),
     ("certificate", "no key file", lambda s: {"tls_key_file": s.of("car-1", "nowhere")}),
@@ -366,7 +366,7 @@ def test_dynamic_security_lets_a_revoked_node_connect_and_refuses_subscriptions(
     revoked = as_revoked(Scene(fleet, tmp_path, servers))
     for text, changes in (
         ("revoked", revoked),
-        ("hear ht/1/another/cloud/down", {"job": "another"}),
+        ("subscribe to ht/1/another/cloud/down", {"job": "another"}),
     ):
         findings = diagnose(enrolled(fleet), **changes)
 
