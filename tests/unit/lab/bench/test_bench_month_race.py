@@ -81,7 +81,7 @@ def test_the_lead_is_over_the_first_baseline_to_arrive():
     assert (row["best_baseline"], row["times_sooner"]) == ("FedAdam", 2)
 
 
-def test_the_road_chart_shows_the_most_accurate_baseline_if_none_arrives():
+def test_the_road_chart_shows_the_most_accurate_baseline():
     errors = [1, 0.3, 0.25], [1, 0.3, 0.2], [1, 0.5, 0.15], [1, 0.2, 0.2]
     *_, (name, _, paint) = standings.plots(list(map(run_of, standings.SIDES, errors)))
     figure = Figure()

@@ -108,7 +108,8 @@ def _lead(sides: Sides) -> Results:
     """Compare with the first baseline at the fixed error; without two arrivals there is no lead."""
     costs = {side: medians([r["fixed_error"] for r in own], COSTS) for side, own in sides.items()}
     ours = costs.pop(OURS)
-    best = best_baseline(sides) if any(isfinite(each["days"]) for each in costs.values()) else None
+    arrived = [side for side in costs if isfinite(costs[side]["days"])]
+    best = min(arrived, key=lambda side: costs[side]["days"], default=None)
     ratios = {"times_sooner": "days", "times_fewer_bytes": "megabytes"}
     return {"best_baseline": best} | {
         name: costs[best][cost] / ours[cost] if best and 0 < ours[cost] < inf else nan
@@ -128,18 +129,13 @@ def plots(runs: list[Results]) -> Iterator[Plot]:
         if OURS in sides and len(sides) > 1 and sides[OURS][0]["curve"][-1][0] > 1:
             fleets.setdefault(case["optimizer"], {})[f"{case['cars']:,} cars"] = sides
     for optimizer, own in fleets.items():
-        text = f"{optimizer}: error and traffic by day, beside the best baseline"
+        text = f"{optimizer}: error and traffic by day, beside the most accurate baseline"
         yield f"road_{optimizer}", text, partial(_draw_fleets, fleets=own)
 
 
-def best_baseline(sides: Sides) -> str:
-    """Name the first baseline at the fixed error, or else the one with the lowest error."""
-
-    def rank(side: str) -> tuple[float, float]:
-        days = median(run["fixed_error"]["days"] for run in sides[side])
-        return days, median(run["best_error"] for run in sides[side])
-
-    return min((side for side in sides if side != OURS), key=rank)
+def _most_accurate_baseline(sides: Sides) -> str:
+    errors = {side: median(run["best_error"] for run in own) for side, own in sides.items()}
+    return min((side for side in sides if side != OURS), key=errors.__getitem__)
 
 
 def _draw_fleets(axes: Any, fleets: dict[str, Sides]) -> None:
@@ -152,7 +148,7 @@ def _draw_fleets(axes: Any, fleets: dict[str, Sides]) -> None:
     )
     pooled = [median(run["pooled_error"] for run in sides[OURS]) for sides in fleets.values()]
     for (title, sides), error, (above, below) in zip(fleets.items(), pooled, grid.T, strict=True):
-        rival = best_baseline(sides)
+        rival = _most_accurate_baseline(sides)
         for side, name, colour in ((OURS, OURS, BLUE), (rival, f"tuned {rival}", ORANGE)):
             curves = [np.array(run["curve"]).T for run in sides[side]]
             days, lasts = curves[0][0], []
@@ -164,7 +160,7 @@ def _draw_fleets(axes: Any, fleets: dict[str, Sides]) -> None:
             above.lines[-1].set_label(f"{name}: {lasts[0]:.3f}, {lasts[1]:.2f} MB")
         above.axhline(error, color="black", ls="--", lw=1, label=f"pooled data: {error:.3f}")
         above.set(title=title, ylim=(0.9 * min(pooled), 1.7 * max(pooled)), xlim=(0, days[-1]))
-        above.legend(frameon=False, loc="upper right")
+        above.legend(frameon=False, loc="upper right", title=f"on day {days[-1]:.0f}")
         below.set(xlabel="days")
     grid[0, 0].set_ylabel("error on held-out data")
     grid[1, 0].set(ylabel="MB per car", ylim=(0, None))
