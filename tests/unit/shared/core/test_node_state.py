@@ -93,7 +93,7 @@ def test_a_position_is_not_shared_unless_the_owner_says_so_and_from_where() -> N
 def test_a_gateway_says_where_it_stands_or_nothing() -> None:
     settings = EdgeSettings(node="edge-1", job="job", latitude=48.1, longitude=11.6)
     assert (settings.state().latitude, settings.state().longitude) == (48.1, 11.6)
-    with pytest.raises(SettingsError, match="together"):
+    with pytest.raises(SettingsError, match="or neither"):
         EdgeSettings(node="edge-1", job="job", latitude=48.1).check()
 
 

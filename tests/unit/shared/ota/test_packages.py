@@ -40,8 +40,8 @@ def test_a_package_of_a_publisher_is_taken() -> None:
     [
         ("anna", STRANGER, LIST, "not signed by"),
         ("anna", STRANGER, FORGED, "another fleet's key"),
-        ("stranger", STRANGER, LIST, "no publisher"),
-        ("anna", ANNA, name_publishers(2, {}, FLEET), "no publisher"),
+        ("stranger", STRANGER, LIST, "not a publisher"),
+        ("anna", ANNA, name_publishers(2, {}, FLEET), "not a publisher"),
         ("anna", ANNA, LIST[:-3], "damaged"),
     ],
     ids=["stolen name", "publisher of a cloud's own", "unknown", "revoked", "damaged list"],
