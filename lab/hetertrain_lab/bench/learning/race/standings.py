@@ -160,7 +160,8 @@ def _draw_fleets(axes: Any, fleets: dict[str, Sides]) -> None:
             above.lines[-1].set_label(f"{name}: {lasts[0]:.3f}, {lasts[1]:.2f} MB")
         above.axhline(error, color="black", ls="--", lw=1, label=f"pooled data: {error:.3f}")
         above.set(title=title, ylim=(0.9 * min(pooled), 1.7 * max(pooled)), xlim=(0, days[-1]))
-        above.legend(frameon=False, loc="upper right", title=f"on day {days[-1]:.0f}")
+        last = f"on day {days[-1]:.0f}"
+        above.legend(frameon=False, loc="upper right", title=last, handlelength=1, fontsize=9)
         below.set(xlabel="days")
     grid[0, 0].set_ylabel("error on held-out data")
     grid[1, 0].set(ylabel="MB per car", ylim=(0, None))
