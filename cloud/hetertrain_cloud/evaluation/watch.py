@@ -83,9 +83,13 @@ class Watch:
             trusted: nodes that the operator has included, and that are never suspects.
             challenger: the new version that is evaluated in the current round.
         """
-        complete = [each for each in entries if each.is_complete and each.candidate.version]
-        complete.sort(key=lambda each: each.candidate.version)
-        for place, entry in enumerate(complete, 1):
+        ranked = sorted(entries, key=lambda each: each.candidate.version)
+        for place, entry in enumerate(ranked, 1):
+            if not entry.is_complete or not entry.candidate.version:
+                continue
+            # A round also evaluates the best version again, which may be from before the model
+            # learnt a node's data. The round's newer version then speaks for the node.
+            is_superseded = any(each.requested_at >= entry.requested_at for each in ranked[place:])
             watched = {node for node, each in entry.results.items() if self.is_watched(each)}
             for node, evidence in compare(headline, entry.results.values(), watched).items():
                 # Any gateway can name a vehicle, so only the usual route suspends or readmits it.
@@ -99,9 +103,7 @@ class Watch:
                 )
                 self._newest[node] = newest
                 is_recent = now - self._judged_at.get(node, -inf) <= FRESH_SECONDS
-                # A round also evaluates the best version again, which may be from before the model
-                # learnt this node's data. The round's newer version then speaks for the node.
-                is_repeat = is_recent or _is_superseded(entry.results[node], complete[place:])
+                is_repeat = is_recent or is_superseded
                 if newest != before and (evidence.version > version or not is_repeat):
                     self._judged_at[node] = now
                     self._on_evidence(node, evidence, now, challenger, is_usual=is_usual)
@@ -145,12 +147,6 @@ class Watch:
             )
             if known.num_good + 1 >= IN_A_ROW:
                 del self.suspects[node]
-
-
-def _is_superseded(result: Result, newer: Iterable[Entry]) -> bool:
-    """Tell whether a result's node has evaluated a ``newer`` version in that round or since."""
-    others = (entry.results.get(result.node) for entry in newer)
-    return any(each and (each.request or 0) >= (result.request or 0) for each in others)
 
 
 def _clears(evidence: Evidence, against: Evidence) -> bool:

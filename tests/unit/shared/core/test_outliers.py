@@ -109,8 +109,11 @@ def test_two_results_in_a_row_name_or_suspend_a_node_and_two_readmit_it(suspends
 def test_the_newest_version_of_a_round_decides_on_a_node(newer, suspended):
     watch, best = Watch(suspends=True), entry(1, STUCK)
     watch.judge([best], ERROR, 0.0, ())
-    best.results = {node: replace(each, request=2) for node, each in best.results.items()}
-    watch.judge([best, *([entry(2, newer)] if newer else [])], ERROR, 2 * FRESH_SECONDS, ())
+    best.results = {node: replace(each, request=3) for node, each in best.results.items()}
+    rivals = [entry(2, newer)] if newer else []
+    awaited = [replace(each, is_complete=False, results={}) for each in rivals]
+    for others in (awaited, rivals):
+        watch.judge([best, *others], ERROR, 2 * FRESH_SECONDS, ())
     assert watch.suspended == suspended
 
 
