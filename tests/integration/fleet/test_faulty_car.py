@@ -49,7 +49,7 @@ def test_a_car_that_logs_grams_keeps_no_trained_model_from_release_and_can_be_ex
         release = json.loads(terminal.run("hetertrain release show fuel-1 --json"))
         errors = {each.node: each.metrics["mae"] for each in history.results(release["version"])}
         assert release["version"] > 0
-        assert max(errors[car] for car in SOUND) < 0.75
+        assert max(errors[car] for car in SOUND) < 0.6
         assert "warning: car-4 dominates the mean mae" in said
 
         def status():
