@@ -3,7 +3,8 @@
 Three enrolled agents with default settings run side by side over TLS. One has no job. The others
 have a job each, evaluated in the cloud or on the vehicle, and make short trips that end in SIGKILL.
 Traffic includes TLS but no TCP/IP headers; writes are those of agent and trainer, with their log.
-The month is projected from these minutes.
+The month is projected from these minutes, with as many turns and evaluation rounds as a job of that
+age would have.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 
 from hetertrain.core.messages import Mode, Need
 from hetertrain.core.pacing.turns import Turns
@@ -20,6 +22,8 @@ from hetertrain.errors import HetertrainError
 from hetertrain.identity.control import ControlClient
 from hetertrain.service import first_state
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.evaluation.on_nodes import SPACING_SECONDS_MIN
+from hetertrain_cloud.evaluation.rounds import spacing_seconds
 from hetertrain_lab.bench.cost.metered_car import Cost, MeteredCar
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.launcher import secured_cloud
@@ -27,14 +31,17 @@ from hetertrain_lab.demo.machine import memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 from hetertrain_lab.demo.proxy import ShapingProxy
 
-TASKS = {"in-cloud": "CloudEvaluated", "on-vehicle": "VehicleEvaluated"}
+IN_CLOUD, ON_VEHICLE = "in-cloud", "on-vehicle"
+TASKS = {IN_CLOUD: "CloudEvaluated", ON_VEHICLE: "VehicleEvaluated"}
 """By where they are evaluated, which also names the job and its car."""
 IDLE = "idle"
+MODEL_BYTES = 404_004
 TRIPS = ((150.0, 90.0), (15.0, 120.0), (15.0, 120.0))
 """Seconds of each trip's start, counted from its first new version, and of its steady part."""
 TRIPS_QUICK = ((10.0, 10.0), (5.0, 10.0))
 MONTH_TRIPS, TRIP_SECONDS = 60, 1200.0
-WAIT_SECONDS_MAX = 180.0
+WAIT_SECONDS_MAX = 300.0
+"""By the last trip, a car waits up to three minutes for its turn."""
 POLL_SECONDS = 0.5
 
 
@@ -46,6 +53,11 @@ class Trip:
     steady: Cost
     start_versions: int
     steady_versions: int
+
+    @property
+    def seconds(self) -> float:
+        """The length of the whole trip."""
+        return self.start.seconds + self.steady.seconds
 
 
 def run(bench: Bench) -> Results:
@@ -72,18 +84,24 @@ def run(bench: Bench) -> Results:
                 trips[name].append(trip)
             if number == 1:
                 idle_car.read()  # Its start is no part of the steady state.
+                # The cars stay parked until a round is due, so that the next start includes one.
+                time.sleep(_until_next_round(trips[ON_VEHICLE][0].seconds))
             bench.on_progress(number / len(plan))
         idle, rss_mib = idle_car.read(), memory_mib(idle_car.agent.pid)
         if not _is_online(client, IDLE):
             raise HetertrainError(f"the idle car went offline: see {directory}")
+    num_turns, num_rounds = count_turns(), count_rounds(trips[ON_VEHICLE][0].seconds)
+    month = partial(project, trips[IN_CLOUD], idle, num_turns)
     return {
         "month": f"{MONTH_TRIPS} trips of {TRIP_SECONDS / 60:g} minutes: projected, not measured",
         "idle_rss_mib": round(rss_mib, 1),
         **{f"idle_{key}": value for key, value in _rates(idle).items()},
         **_trip_tables(trips),
-        "turns_per_month": count_turns(),
+        "turns_per_month": num_turns,
+        "later_rounds_per_month": num_rounds,
         "projected_month": [
-            {"evaluated": name, **project(own, idle, count_turns())} for name, own in trips.items()
+            {"evaluated": IN_CLOUD, **month()},
+            {"evaluated": ON_VEHICLE, **month(trips[ON_VEHICLE], num_rounds)},
         ],
     }
 
@@ -113,26 +131,70 @@ def count_turns() -> int:
     return count
 
 
-def project(trips: Sequence[Trip], idle: Cost, num_turns: int) -> dict[str, float | None]:
-    """Return a month's megabytes: the first trip as measured, the costliest later start for every
-    other trip, the idle rate throughout, and the turns that the starts do not include. None: the
-    job had not reached its plateau after the first trip, or no turn was measured.
+def count_rounds(age: float) -> int:
+    """Count a lone car's evaluation rounds in the job's first month, after ``age`` seconds."""
+    count = 0
+    while (age := age + _until_next_round(age)) < MONTH_TRIPS * DAY / 2:
+        # A round waits for the car's second trip. Later rounds are further apart than the trips.
+        if TRIP_SECONDS < age < DAY / 2:
+            age = DAY / 2
+        count += 1
+    return count
+
+
+def _until_next_round(age: float) -> float:
+    """Return the seconds between an evaluation round at this age of the job and the next one."""
+    seconds = SPACING_SECONDS_MIN
+    while seconds + 1 < (spacing := spacing_seconds(age + seconds)):
+        seconds = spacing
+    return seconds + 1
+
+
+def project(
+    trips: Sequence[Trip],
+    idle: Cost,
+    num_turns: int,
+    evaluating: Sequence[Trip] = (),
+    num_rounds: int = 0,
+) -> dict[str, float | None]:
+    """Project a month's traffic and disk writes.
+
+    The month has the first trip as measured, the costliest later start for every other trip, the
+    idle rate throughout, and the turns that the starts do not include.
+
+    Args:
+        trips: those of a car that does not evaluate.
+        idle: the cost of a car without a job.
+        num_turns: the month's turns.
+        evaluating: the same trips of a car that evaluates, to project that car's month instead.
+            A round costs the difference between the two cars' costliest later starts.
+        num_rounds: that car's evaluation rounds after the first trip.
+
+    Returns:
+        ``traffic_mb`` and ``written_mb``. They are None if a job had not reached its plateau after
+        the first trip, or if no turn or no evaluation round was measured.
     """
-    measured = sum(trip.steady_versions for trip in trips)
+    own, measured = evaluating or trips, sum(trip.steady_versions for trip in trips)
     rests = all(
-        t.steady_versions <= t.steady.seconds / RECIPE.schedule.pause_seconds_min for t in trips[1:]
+        trip.steady_versions <= trip.steady.seconds / RECIPE.schedule.pause_seconds_min
+        for trip in (*trips[1:], *own[1:])
     )
 
+    def start(of: Sequence[Trip], kind: str) -> int:
+        return max(int(getattr(trip.start, kind)) for trip in of[1:])
+
     def month(kind: str) -> float:
-        first = getattr(trips[0].start, kind) + getattr(trips[0].steady, kind)
-        start = max(getattr(trip.start, kind) for trip in trips[1:])
+        first = getattr(own[0].start, kind) + getattr(own[0].steady, kind)
         turn = sum(getattr(trip.steady, kind) for trip in trips) / measured
         resting = getattr(idle, kind) * MONTH_TRIPS * TRIP_SECONDS / idle.seconds
+        rounds = num_rounds * max(0, start(own, kind) - start(trips, kind))
         later = MONTH_TRIPS - 1
-        return float(first + later * start + max(0, num_turns - later) * turn + resting)
+        training = later * start(trips, kind) + max(0, num_turns - later) * turn
+        return float(first + training + rounds + resting)
 
+    has_round = not evaluating or start(own, "down") - start(trips, "down") >= MODEL_BYTES
     return {
-        f"{kind}_mb": round(month(kind) / 1e6, 1) if measured and rests else None
+        f"{kind}_mb": round(month(kind) / 1e6, 1) if measured and rests and has_round else None
         for kind in ("traffic", "written")
     }
 
@@ -142,7 +204,7 @@ def _start_jobs(client: ControlClient) -> None:
         specification = {
             "task": f"hetertrain_lab.bench.cost.car_task:{task}",
             "eligible_labels": {"name": name},
-            "evaluate_on_nodes": name == "on-vehicle",
+            "evaluate_on_nodes": name == ON_VEHICLE,
         }
         client.post("/jobs", {"name": name, "specification": specification})
         client.post(url_path("jobs", name, "start"))

@@ -1,6 +1,6 @@
 """The arithmetic of a car's projected month."""
 
-from hetertrain_lab.bench.cost.car import Trip, count_turns, project
+from hetertrain_lab.bench.cost.car import MODEL_BYTES, Trip, count_rounds, count_turns, project
 from hetertrain_lab.bench.cost.car_task import CloudEvaluated
 from hetertrain_lab.bench.cost.metered_car import Cost
 
@@ -21,9 +21,26 @@ def test_a_month_is_the_first_trip_and_the_dearest_later_one_for_each_figure() -
     assert project(restless, idle, 69) == {"traffic_mb": None, "written_mb": None}
 
 
+def test_evaluation_is_charged_for_each_round_and_not_for_each_trip():
+    idle, plain = Cost(100, 0, 0, 0), Trip(Cost(20, 0, MB, MB), Cost(100, 0, 0, 0), 1, 1)
+    with_round = Trip(Cost(20, 0, 3 * MB, MB), plain.steady, 1, 1)
+
+    month = project([plain] * 3, idle, 59, [with_round, with_round, plain], 14)
+
+    assert month == {"traffic_mb": 3 + 59 + 14 * 2, "written_mb": 60}
+    unmeasured = project([plain] * 3, idle, 59, [with_round, plain, plain], 14)
+    assert unmeasured == {"traffic_mb": None, "written_mb": None}
+
+
+def test_rounds_become_rarer_until_they_are_three_days_apart():
+    assert count_rounds(20 * 86_400) == 3
+    # Two more in the first trip, one on each of the days 0.5, 1, 2 and 4, and eight after that.
+    assert count_rounds(260) == 2 + 4 + 8
+
+
 def test_a_lone_car_on_a_plateau_has_about_one_turn_a_trip() -> None:
     assert 60 < count_turns() < 90
 
 
 def test_the_model_has_404_kilobytes() -> None:
-    assert sum(each.nbytes for each in CloudEvaluated().model(None).parameters()) == 404_004
+    assert sum(each.nbytes for each in CloudEvaluated().model(None).parameters()) == MODEL_BYTES
