@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from hetertrain.ota.fleet_comparison import describe_interval
 from hetertrain.text import many
 from hetertrain_cloud.text.figure_text import number
 
@@ -78,7 +79,7 @@ def vehicle_ratio(vehicle: VehicleShown) -> str:
 
 def interval(found: DifferenceShown) -> str:
     """Write the confidence interval of a ratio."""
-    return "95 % interval {:.3f} to {:.3f}".format(*found.interval or ())
+    return describe_interval(*found.interval or ())
 
 
 def change(found: DifferenceShown) -> str:

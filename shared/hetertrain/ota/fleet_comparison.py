@@ -95,7 +95,14 @@ class Difference:
         """Return the ratio with its interval, as in ``0.900 (95 % interval 0.880 to 0.920)``."""
         if self.ratio is None or self.interval is None:
             return "unknown"
-        return "{:.3f} (95 % interval {:.3f} to {:.3f})".format(self.ratio, *self.interval)
+        return f"{self.ratio:.3f} ({describe_interval(*self.interval)})"
+
+
+def describe_interval(low: float, high: float) -> str:
+    """Write a ratio's 95 % interval. An end at ``RATIO_MAX`` means that there is no upper bound."""
+    if high < RATIO_MAX:
+        return f"95 % interval {low:.3f} to {high:.3f}"
+    return f"95 % interval {low:.3f} or more" if low else "too little evidence for an interval"
 
 
 def ratio_of(contrast: float) -> float:

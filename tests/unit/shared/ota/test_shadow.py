@@ -6,7 +6,7 @@ import struct
 import numpy as np
 import pytest
 
-from hetertrain.ota.fleet_comparison import difference_of
+from hetertrain.ota.fleet_comparison import Difference, difference_of
 from hetertrain.ota.shadow import Paired, Pairs
 
 
@@ -90,3 +90,10 @@ def test_a_comparison_that_0_6_0_stored_is_sent_until_there_are_new_batches():
 @pytest.mark.parametrize("packed", [None, b"short", struct.pack("<4fI", 1, math.inf, 0, 1, 1)])
 def test_unusable_bytes_are_no_comparison(packed):
     assert Paired.from_bytes(packed) is None
+
+
+def test_an_interval_without_an_upper_bound_shows_no_number_for_it():
+    one_of_many = difference_of([vehicle(-0.1)], 300)
+
+    assert one_of_many.describe() == "0.900 (too little evidence for an interval)"
+    assert Difference(contrast=1.5, radius=0.5).describe() == "7.000 (95 % interval 3.000 or more)"
