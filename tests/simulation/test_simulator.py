@@ -15,6 +15,7 @@ from hetertrain.core.node.worker import Progress
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.errors import SettingsError
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain_lab.sim import fuzz
 from hetertrain_lab.sim.fuzz import fuzz_one, random_scenario
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.scenario import load_scenario, parse_scenario
@@ -78,6 +79,33 @@ def test_random_fleets_break_no_promise(seeds: range) -> None:
 def test_a_gateways_work_on_a_version_that_a_power_cut_took_counts_exactly(drops: str) -> None:
     """The cloud announces versions 1 and 2, loses them, and then gets a sum that is based on 2."""
     assert fuzz_one(668, tuple(drops.split())) is None
+
+
+@pytest.mark.slow
+def test_an_accepted_update_survives_the_versions_that_a_power_cut_skips():
+    """With ``max_lag = 0``, the cloud accepts an update on version 0 and restarts at version 32."""
+    drops = "privacy gateways loss reordering outages disks tiers joins roaming"
+
+    assert simulate(random_scenario(674, tuple(drops.split())), 674).versions > 32
+
+
+def test_an_update_that_is_admitted_too_late_is_found(monkeypatch):
+    add = Aggregator._add
+
+    def add_as_old(self, update, delta, usual):
+        return add(self, replace(update, base_version=update.base_version - 99), delta, usual)
+
+    monkeypatch.setattr(Aggregator, "_add", add_as_old)
+    with pytest.raises(ViolationError, match="over 64 late"):
+        simulate(parse_scenario({"name": "late", "seconds": 5.0, "vehicles": [{"count": 8}]}), 1)
+
+
+def test_minimising_a_scenario_sends_no_hostile_values(monkeypatch):
+    monkeypatch.setattr(fuzz, "simulate", lambda *_: None)
+    monkeypatch.setattr(fuzz, "_send_hostile_values", lambda seed, _: fuzz.Failure(seed, (), ""))
+    failure = fuzz.Failure(fuzz.HOSTILE_EVERY - 1, (), "it needs the whole scenario")
+
+    assert fuzz.minimise(failure) == failure
 
 
 @pytest.mark.slow

@@ -223,13 +223,17 @@ class Failure:
 
 
 def fuzz_one(seed: int, drops: tuple[str, ...] = ()) -> Failure | None:
-    """Run one random scenario."""
+    """Run one random scenario, and the hostile values that some seeds have."""
+    failure, (number, rest) = _run_scenario(seed, drops), divmod(seed + 1, HOSTILE_EVERY)
+    return failure if failure or rest else _send_hostile_values(seed, number)
+
+
+def _run_scenario(seed: int, drops: tuple[str, ...]) -> Failure | None:
     try:
         simulate(random_scenario(seed, drops), seed)
     except ViolationError as violation:
         return Failure(seed, drops, str(violation))
-    number, rest = divmod(seed + 1, HOSTILE_EVERY)
-    return None if rest else _send_hostile_values(seed, number)
+    return None
 
 
 def _send_hostile_values(seed: int, number: int) -> Failure | None:
@@ -247,7 +251,7 @@ def minimise(failure: Failure) -> Failure:
     if failure.message.startswith(HOSTILE):
         return failure  # It names its one value, and needs nothing of the scenario.
     for name in [each for each in DROPS if each not in failure.drops]:
-        smaller = fuzz_one(failure.seed, (*failure.drops, name))
+        smaller = _run_scenario(failure.seed, (*failure.drops, name))
         if smaller is not None:
             failure = smaller
     return failure

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -72,6 +72,8 @@ class Ledger:
     counted: set[Key] = field(default_factory=set)
     forgiven: set[Key] = field(default_factory=set)
     """Updates that a lost disk may have taken along."""
+    carried: set[Key] = field(default_factory=set)
+    """Updates that were waiting to be merged when the cloud last skipped version numbers."""
     checkpoint: Checkpoint = field(init=False)
     digest: str = field(init=False)
     """Of the newest version."""
@@ -172,12 +174,18 @@ class Ledger:
 
 
 def check_aggregator(
-    machine: Aggregator, open_since: float | None, now: float, *, has_gateways: bool
+    machine: Aggregator,
+    open_since: float | None,
+    now: float,
+    *,
+    has_gateways: bool,
+    carried: Container[Key] = (),
 ) -> None:
     """Check that nobody blocks a cut, that staleness is bounded, and memory.
 
     ``open_since``: when the open version got its first update, if it has any. Gateways may bring
-    accepted updates later than ``max_lag``.
+    accepted updates later than ``max_lag``. The ``carried`` updates were accepted in time, and only
+    look stale because the cloud has skipped version numbers since.
     """
     policy = machine.period.applied_to(machine.policy)
     if open_since is not None:
@@ -189,7 +197,10 @@ def check_aggregator(
             )
     if len(machine.statistics) > policy.max_lag + 2:
         raise ViolationError(f"statistics of {len(machine.statistics)} versions are kept")
-    oldest = min(machine.open.groups, default=machine.checkpoint.version)
+    bases = (
+        item.base_version for key, item in machine.open.contributions.items() if key not in carried
+    )
+    oldest = min(bases, default=machine.checkpoint.version)
     if oldest < machine.checkpoint.version - policy.max_lag and not has_gateways:
         raise ViolationError(f"an update of version {oldest} is merged, over {policy.max_lag} late")
 

@@ -246,6 +246,7 @@ class PlainWorld(World):
             raise ViolationError(f"version {machine.checkpoint.version} came back otherwise")
         if machine.checkpoint.version > self.ledger.checkpoint.version:
             self.ledger.skip_to(machine.checkpoint.version)
+            self.ledger.carried = set(machine.open.contributions)
 
     def disk_lost(self, name: str) -> None:
         """What only that disk knew may be lost, and nothing else."""

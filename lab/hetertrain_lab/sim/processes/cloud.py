@@ -159,4 +159,10 @@ class CloudProcess(Cloud):
             fleet.open_since = None
         elif fleet.open_since is None:
             fleet.open_since = fleet.clock.now
-        check_aggregator(machine, fleet.open_since, fleet.clock.now, has_gateways=bool(fleet.cells))
+        check_aggregator(
+            machine,
+            fleet.open_since,
+            fleet.clock.now,
+            has_gateways=bool(fleet.cells),
+            carried=fleet.ledger.carried,
+        )
