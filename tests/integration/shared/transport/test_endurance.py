@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.transport import mqtt
+from hetertrain.transport import backoff, mqtt
 from hetertrain.wire.events import Outgoing
 from tests.support.descriptors import open_files
 from tests.support.servers.mosquitto import Mosquitto
@@ -36,8 +36,11 @@ def memory_mib() -> float:
 
 
 def test_slow_owners_and_a_broker_that_comes_and_goes_leave_nothing_behind(
-    broker: Mosquitto,
+    broker: Mosquitto, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The broker lives for only a few seconds, so the backoff would grow to 30 s. The connections
+    # would then rarely reconnect, and their full queues would look like a leak.
+    monkeypatch.setattr(backoff, "SETTLED_SECONDS", 0.0)
     chance, heard = random.Random(5), Counter[int]()
     gc.collect()  # What tests before left is none of it.
     threads, files = set(threading.enumerate()), open_files()
