@@ -30,7 +30,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
         "round_trip_seconds": 1.0,
     },
     "a broken sensor": {"broken_cars": 1},
-    "three times the rate": {"rate": 0.03},
+    "three times the rate": {"rate": 0.01},
 }
 QUICK: dict[str, Any] = {"cars": 4, "year_days": 56, "days": 60}
 QUICK_POOLED_STEPS = 200

@@ -53,7 +53,7 @@ class Year(BaseModel):
     record_mib: float = Field(default=VehicleSettings.model_fields["record_mib"].default, ge=1)
     hidden_units: tuple[PositiveInt, ...] = (16,)
     """The width of each hidden layer."""
-    rate: float = Field(default=0.01, gt=0)
+    rate: float = Field(default=0.003, gt=0)
     has_adamw: bool = False
     """The optimiser is AdamW instead of Adam."""
     step_seconds: float = Field(default=0.03, gt=0)
