@@ -66,7 +66,7 @@ __all__ = [
     "runner",
     "save_initial",
 ]
-__version__ = "0.7.0.dev0"
+__version__ = "0.8.0.dev0"
 
 _LATER = {
     "Calibration": "hetertrain.ota.calibration",

@@ -2,23 +2,22 @@
 
 Numbers only grow, and none is used twice. These are taken:
 
-=================  ===========  ===========  =======  =======  =======  =======
-what               0.1.0        0.2.0        0.3.0    0.4.0    0.5.0    0.6.0
-=================  ===========  ===========  =======  =======  =======  =======
-vehicle's folder   1 (no file)  2 (no file)  3        3        3        3
-gateway's folder   1 (no file)  2 (no file)  3        3        6        6
-job's folder       1 (no file)  2 (no file)  3        4        5        7
-model file         2            1            3        3        3        3
-codec              1 and 2      1            1        1        1 and 3  1 and 3
-control database   0006         0001         0012     0017     0021     0023
-=================  ===========  ===========  =======  =======  =======  =======
+=================  ===========  ===========  =======  =======  =======  =======  =======
+what               0.1.0        0.2.0        0.3.0    0.4.0    0.5.0    0.6.0    0.7.0
+=================  ===========  ===========  =======  =======  =======  =======  =======
+vehicle's folder   1 (no file)  2 (no file)  3        3        3        3        3
+gateway's folder   1 (no file)  2 (no file)  3        3        6        6        6
+job's folder       1 (no file)  2 (no file)  3        4        5        7        7
+model file         2            1            3        3        3        3        3
+codec              1 and 2      1            1        1        1 and 3  1 and 3  1 and 3
+control database   0006         0001         0012     0017     0021     0023     0027
+=================  ===========  ===========  =======  =======  =======  =======  =======
 
 Raise a folder's format whenever a file without a number of its own changes in a way that the
 version before would take for damage. A job's format 4 has the attendance in its journal's cuts,
 format 5 has the median steps in that attendance, and format 7, which this version writes, names the
 recipe of each cut. From 5 on, a folder may hold payloads of codec 3. A vehicle's folder stays at 3,
-so that its software can be rolled back. The next folder format is 8, and the next codec 4. This
-version's control database has revision 0027.
+so that its software can be rolled back. The next folder format is 8, and the next codec 4.
 """
 
 from __future__ import annotations

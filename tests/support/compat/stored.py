@@ -12,7 +12,8 @@ from pathlib import Path
 from tests.support.paths import ROOT
 
 FIXTURES = ROOT / "tests" / "compat" / "fixtures"
-RELEASES = OLDEST, *_ = ("9092b99", "9600e20", "2f97f46", "6a62d9e", "4dcaa275", "c47eadba")
+RELEASES = ("9092b99", "9600e20", "2f97f46", "6a62d9e", "4dcaa275", "c47eadba", "33e40674")
+OLDEST = RELEASES[0]
 
 
 def unpacked(commit: str, directory: Path) -> Path:
