@@ -38,15 +38,18 @@ def evaluate(
 ) -> tuple[dict[str, float], int | None]:
     """Return a model's metrics, NaN included, and how many examples they rest on, if the task says.
 
-    The model is evaluated in eval mode under a fixed seed. Afterwards its modes, buffers and
-    trainable parameters and the global random generators are as before.
+    The model is evaluated in eval mode under a fixed seed. Afterwards its modes, buffers, plain
+    attributes and trainable parameters and the global random generators are as before. A
+    torchmetrics object of the model or the task counts only this evaluation's updates.
 
     Raises:
         TrainError: what the task returns are no metrics.
     """
     import torch
 
-    with _preserved(model), seeded(model):
+    from hetertrain.task.metric_objects import fresh_metrics
+
+    with _preserved(model), fresh_metrics(task, model), seeded(model):
         model.eval()
         returned = task.evaluate(model, node)
         with torch.no_grad():  # Else torch warns when a loss becomes a number.
@@ -73,20 +76,23 @@ def not_finite(task: Task, metrics: Mapping[str, float]) -> str:
 def _preserved(model: nn.Module) -> Iterator[None]:
     import torch
 
+    from hetertrain.task.attributes import AttributeCopy
+
+    attributes = AttributeCopy(model.modules())
     modes = [(module, module.training) for module in model.modules()]
     buffers = [(m, *named) for m, _ in modes for named in m.named_buffers(recurse=False)]
     tensors = [*model.buffers(), *(each for each in model.parameters() if each.requires_grad)]
+    tensors += [each for each in attributes.tensors if not (each.is_meta or each.is_nested)]
     copies = [(each, each.detach().clone()) for each in tensors if is_plain("", each)]
-    persistent = {id(each) for each in model.state_dict(keep_vars=True).values()}
     try:
         yield
     finally:
         model.train(modes[0][1])
         for module, mode in modes:
             module.training = mode
-        for module, name, buffer in buffers:
-            if id(buffer) in persistent:  # Others are caches, which go with plain attributes.
-                setattr(module, name, buffer)
+        attributes.restore()
+        for module, name, buffer in buffers:  # TorchScript keeps them outside of Python.
+            module._buffers[name] = buffer
         for tensor, before in copies:
             if not torch.equal(tensor, before):
                 tensor.data = before

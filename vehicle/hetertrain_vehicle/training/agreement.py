@@ -20,12 +20,12 @@ from hetertrain.core.results.evaluation import Result, choose_headline
 from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.results.outliers import AGREEMENT, agreement
 from hetertrain.task import Node, Task, evaluate
+from hetertrain.task.attributes import TORCH_ATTRIBUTES, AttributeCopy
 from hetertrain.task.device import called_from_processor
 
 SECONDS_MAX = 10.0
 """An evaluation that took longer is not repeated."""
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
-_TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
 def probe(
@@ -47,7 +47,7 @@ def probe(
     if headline is None or value is None or len(metrics) >= METRICS_MAX or seconds > SECONDS_MAX:
         return {}
     mixer = _Mixer()
-    attributes = [(module, dict(vars(module))) for module in model.modules()]
+    attributes = AttributeCopy(model.modules())
     try:
         stand_in = copy(task)
         for owner in (stand_in, *model.modules()):
@@ -57,9 +57,7 @@ def probe(
     except Exception:  # the user's code may raise anything, above all on mixed outputs
         return {}
     finally:
-        for module, before in attributes:
-            vars(module).clear()
-            vars(module).update(before)
+        attributes.restore()
     found = agreement(headline, value, chance) if mixer.has_mixed else None
     return {} if found is None else {AGREEMENT: found}
 
@@ -67,7 +65,7 @@ def probe(
 def _detach(owner: object) -> None:
     """Give an object copies of its containers and random generators, to change as it likes."""
     attributes = vars(owner)
-    for name in attributes.keys() - _TORCH_ATTRIBUTES:
+    for name in attributes.keys() - TORCH_ATTRIBUTES:
         if type(attributes[name]) in (list, dict, set, deque):
             attributes[name] = copy(attributes[name])
         elif isinstance(attributes[name], _GENERATORS):

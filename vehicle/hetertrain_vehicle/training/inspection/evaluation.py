@@ -1,19 +1,23 @@
-"""Finds an ``evaluate`` whose headline metric ignores the model that it is given.
+"""Finds an ``evaluate`` that ignores the model that it is given, or remembers earlier ones.
 
 It is called with other, random weights. An unchanged value is no proof, because a coarse metric,
 such as the accuracy on five examples, may be the same for all poor models. Such a value counts only
 if ``evaluate`` has read none of the given weights, or has also read a full set of others.
+
+It is then called with the first weights again. A changed value is no proof either, because the
+evaluation may be random. It counts only if it changes systematically in further evaluations.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
+from copy import copy
 from fractions import Fraction
-from math import isclose
+from itertools import pairwise
+from math import isclose, isfinite
 from time import monotonic
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,15 +27,18 @@ from torch.utils import _pytree
 
 from hetertrain.core.layout import FLOATS, Integers, ParameterLayout, Role, Vector
 from hetertrain.core.results.evaluation import Result, choose_headline
-from hetertrain.task import Node, Task, evaluate
+from hetertrain.task import Node, evaluate
 from hetertrain.task.device import called_from_processor
-from hetertrain_vehicle.training.inspection.steps import restored
+from hetertrain.text import first_of
+from hetertrain_vehicle.training.inspection.steps import NAMES_SHOWN, restored
 from hetertrain_vehicle.training.trainer import Trainer
 
 SECONDS_MAX = 60.0
 """No further evaluation begins after this time."""
 NOISES = (1.0, 1.0, 0.5, 0.5, 2.0, 2.0, 4.0, 4.0)
 """Of each set of other weights, as a multiple of a tensor's root mean square."""
+REPEATS, REPEATS_MIN = 8, 3
+"""The length of each series that confirms a change, for quick and for slow evaluations."""
 SCALE_MIN = 0.1
 """Stands in for that of a tensor near zero, such as a new adapter's."""
 FEW_EXAMPLES, CLASSES_MAX, MARKED_VALUES = 32, 1000, 8
@@ -57,7 +64,56 @@ def inspect_evaluation(trainer: Trainer, metrics: Mapping[str, float]) -> list[s
                 'baseline, set another headline_metric; without held-out data, return {"examples": '
                 "0}"
             ]
+        if value is not None and (changes := _remembered(trainer, version, metrics)):
+            return [
+                f"evaluate depends on earlier evaluations: for the same weights, {changes} after "
+                "other weights were evaluated. Versions and releases would show wrong metrics. "
+                "Reset all sums, meters and hidden states at the start of evaluate"
+            ]
     return []
+
+
+def _remembered(
+    trainer: Trainer, version: tuple[Vector, Integers], first: Mapping[str, float]
+) -> str:
+    """Describe the metrics that depend on earlier evaluations, or return "" if none does.
+
+    ``first`` is the result for ``version``. The trainer has just evaluated other weights.
+    """
+    other, began = trainer.vector(), monotonic()
+
+    def results(*models: tuple[Vector, Integers]) -> list[dict[str, float]]:
+        found = []
+        for model in models:
+            trainer.load(*model)
+            found.append(_evaluate(trainer, None))
+        return found
+
+    (again,) = results(version)
+    names = [n for n in first if n in again and isfinite(first[n]) and _sign(first[n], again[n])]
+    repeats = REPEATS if 4 * REPEATS * (monotonic() - began) < SECONDS_MAX else REPEATS_MIN
+    # What other weights have left behind fades or grows steadily, but chance does neither.
+    alone = [again]
+    while names and len(alone) <= repeats:
+        alone += results(version)
+        names = [n for n in names if not {_sign(a[n], b[n]) for a, b in pairwise(alone)} >= {-1, 1}]
+    if not names:
+        return ""
+    results(*[other] * repeats)
+    mixed = results(*[other, version] * repeats)[1::2]
+    changes = []
+    for name in names:
+        signs = {_sign(a[name], b[name]) for a in alone[1:] for b in mixed}
+        # A running maximum changes only once.
+        is_stuck = signs == {0} and not (_is_coarse(first[name]) or _is_coarse(first[name] / 100))
+        if signs in ({1}, {-1}) or is_stuck:
+            changes.append(f"{name} went from {first[name]:.6g} to {again[name]:.6g}")
+    return first_of(changes, NAMES_SHOWN)
+
+
+def _sign(before: float, after: float) -> int:
+    """Return the direction of a change, or 0 if rounding can explain it."""
+    return 0 if isclose(before, after, rel_tol=1e-5) else 1 if after > before else -1
 
 
 def _is_ignored(
@@ -107,9 +163,10 @@ def _evaluate(trainer: Trainer, watcher: _Reads | None) -> dict[str, float]:
         with watcher or nullcontext():
             return trainer.task.evaluate(model, node)
 
-    stand_in = SimpleNamespace(evaluate=watched, headline_metric=trainer.task.headline_metric)
+    stand_in: Any = copy(trainer.task)
+    stand_in.evaluate = watched
     with called_from_processor(trainer.model):
-        return evaluate(cast(Task, stand_in), trainer.model, trainer.node)[0]
+        return evaluate(stand_in, trainer.model, trainer.node)[0]
 
 
 def _has_others(reads: list[set[_Mark]]) -> bool:

@@ -1,0 +1,80 @@
+"""Restores the plain attributes of objects, which a module's ``state_dict`` does not contain.
+
+Ordinary code keeps state there: a recurrent layer's hidden state, a metric's sums, a list of
+validation outputs. Built-in containers are searched, but objects of other classes are not, because
+they may own files, threads or a whole data set.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, UserDict, defaultdict, deque
+from collections.abc import Iterable, Iterator
+from copy import copy
+from typing import Any
+
+from torch import Tensor, nn
+
+DEPTH_MAX, ITEMS_MAX = 4, 1024
+"""Deeper or larger containers hold data, and are not searched for tensors."""
+TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))
+_SCALARS = frozenset((bool, int, float, str, type(None)))
+_CONTAINERS = (dict, list, tuple, set, deque)
+_MUTABLE = (dict, OrderedDict, defaultdict, Counter, list, set, deque)
+"""Other subclasses may refuse changes, as Hugging Face's model outputs do."""
+
+
+class AttributeCopy:
+    """Records which objects some owners' attributes, buffers and containers refer to.
+
+    The values of tensors are not copied. A caller that expects changes in place copies ``tensors``.
+    """
+
+    def __init__(self, owners: Iterable[object]) -> None:
+        self.tensors: list[Tensor] = []
+        """The tensors in plain attributes and their containers, except parameters."""
+        self._contents: list[tuple[Any, Any]] = []
+        self._lengths: list[tuple[list[Any], int]] = []
+        for owner in owners:
+            attributes = vars(owner)
+            self._contents.append((attributes, dict(attributes)))
+            if isinstance(buffers := attributes.get("_buffers"), dict):
+                self._contents.append((buffers, dict(buffers)))
+            for name in attributes.keys() - TORCH_ATTRIBUTES:
+                if type(value := attributes[name]) not in _SCALARS:  # This runs before each step.
+                    self._record(value, DEPTH_MAX)
+
+    def restore(self) -> None:
+        """Give each attribute and container its recorded contents, and delete new attributes."""
+        for items, length in self._lengths:
+            del items[length:]
+        for container, before in self._contents:
+            if isinstance(container, dict):  # Another thread may be reading an owner's attributes.
+                for key in container.keys() - before.keys():
+                    del container[key]
+                for key, value in before.items():
+                    container[key] = value
+            else:
+                container.clear()
+                (container.update if isinstance(container, set) else container.extend)(before)
+
+    def _record(self, value: Any, depth: int) -> None:
+        if not isinstance(value, _CONTAINERS):
+            if isinstance(value, Tensor) and not isinstance(value, nn.Parameter):
+                self.tensors.append(value)
+        elif len(value) > ITEMS_MAX or not depth:
+            if type(value) is list:
+                self._lengths.append((value, len(value)))
+        else:
+            if type(value) in _MUTABLE:
+                self._contents.append((value, copy(value)))
+            for each in value.values() if isinstance(value, dict) else value:
+                self._record(each, depth - 1)
+
+
+def leaves_of(value: object, depth: int = DEPTH_MAX) -> Iterator[Any]:
+    """Yield a value, or all that it contains if it is a dict, list or tuple of limited size."""
+    if not isinstance(value, dict | UserDict | list | tuple):
+        yield value
+    elif depth and len(value) <= ITEMS_MAX:
+        for each in value.values() if isinstance(value, dict | UserDict) else value:
+            yield from leaves_of(each, depth - 1)
