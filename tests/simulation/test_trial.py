@@ -272,3 +272,14 @@ def test_more_trips_cost_more_megabytes(run) -> None:
 def test_a_schedule_that_cannot_take_effect_is_refused(run, given, message) -> None:
     with pytest.raises(SettingsError, match=message):
         run(**given)
+
+
+class Collapsing(Level):
+    def local_step(self, model, optimizer, batches, step):
+        optimizer.param_groups[0]["lr"] = 0.1 / 2**step.total
+        return super().local_step(model, optimizer, batches, step)
+
+
+@pytest.mark.slow
+def test_a_trial_warns_of_a_learning_rate_that_collapses_early(run):
+    assert "after 7 steps it was below 1 % of its peak" in str(run("Collapsing")["warnings"])

@@ -104,6 +104,7 @@ class VehicleDriver(Driver):
         self._train_failures = 0
         self._failure = ""
         self._skipped_batches, self._skip_cause = 0, ""
+        self._rate_collapsed_after = 0
         self._silence = ""
         """The disk has not answered for long, and for how long; empty: it has."""
         self._disk_failure = ""
@@ -268,6 +269,7 @@ class VehicleDriver(Driver):
         is_news = not self._step_seconds and self.participation.mode != Mode.TURN
         if report.steps:
             self._step_seconds = report.seconds / report.steps
+            self._rate_collapsed_after = report.rate_collapsed_after
         if report.skipped_batches:
             self._skipped_batches += min(report.skipped_batches, 1 << 20)
             self._skip_cause = without_middle(report.skip_cause, FAILURE_CHARACTERS_MAX)
@@ -468,6 +470,7 @@ class VehicleDriver(Driver):
                 failure=misfit or self._failure,
                 skipped_batches=self._skipped_batches,
                 skip_cause=self._skip_cause,
+                rate_collapsed_after=self._rate_collapsed_after,
                 rss_mib=own.rss_mib,
                 inventory=own.inventory,
                 refused_jobs=own.refused_jobs,

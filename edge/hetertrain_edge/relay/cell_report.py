@@ -146,6 +146,7 @@ def member_of(state: NodeState, seconds_ago: float) -> Member:
         spans=state.spans,
         inventory=state.inventory,
         refused_jobs=state.refused_jobs,
+        rate_collapsed_after=state.rate_collapsed_after,
         skipped_batches=state.skipped_batches,
         skip_cause=state.skip_cause[:WAITING_CHARACTERS],
         reasons=state.reasons and {code: _cut(each) for code, each in state.reasons.items()},

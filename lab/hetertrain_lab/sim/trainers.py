@@ -13,7 +13,6 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import WHOLE, Array, Integers, ParameterLayout, Range, Vector
@@ -34,6 +33,8 @@ from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.parked_trainer import ParkedTrainer
 from hetertrain_lab.sim.scenario import Learning, is_attacker
 from hetertrain_vehicle.training.batches import repeated
+from hetertrain_vehicle.training.orders import train_order
+from hetertrain_vehicle.training.schedules import Progress
 from hetertrain_vehicle.training.trainer import Trainer
 
 SYNTHETIC_EXAMPLES = 100
@@ -62,12 +63,16 @@ class SyntheticLearner:
         del integers
         self._local = vector.copy()
 
-    def pull_towards(self, anchor: Vector, mu: float) -> None:
-        """Train with FedProx's term."""
-        self._anchor, self._mu = anchor, mu
-
-    def reset_optimizer(self) -> None:
-        """Keep nothing between steps."""
+    def train(self, command: TrainCommand, vector: Vector, anchor: Vector | None) -> Trained:
+        """Stand in for ``train_order``, without a task, an optimiser or a loss."""
+        if command.has_start:
+            self.load(vector, np.asarray(command.integers, np.int64))
+        if anchor is not None:
+            self._anchor, self._mu = anchor, command.proximal_mu
+        for _ in range(command.steps):
+            self.step()
+        vector[:] = self.vector()[0]
+        return Trained(steps=command.steps, seconds=0.0, covers=self.covers)
 
     def evaluate(self, _command: TrainCommand, vector: Vector) -> Trained:
         """Report a candidate's squared distance from this node's optimum."""
@@ -95,7 +100,6 @@ class Attacker:
     def __init__(self, learner: Trainer | SyntheticLearner, factor: float) -> None:
         """Spoil what ``learner`` learns."""
         self.honest, self._factor = learner, np.float32(factor)
-        self.covers = learner.covers
         self._learnt, _ = learner.vector()
         self._told = self._learnt.copy()
 
@@ -109,21 +113,9 @@ class Attacker:
         self.honest.load(honest, integers)
         self._learnt, self._told = honest.copy(), vector.copy()
 
-    def pull_towards(self, anchor: Vector, mu: float) -> None:
-        """Train with FedProx's term."""
-        self.honest.pull_towards(anchor, mu)
-
-    def reset_optimizer(self) -> None:
-        """Begin with a fresh optimiser."""
-        self.honest.reset_optimizer()
-
     def evaluate(self, command: TrainCommand, vector: Vector) -> Trained:
         """Evaluate honestly."""
         return self.honest.evaluate(command, vector)
-
-    def step(self) -> float:
-        """Train one batch."""
-        return self.honest.step()
 
     def vector(self) -> tuple[Vector, Integers]:
         """Return the spoilt model."""
@@ -246,6 +238,11 @@ class Lesson:
         """Drop a vehicle's trainer, apart from what its next life goes on with."""
         if index in self._trainers:
             self._parked[index] = ParkedTrainer(self._trainers.pop(index))
+
+    def progress(self) -> list[Progress]:
+        """Return the training progress of each vehicle that has had a trainer."""
+        parked = [each.progress for each in self._parked.values()]
+        return [each.progress for each in self._trainers.values()] + parked
 
     def _seed_of(self, index: int, life: int) -> int:
         return (self._seed * 1000 + index) * 1000 + life
@@ -414,44 +411,27 @@ class SimulatedTrainer:
         if command.measures:
             self.on_trained(self.learner.evaluate(command, local[:]))
             return
-        integers = np.asarray(command.integers, np.int64)
-        if command.has_start and isinstance(self.learner, Attacker):
-            self.learner.load(local[:], integers, self._version)
-        elif command.has_start:
-            self.learner.load(local[:], integers)
-        if command.anchor:
-            anchor = np.frombuffer(command.anchor, np.float32).copy()
-            self.learner.pull_towards(anchor, command.proximal_mu)
+        vector = np.array(local[:])
         with attributed_to(self.name):
-            vector, integers, loss = self._train(command, steps)
+            report = self._train(self.learner, replace(command, steps=steps), vector)
         self.on_steps(steps)
         local[:] = vector
-        report = Trained(
-            steps=steps,
-            seconds=steps * self._each,
-            loss=loss,
-            integers=plain_integers(integers),
-            covers=self.learner.covers,
-            moments=honest.moment.pop_summary() if isinstance(honest, Trainer) else b"",
-        )
-        self.on_trained(report)
+        self.on_trained(replace(report, seconds=steps * self._each, cpu_seconds=0.0))
 
-    def _train(self, command: TrainCommand, steps: int) -> tuple[Vector, Integers, float | None]:
-        learner = self.learner
-        assert not callable(learner), "it was built for this order"
-        honest = learner.honest if isinstance(learner, Attacker) else learner
-        if isinstance(honest, Trainer):
-            honest.moment.rules = self.recipe.second_moment
-            honest.follow(command)
-        if command.is_fresh:
-            learner.reset_optimizer()
-        loss = sum(learner.step() for _ in range(steps))
-        vector, integers = learner.vector()
-        if isinstance(learner, Trainer) and not np.isfinite(vector).all():
-            learner.write(vector)  # Raises the error that names the tensor.
-        elif isinstance(learner, Trainer):
-            learner.check()
-        return vector, integers, loss / steps if steps and isinstance(honest, Trainer) else None
+    def _train(self, learner: Learner, command: TrainCommand, vector: Vector) -> Trained:
+        """Carry out an order as ``train_order`` does, which replaces the model in ``vector``."""
+        if isinstance(learner, Attacker):
+            if command.has_start:
+                learner.load(vector, np.asarray(command.integers, np.int64), self._version)
+            rest = replace(command, has_start=False)
+            report = SimulatedTrainer._train(self, learner.honest, rest, vector)
+            vector[:], _ = learner.vector()
+            return report
+        anchor = np.frombuffer(command.anchor, np.float32).copy() if command.anchor else None
+        if isinstance(learner, SyntheticLearner):
+            return learner.train(command, vector, anchor)
+        learner.moment.rules = self.recipe.second_moment
+        return train_order(learner, command, vector, anchor, skips=False)
 
 
 def pooled_batches(task: Task, nodes: Sequence[Node], seed: int) -> Iterator[Batch]:

@@ -9,6 +9,7 @@ from time import process_time
 
 from hetertrain.cli.progress import track
 from hetertrain.core.messages import NodeState
+from hetertrain.core.results.collapse import collapse_warnings
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.core.results.evaluation import Result as NodeResult
 from hetertrain.errors import TaskError
@@ -87,6 +88,8 @@ class FleetRun:
     planned_seconds: float = 0.0
     by_vehicle: dict[str, float | None] = field(default_factory=dict)
     """The best version's headline metric on each vehicle, by id."""
+    rate_collapsed_after: tuple[int, ...] = ()
+    """For each vehicle, the steps after which its learning rate collapsed early, or else 0."""
 
     @property
     def figure(self) -> float:
@@ -188,6 +191,7 @@ def run_fleet(
         vehicles=tuple(_whole_state(each) for each in fleet.vehicles if each.num_starts),
         num_parameters=fleet.layout.size,
         planned_seconds=scenario.seconds,
+        rate_collapsed_after=tuple(each.rate_collapsed_after for each in fleet.lesson.progress()),
         by_vehicle={n: each.value(result.headline.name) for n, each in fleet.best_results.items()},
     )
 
@@ -258,7 +262,7 @@ def fleet_report(fleet: FleetRun, traffic: Traffic) -> Report:
     result, best = fleet.result, fleet.best
     settings, names = fleet.probe.settings, fleet.probe.learning.names
     at_end = evaluation_warnings(None, fleet.last.summary, names)
-    warnings = list(fleet.updates.warnings)
+    warnings = [*collapse_warnings(fleet.rate_collapsed_after), *fleet.updates.warnings]
     warnings += evaluation_warnings(result.headline, best.summary, names)
     warnings += [f"in the last version, {text}" for text in at_end if text not in warnings]
     if not best.version:

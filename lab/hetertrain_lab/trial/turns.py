@@ -18,8 +18,10 @@ import numpy as np
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.momentum import blocks_of, push_turns
+from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Vector
+from hetertrain.core.messages import TrainCommand
 from hetertrain.core.moments import plan_summary
 from hetertrain.core.recipe import RECIPE
 from hetertrain.core.results.evaluation import summarise
@@ -30,6 +32,7 @@ from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
 from hetertrain_lab.sim.fleet_task import attributed_to
 from hetertrain_lab.sim.trainers import Lesson
 from hetertrain_lab.trial.probe import Probe
+from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.schedules import Progress
 from hetertrain_vehicle.training.trainer import Trainer
 
@@ -133,21 +136,26 @@ class TurnLoop:
             assert isinstance(learner, Trainer), "a trial has a task, and no attackers"
             self._trainers[index] = learner
         trainer, short = self._trainers[index], min(work.options.turn_steps(), steps)
-        rules = RECIPE.second_moment
+        rules, trained = RECIPE.second_moment, model.vector.copy()
+        first = TrainCommand(
+            steps=short,
+            is_fresh=True,
+            has_start=True,
+            integers=plain_integers(model.integers),
+            version=model.version,
+            proximal_mu=work.options.strategy_config().proximal_mu,
+        )
+        if work.options.sync_policy().awaits_merge:
+            first = replace(first, moments=self._moments.summary, moment_gain=rules.step_gain)
+        extra = replace(first, steps=steps - short, is_fresh=False, has_start=False, is_extra=True)
         with attributed_to(self._probe.learning.names.get(trainer.node.id, trainer.node.id)):
-            trainer.load(model.vector, model.integers)
-            trainer.pull_towards(model.vector, work.options.strategy_config().proximal_mu)
-            trainer.reset_optimizer()
-            if work.options.sync_policy().awaits_merge:
-                trainer.moment.follow(self._moments.summary, rules.step_gain)
-            trainer.num_steps = 0
-            trainer.progress = replace(
-                self._progress.get(vehicle, Progress()), version=model.version
-            )
-            short_norm = _norm(self._train(trainer, short))
-            self._progress[vehicle] = trainer.progress  # Schedules count no further steps.
-            delta = self._train(trainer, steps - short)
-        self._moments.add(str(vehicle), model.version, trainer.moment.pop_summary(), rules)
+            trainer.num_steps, trainer.progress = 0, self._progress.get(vehicle, Progress())
+            moments = train_order(trainer, first, trained, model.vector, skips=False).moments
+            short_norm = _norm(trained - model.vector)
+            moments = train_order(trainer, extra, trained, skips=False).moments or moments
+        self._progress[vehicle], delta = trainer.progress, trained - model.vector
+        self.num_steps += steps
+        self._moments.add(str(vehicle), model.version, moments, rules)
         self._moments.publish(model.version + 1, (), rules)
         share = algorithm.sent_share(steps, _norm(delta), short_norm, RECIPE.schedule)
         delta *= np.float32(share * self._weight(index, work))
@@ -155,13 +163,6 @@ class TurnLoop:
         if work.options.strategy_config().name == AUTO:
             self._state = push_turns(vector, delta, self._state, self._blocks, RECIPE.server_step)
         self._model = Checkpoint(model.version + 1, vector, trainer.vector()[1])
-
-    def _train(self, trainer: Trainer, steps: int) -> Vector:
-        """Make steps, and return how far the trainer then is from the model."""
-        for _ in range(steps):
-            trainer.step()
-        self.num_steps += steps
-        return trainer.vector()[0] - self._model.vector
 
     def _weight(self, index: int, work: Workload) -> float:
         """Return a turn's examples as a share of the server step's divisor."""

@@ -296,6 +296,9 @@ class NodeState(_KeepsPeer):
     then still holds."""
     inventory: Count = field(default=0, metadata=SPARSE)
     """The first 7 bytes of the SHA-256 of its ``Inventory``'s payload, big-endian; 0: none."""
+    rate_collapsed_after: Count = field(default=0, metadata=SPARSE)
+    """The number of steps after which its learning rate fell below 1 % of its peak, if most of its
+    steps came later. It is 0 otherwise, and until the agent has trained since its start."""
 
     @property
     def peer(self) -> Peer:
@@ -835,4 +838,6 @@ class Trained(Message):
     """How many bad batches it has skipped since its last report. They are not among ``steps``."""
     skip_cause: Text = field(default="", metadata=SPARSE)
     """What was wrong with the latest of them."""
+    rate_collapsed_after: Count = field(default=0, metadata=SPARSE)
+    """As in ``NodeState``."""
     payload: Payload = b""

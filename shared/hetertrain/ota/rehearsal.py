@@ -22,10 +22,11 @@ from hetertrain.ota.sandbox import Sandbox
 from hetertrain.task import Node
 from hetertrain.task.failures import NO_NETWORK, without_remedy
 from hetertrain.task.folders import TASK_FILE
-from hetertrain.text import printable
+from hetertrain.text import first_of, printable
 
 PROGRAM = "hetertrain_vehicle.training.rehearsal"
 FAILURE_CHARACTERS_MAX = 1500
+STATES_SHOWN = 20
 FETCH_SECONDS = 3600.0
 """Of each stage that may download: a full package at 2.5 Mbit/s."""
 PASS_FOLDER = "pass the folder"  # noqa: S105  # advice
@@ -124,6 +125,9 @@ def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) ->
     if (answer := outcome.answer) is not None:
         metrics = None if answer["metrics"] is None else tuple(answer["metrics"])
         found = Rehearsed(task=answer["task"], warnings=tuple(answer["warnings"]), metrics=metrics)
+        if (state := answer.get("state")) is not None:
+            listed = printable(first_of(state, STATES_SHOWN)) or "none declared or found"
+            sys.stderr.write(f"Dry run: lasting state beside the model: {listed}\n")
     if not cause:
         return found
     if advice := _left_out(plan, cause):

@@ -1,59 +1,92 @@
-"""Takes back what a bad batch has done to a model's buffers, such as BatchNorm's statistics."""
+"""Rolls back what a bad batch has done to a model's buffers and plain attributes, such as
+BatchNorm's statistics or a recurrent layer's hidden state.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from itertools import compress
 from math import isfinite
+from typing import TypeGuard
 
 import torch
 from torch import Tensor, nn
+
+from hetertrain.task.attributes import AttributeCopy
 
 COPIED_BYTES_MAX = 4 << 20
 """The smallest buffers are copied first. The statistics of a ResNet-50 take 0.2 MB."""
 
 
 class BufferCopy:
-    """A model's buffers as they were before one step."""
+    """A model's buffers and plain attributes as they were before one step."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._held = [
-            (module, name, buffer)
-            for module in model.modules()
-            for name, buffer in module._buffers.items()
-            if type(buffer) is Tensor and buffer.layout is torch.strided and not buffer.is_meta
-        ]
-        self._held.sort(key=lambda each: each[2].nbytes)
-        self._copies: list[Tensor] = []
+        modules = list(model.modules())
+        self._attributes = AttributeCopy(modules)
+        buffers = [(m, name, each) for m in modules for name, each in m._buffers.items()]
+        self._copies: dict[Tensor, Tensor] = {}
         room_bytes = COPIED_BYTES_MAX
-        for _, _, buffer in self._held:
-            if (room_bytes := room_bytes - buffer.nbytes) >= 0:
-                self._copies.append(buffer.detach().clone())
+        for tensors in ([each for _, _, each in buffers], self._attributes.tensors):
+            for each in sorted(filter(_is_copyable, tensors), key=lambda each: each.nbytes):
+                if each not in self._copies and each.nbytes <= room_bytes:
+                    room_bytes -= each.nbytes
+                    self._copies[each] = each.detach().clone()
+        self._buffers = [
+            (m, name, b) for m, name, b in buffers if b is not None and b in self._copies
+        ]
 
     def spoiled(self) -> str:
         """Name a copied buffer that was finite and no longer is; empty: there is none."""
-        for (module, name, _), before in zip(self._held, self._copies, strict=False):
-            if not are_finite([module._buffers.get(name)]) and are_finite([before]):
-                return name
-        return ""
+        now = finite_flags([module._buffers.get(name) for module, name, _ in self._buffers])
+        suspects = [
+            each for each, is_finite in zip(self._buffers, now, strict=True) if not is_finite
+        ]
+        before = finite_flags([self._copies[buffer] for _, _, buffer in suspects])
+        return next((name for _, name, _ in compress(suspects, before)), "")
 
     def restore(self) -> None:
-        """Give the copied buffers their earlier values."""
-        for (module, name, buffer), before in zip(self._held, self._copies, strict=False):
-            if buffer.shape != before.shape:
-                buffer.data = before
-            elif not torch.equal(buffer, before):
-                buffer.data.copy_(before)
-            # A cache that has grown goes with plain attributes, which stay as they are.
-            is_cache = name in module._non_persistent_buffers_set
-            if not (is_cache and are_finite([module._buffers.get(name)])):
-                module._buffers[name] = buffer
+        """Restore the attributes, and give the copied tensors their earlier values."""
+        self._attributes.restore()
+        for tensor, before in self._copies.items():
+            if tensor.shape != before.shape:
+                tensor.data = before
+            elif not torch.equal(tensor, before):
+                tensor.data.copy_(before)
+        for module, name, buffer in self._buffers:  # TorchScript keeps them outside of Python.
+            module._buffers[name] = buffer
+
+
+def _is_copyable(tensor: Tensor | None) -> TypeGuard[Tensor]:
+    return type(tensor) is Tensor and _is_dense(tensor)
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return tensor.layout is torch.strided and not (tensor.is_nested or tensor.is_meta)
 
 
 def are_finite(tensors: Iterable[Tensor | None]) -> bool:
-    """Tell whether dense tensors have neither NaN nor infinity, usually without a temporary."""
-    return all(
-        isfinite(each.detach().sum()) or bool(each.isfinite().all())
-        for each in tensors
-        if each is not None and each.is_floating_point() and each.element_size() > 1
-        if each.layout is torch.strided and not (each.is_nested or each.is_meta)
-    )
+    """Tell whether dense tensors have neither NaN nor infinity."""
+    return all(finite_flags(list(tensors)))
+
+
+def finite_flags(tensors: Sequence[Tensor | None]) -> list[bool]:
+    """Tell for each tensor whether it has neither NaN nor infinity. Only dense floats can fail.
+
+    All results come from a device in one transfer, because each transfer waits for the device.
+    """
+    flags = [True] * len(tensors)
+    by_device = defaultdict[torch.device, dict[int, tuple[Tensor, Tensor]]](dict)
+    for index, each in enumerate(tensors):
+        is_float = each is not None and each.is_floating_point() and each.element_size() > 1
+        if each is not None and is_float and _is_dense(each) and each.numel():
+            # The extremes propagate NaN, need no temporary, and unlike a sum cannot overflow.
+            by_device[each.device][index] = each.detach().aminmax()
+    for extremes in by_device.values():
+        # Under autocast, ``stack`` refuses the other 16-bit type.
+        values = (value for pair in extremes.values() for value in pair)
+        stacked = torch.stack([v.float() if v.element_size() == 2 else v for v in values])
+        for index, pair in zip(extremes, stacked.cpu().view(-1, 2).tolist(), strict=True):
+            flags[index] = all(map(isfinite, pair))
+    return flags

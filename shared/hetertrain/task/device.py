@@ -7,7 +7,7 @@ from the processor.
 from __future__ import annotations
 
 from collections import UserDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from copy import copy
@@ -45,22 +45,27 @@ def device_of(model: nn.Module) -> torch.device:
 
 def move(value: Any, device: torch.device | str) -> Any:
     """Return a batch with its tensors on a device; what holds them may be nested."""
+    # A copy to the processor that does not block may be read before it has arrived.
+    return map_tensors(lambda each: each.to(device, non_blocking=str(device) != "cpu"), value)
+
+
+def map_tensors(change: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
+    """Return a batch in new containers, with ``change`` applied to each of its tensors."""
     match value:
         case torch.Tensor():
-            # A copy to the processor that does not block may be read before it has arrived.
-            return value.to(device, non_blocking=str(device) != "cpu")
+            return change(value)
         case dict() | UserDict():  # Hugging Face's batches and outputs are read by attribute, too.
             same = copy(value)
             for key, each in value.items():
-                same[key] = move(each, device)
+                same[key] = map_tensors(change, each)
             return same
         case Mapping():
-            return {key: move(each, device) for key, each in value.items()}
+            return {key: map_tensors(change, each) for key, each in value.items()}
         case list():
-            return [move(each, device) for each in value]
+            return [map_tensors(change, each) for each in value]
         case tuple():
-            moved = [move(each, device) for each in value]
-            return type(value)(*moved) if hasattr(value, "_fields") else tuple(moved)
+            changed = [map_tensors(change, each) for each in value]
+            return type(value)(*changed) if hasattr(value, "_fields") else tuple(changed)
         case _:
             return value
 

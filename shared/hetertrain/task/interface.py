@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat
 
 from hetertrain.core.layout import EVERYTHING
-from hetertrain.errors import TaskError
+from hetertrain.errors import TaskError, TrainError
 
 if TYPE_CHECKING:
     import torch
@@ -270,9 +270,37 @@ class Task(ABC):
         """
         del step
         loss = self.loss(model, next(batches))
+        if not hasattr(loss, "backward"):
+            raise TrainError(f"loss returned {type(loss).__name__}: return one scalar tensor")
         loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it untyped
         optimizer.step()
         return loss
+
+    def state_dict(self) -> Mapping[str, Any]:
+        """Return the task's own training state that must last, such as a counter or a loss scaler.
+
+        The state stays on the node. It survives synchronisations, restarts and changes of data or
+        parameters, and it is rolled back with a bad batch. Leave out the model and the optimiser.
+        This method runs before each step, and never before ``optimizer`` and ``train_batches``.
+
+        Returns:
+            Tensors, arrays, numbers, strings and built-in containers of them by name, such as
+            ``{"iteration": self.iteration, "scaler": self.scaler.state_dict()}``. The tensors may
+            take 256 MiB. The default is empty.
+        """
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the state that ``state_dict`` has returned, perhaps in an earlier task object.
+
+        Args:
+            state: a copy of that state, which the task may keep and change.
+
+        Raises:
+            TaskError: the task overrides ``state_dict``, but not this method.
+        """
+        if state:
+            raise TaskError("a task that defines state_dict must define load_state_dict too")
 
     def inputs(self) -> Any:
         """Return an example input of the model, which is needed to export the model as ONNX.

@@ -38,7 +38,25 @@ def build_model(task: Task, node: Node | None, seed: int = MODEL_SEED) -> nn.Mod
 
     torch.manual_seed(seed)
     build: Callable[..., nn.Module] = task.model
-    return build(node) if _takes_node(build) else build()
+    model = build(node) if _takes_node(build) else build()
+    if not hasattr(model, "state_dict"):
+        raise TaskError(f"model returned {type(model).__name__}: return one torch.nn.Module")
+    return model
+
+
+def check_optimizer(task: Task, optimizer: object) -> None:
+    """Check the result of a task's ``optimizer``. A wrapper need not derive from ``Optimizer``.
+
+    Raises:
+        TaskError: the result lacks a method that the trainer calls.
+    """
+    needed = ("zero_grad", "step") if type(task).local_step is Task.local_step else ("zero_grad",)
+    if isinstance(optimizer, type) or not all(hasattr(optimizer, name) for name in needed):
+        raise TaskError(
+            f"optimizer returned {type(optimizer).__name__}: return one torch.optim.Optimizer. "
+            "Keep a scheduler or a second optimiser as an attribute of the task, and step it in "
+            "local_step"
+        )
 
 
 def _takes_node(build: Callable[..., object]) -> bool:

@@ -130,6 +130,7 @@ class Member(Message):
     skipped_batches: Count = field(default=0, metadata=SPARSE)
     skip_cause: Text = field(default="", metadata=SPARSE)
     inventory: Count = field(default=0, metadata=SPARSE)
+    rate_collapsed_after: Count = field(default=0, metadata=SPARSE)
 
 
 @message(33)

@@ -15,7 +15,7 @@ def test_an_attacker_multiplies_what_it_learnt(factor: float) -> None:
         learner.load(start, np.empty(0, np.int64))
     for _ in range(2):  # The second time it goes on without a new model.
         honest.step()
-        attacker.step()
+        attacker.honest.step()
         learnt, told = (learner.vector()[0] - start for learner in (honest, attacker))
         assert told == pytest.approx(factor * learnt, rel=1e-4, abs=1e-5)
 

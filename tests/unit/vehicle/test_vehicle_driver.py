@@ -417,3 +417,11 @@ def test_a_mismatch_names_the_pytorch_that_built_the_aggregators_model(tmp_path:
     driver.trained(Trained(steps=1, seconds=0.1, differing=("base",)), 2.0)
     driver.report()
     assert "PyTorch is 2.4.1 here, 2.13.0 in the job" in driver.uplink.state.failure
+
+
+def test_the_heartbeat_says_whether_the_learning_rate_is_collapsed(tmp_path: Path) -> None:
+    driver, _ = at_work(tmp_path, Wire())
+    for after in (13, 0):
+        driver.trained(Trained(steps=1, seconds=0.1, rate_collapsed_after=after), 2.0)
+        driver.report()
+        assert driver.uplink.state.rate_collapsed_after == after

@@ -36,7 +36,7 @@ _NEVER_COUNTED = ("data", "recordings", "evaluation")
 _OF_THE_DATA = (
     *("scratch", "releases", "starts"),
     *("personal.npz", "personal.tmp", "position.json", "position.tmp"),
-    *("schedule.json", "schedule.tmp"),
+    *("schedule.json", "schedule.tmp", "declared.msgpack", "declared.tmp"),
 )
 """Folders and files whose sizes depend on the data: the task's, the trainer's, and the releases
 that verdicts have kept."""

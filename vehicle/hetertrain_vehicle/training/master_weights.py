@@ -45,6 +45,9 @@ class MasterWeights:
         self.are_hidden = bool(held) and held.isdisjoint(own) and not self._pairs
         """They train other tensors than the model's, which match none, as flattened ones do."""
 
+    def __len__(self) -> int:
+        return len(self._pairs)
+
     @torch.no_grad()
     def shift(self, sign: int) -> None:
         """Add the weights to their copies, with a ``sign`` of -1 before a load and 1 after it."""

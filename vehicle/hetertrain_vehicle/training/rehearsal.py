@@ -15,11 +15,14 @@ from math import isfinite
 from pathlib import Path
 from time import monotonic
 
+import numpy as np
 import torch
 from torch import nn
 
+from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.description import differing
 from hetertrain.core.layout import Integers, Vector
+from hetertrain.core.messages import TrainCommand
 from hetertrain.core.results.evaluation import Result, choose_headline
 from hetertrain.errors import TaskError
 from hetertrain.export.check import InputsError, difference_between
@@ -45,6 +48,7 @@ from hetertrain.task.failures import causes, definition_of, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
 from hetertrain_vehicle.training import inspection
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
+from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.real_calls import RealCalls
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
 from hetertrain_vehicle.training.trainer_state import TrainerState
@@ -82,6 +86,9 @@ class _Rehearsal:
         self._to_inspect: dict[str, float] = {}
         """The metrics, if they rest on examples and are quick to compute again."""
         self._warnings: list[str] = []
+        self._state: list[str] | None = None
+        self._rates: list[list[list[float]]] = []
+        """The optimiser's learning rates, by stage and step."""
         self._real = RealCalls()
         self._begin(Stage.BUILD)
         sys.path[:0] = self._asked["path"]
@@ -91,7 +98,7 @@ class _Rehearsal:
         self._cloud = cloud = Built.of(self._class, self._asked["parameters"])
         if (file := self._asked["warm_start"]) is not None:
             start_warm(cloud.task, cloud.model, cloud.layout, Path(file))
-        self._initial = cloud.layout.flatten(read_tensors(cloud.model))
+        self._initial = self._evaluated = cloud.layout.flatten(read_tensors(cloud.model))
         self._warnings += filter(None, [personal_warning(cloud.task, cloud.model)])
 
     def run(self) -> None:
@@ -116,7 +123,7 @@ class _Rehearsal:
         file = self._write(INITIAL_MODEL, self._initial, metadata)
         self._answer()
         if trainer is not None and self._asked["exports"]:  # Before the inspection's steps.
-            file = self._write("version.safetensors", trainer.vector())
+            file = self._write("version.safetensors", self._evaluated)
         self._inspect(trainer, is_private=origin is not None)
         self._answer()
         if self._asked["exports"]:
@@ -144,8 +151,8 @@ class _Rehearsal:
         self._stages.begin(stage, method, REMEDIES.get(stage, ""))
 
     def _answer(self) -> None:
-        name = self._cloud.name
-        self._stages.answer({"task": name, "warnings": self._warnings, "metrics": self._metrics})
+        found = {"warnings": list(dict.fromkeys(self._warnings)), "state": self._state}
+        self._stages.answer({"task": self._cloud.name, "metrics": self._metrics, **found})
 
     def _write(
         self, name: str, version: tuple[Vector, Integers], metadata: dict[str, str] | None = None
@@ -177,29 +184,20 @@ class _Rehearsal:
         state.save_personal(trainer.personal, is_last=True)
         state.save_position(trainer.position, "", is_last=True)
         state.save_progress(trainer.progress, is_last=True)
-        self._check_schedulers(trainer)
+        self._check_state(trainer)
         del trainer
         trainer = self._start(node, TrainerState(self._scratch / "trainer"))
-        version = self._train(trainer, 1, version)
+        self._evaluated = self._train(trainer, 1, version)
+        self._check_state(trainer)
         self._begin(Stage.EVALUATE, self._class.evaluate)
-        trainer.load(*version)
+        trainer.load(*self._evaluated)
         self._evaluate(trainer)
         return trainer
 
-    def _check_schedulers(self, trainer: Trainer) -> None:
-        if trainer.has_hidden_scheduler:
-            self._warn(
-                "the optimiser's scheduler restarts at each synchronisation: build it in "
-                "optimizer, and keep it as an attribute of the task",
-                self._class.optimizer,
-            )
-        states = trainer.progress.schedulers.values()
-        if self._class.local_step is Task.local_step and any(not each.steps for each in states):
-            self._warn(
-                "nothing steps the scheduler, so the learning rate stays at its first value: call "
-                "its step() in local_step",
-                self._class.optimizer,
-            )
+    def _check_state(self, trainer: Trainer) -> None:
+        self._state = inspection.list_state(trainer)
+        for text, method in inspection.inspect_state(trainer, self._rates):
+            self._warn(text, method)
 
     def _start(self, node: Node, state: TrainerState) -> Trainer:
         """Start as a vehicle does: with default parameters, until it hears the job's."""
@@ -217,16 +215,18 @@ class _Rehearsal:
         """Train on a version; return the next, as if a second vehicle had changed nothing."""
         has_own_step = self._class.local_step is not Task.local_step
         self._stages.method = self._class.local_step if has_own_step else self._class.loss
-        trainer.load(*version)
-        trainer.reset_optimizer()
-        trainer.version = number
+        trained, integers = version[0].copy(), plain_integers(version[1])
+        command = TrainCommand(
+            steps=1, is_fresh=True, has_start=True, integers=integers, version=number
+        )
+        self._rates.append([])
         with self._real.recorded(trainer.model):
             for _ in range(STEPS):
-                trainer.step()
-        trained = version[0].copy()
-        integers = trainer.write(trained)
+                report = train_order(trainer, command, trained, skips=False)
+                command = replace(command, is_fresh=False, has_start=False)
+                self._rates[-1].append(trainer.schedules.rates)
         trained -= (trained - version[0]) / 2
-        return trained, integers
+        return trained, np.asarray(report.integers, np.int64)
 
     def _evaluate(self, trainer: Trainer) -> None:
         task, cloud, began = trainer.task, self._cloud, monotonic()
@@ -265,6 +265,7 @@ class _Rehearsal:
             for text in () if is_private else inspection.inspect_optimizer(cloud.task, cloud.model):
                 self._warn(text, self._class.optimizer)
             return
+        trainer.load(*self._evaluated)  # A task that caches its model has had it overwritten.
         for text in inspection.inspect_evaluation(trainer, self._to_inspect):
             self._warn(text, self._class.evaluate)
         has_own_step = self._class.local_step is not Task.local_step

@@ -7,6 +7,10 @@ built differently, for example with another base rate, is stepped to the same po
 Beyond ``REPLAY_STEPS_MAX``, or if ``step()`` takes an argument, its present rate is scaled to the
 new base rate. A job that is created again or restored begins its schedule again if the version
 number has fallen to half or less.
+
+An object with ``step`` and ``optimizer`` but no ``state_dict`` continues too, unless it holds
+tensors. It may do more than schedule, so it is never stepped or wrapped. Without any scheduler, a
+rate that the task has set in the optimiser itself is carried over.
 """
 
 from __future__ import annotations
@@ -14,17 +18,22 @@ from __future__ import annotations
 import json
 import warnings
 import zlib
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import wraps
+from itertools import zip_longest
 from numbers import Real
 from types import ModuleType
 from typing import Any
+from weakref import WeakSet, WeakValueDictionary
 
 import numpy as np
 import torch
 from torch.optim import Optimizer
 
+from hetertrain.core.results.collapse import COLLAPSED_SHARE, collapsed_after
 from hetertrain.logging import get_logger
+from hetertrain.task.attributes import leaves_of
 
 DEPTH_MAX, ITEMS_MAX = 3, 1024
 """The search for schedulers goes this deep, and skips larger collections, which hold data."""
@@ -34,6 +43,9 @@ SPENT_SHARE = 0.01
 """A schedule has run out when its rates are below this share of their base rates."""
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """Other keys of a parameter group may be the optimiser's state, which must be reset."""
+
+RATES = "rates"
+"""The name of ``_Rates`` among the schedulers, whose names all have a dot."""
 
 Values = dict[str, Any]
 
@@ -67,6 +79,14 @@ class Progress:
     run_id: str = ""
     version: int = 0
     schedulers: Mapping[str, SchedulerState] = field(default_factory=dict)
+    declared: bytes = field(default=b"", repr=False)
+    """A snapshot of the task's ``state_dict``; empty for the state of a new task."""
+
+    @property
+    def rate_collapsed_after(self) -> int:
+        """The number of steps after which the learning rate collapsed early, or else 0."""
+        state = self.schedulers.get(RATES)
+        return 0 if state is None else collapsed_after(state.steps, state.changes[-1]["collapsed"])
 
     def applies_to(self, run_id: str, version: int) -> bool:
         """Tell whether a version continues this training, as a rollback or a restore does. New code
@@ -83,18 +103,34 @@ class Schedules:
 
     def __init__(self) -> None:
         self._found: dict[str, _Schedule] = {}
+        self._rates = _Rates(None)
+        self._has_stale = False
+        """Whether a scheduler has stayed with an optimiser that was replaced."""
         self._pending: Mapping[str, SchedulerState] | None = None
         self._warned: set[str] = set()
 
-    def __len__(self) -> int:
-        return len(self._found)
+    @property
+    def found(self) -> dict[str, object]:
+        """The schedulers, by the attribute that holds each."""
+        return {name: each.scheduler for name, each in self._found.items()}
+
+    @property
+    def rates(self) -> list[float]:
+        """The present learning rate of each parameter group of the task's optimiser."""
+        return self._rates.read()
+
+    @property
+    def has_hidden(self) -> bool:
+        """Whether the optimiser has a scheduler that does not continue after a synchronisation."""
+        return self._has_stale or (self._rates.has_scheduler and not self._found)
 
     @property
     def state(self) -> Mapping[str, SchedulerState]:
         """The schedulers' positions. A value that is set takes effect with ``resume``."""
         if self._pending is not None:
             return self._pending
-        return {name: each.state() for name, each in self._found.items()}
+        found = {name: each.state() for name, each in self._found.items()}
+        return {RATES: self._rates.state(), **found}
 
     @state.setter
     def state(self, state: Mapping[str, SchedulerState]) -> None:
@@ -103,21 +139,36 @@ class Schedules:
     def adopt(self, owners: Mapping[str, object], parameters: str) -> None:
         """Let the schedulers that ``owners`` hold now take the place of the earlier ones."""
         self._pending = self.state
-        known = {id(each.scheduler): each for each in self._found.values()}
+        known = {(id(each.scheduler), id(each.optimizer)): each for each in self._found.values()}
         seen = {id(each) for each in owners.values()}
         found = dict(pair for name in owners for pair in _search(owners[name], name, seen))
         inner = {id(part) for each in found.values() for part in _parts(each)[1:]}
+        scheduled = {id(each.optimizer) for each in found.values() if _is_scheduler(each)}
         self._found = {
-            name: known.get(id(each)) or _Schedule(each, parameters)
+            name: known.get((id(each), id(each.optimizer)))
+            or _Schedule(each, parameters, self._found.get(name))
             for name, each in found.items()
             if id(each) not in inner
         }
+        if (optimizer := owners["optimizer"]) is not self._rates.optimizer:
+            self._has_stale |= (
+                id(self._rates.optimizer) in scheduled and id(optimizer) not in scheduled
+            )
+            self._rates = _Rates(optimizer, is_manual=not self._found)
+
+    def note_step(self) -> None:
+        """Record the learning rate after a step, and drop what has turned out to be a helper."""
+        self._found = {n: each for n, each in self._found.items() if not _is_helper(each.scheduler)}
+        self._rates.note_step()
 
     def restart_spent(self) -> None:
         """Let the schedules that have run out begin again with the next step."""
         state = self.state
         if spent := sorted(name for name, each in state.items() if each.is_spent):
-            self._pending = {name: each for name, each in state.items() if name not in spent}
+            kept = {n: each for n, each in state.items() if n not in (*spent, RATES)}
+            if spent == [RATES]:  # A rate that the task computes in each step stays collapsed.
+                kept[RATES] = replace(state[RATES], first_rates=[])
+            self._pending = kept
             get_logger().info("schedule_restarted", schedulers=spent)
 
     def resume(self) -> None:
@@ -126,7 +177,11 @@ class Schedules:
         if pending is not None:
             for each in self._found.values():  # These come first, as two may share an optimiser.
                 each.rewind()
-        for name, each in self._found.items():
+            self._rates.resume(pending.get(RATES))
+        # A replay must begin at the first rates, which the other schedules may overwrite.
+        for name, each in sorted(
+            self._found.items(), key=lambda i: not _is_scheduler(i[1].scheduler)
+        ):
             if pending is not None and name in pending:
                 each.resume(pending[name])
             if each.ending and name not in self._warned:
@@ -134,21 +189,82 @@ class Schedules:
                 get_logger().warning("schedule_ended", scheduler=name, reason=each.ending)
 
 
+class _Rates:
+    """The rates of the task's optimiser, whatever sets them, and how long they have collapsed."""
+
+    def __init__(self, optimizer: object, *, is_manual: bool = False) -> None:
+        """If it ``is_manual``, no scheduler was found, so the rates are carried over."""
+        self.optimizer, self._is_manual = optimizer, is_manual
+        self._first_rates = [_base_rate(each) for each in self._groups]
+        self._steps, self._collapsed_steps, self._peak = 0, 0, 0.0
+
+    @property
+    def _groups(self) -> list[Values]:
+        return getattr(self.optimizer, "param_groups", [])
+
+    @property
+    def has_scheduler(self) -> bool:
+        return any("initial_lr" in each for each in self._groups)
+
+    def read(self) -> list[float]:
+        return [_rate(each.get("lr")) for each in self._groups]
+
+    def note_step(self) -> None:
+        # As a share of the base rate, which the job's parameters may lower on purpose.
+        groups = zip_longest(self.read(), self._first_rates, fillvalue=0.0)
+        share = max((rate / (first or 1.0) for rate, first in groups), default=0.0)
+        self._steps, self._peak = self._steps + 1, max(self._peak, share)
+        is_low = share < COLLAPSED_SHARE * self._peak
+        self._collapsed_steps = self._collapsed_steps + 1 if is_low else 0
+
+    def state(self) -> SchedulerState:
+        is_carried = self._is_manual and not self.has_scheduler
+        groups = zip(self.read(), self._first_rates, strict=False)
+        changes = [{"lr": rate} if is_carried and rate != first else {} for rate, first in groups]
+        own = {"peak": self._peak, "collapsed": self._collapsed_steps}
+        return SchedulerState(self._steps, False, 0, self._first_rates, [*changes, own])
+
+    def resume(self, state: SchedulerState | None) -> None:
+        *changes, own = state.changes if state else [Values(peak=0.0, collapsed=0)]
+        self._steps = state.steps if state else 0
+        self._peak, self._collapsed_steps = own["peak"], own["collapsed"]
+        if not self._is_manual or self.has_scheduler:
+            return
+        # A task that builds its optimiser with another rate means that one.
+        if state is None or state.first_rates != self._first_rates:
+            changes = [{} for _ in self._first_rates]
+        for group, first, changed in zip(self._groups, self._first_rates, changes, strict=False):
+            if _rate(group.get("lr")) != (rate := changed.get("lr", first)):
+                group["lr"] = _like(group.get("lr"), rate)
+
+
 class _Schedule:
     """One scheduler, whose ``step`` is wrapped to count calls and to outlast the schedule's end."""
 
-    def __init__(self, scheduler: Any, parameters: str) -> None:
-        self.scheduler, self.ending = scheduler, ""
-        self._groups: list[Values] = list(scheduler.optimizer.param_groups)
-        self._steps, self._is_replayable = 0, True
-        self._first = self._read()
-        self._first_rates = [float(g.get("initial_lr", g["lr"]) or 0) for g in self._groups]
-        self._origin = zlib.crc32(json.dumps([parameters, self._first]).encode())
-        self._own_step, scheduler.step = scheduler.step, self._step
+    def __init__(self, scheduler: Any, parameters: str, earlier: _Schedule | None) -> None:
+        """``earlier`` is the schedule that the same attribute held before."""
+        self.scheduler, self.optimizer, self.ending = scheduler, scheduler.optimizer, ""
+        self._first_rates: list[float] = [_base_rate(g) for g in self.optimizer.param_groups]
+        self._steps, self._is_replayable = 0, _is_scheduler(scheduler)
+        self._first: list[Values] = self._read()
+        self._origin: int = zlib.crc32(json.dumps([parameters, self._first]).encode())
+        own = slice(len(self._first_rates), None)
+        if earlier and self._first[own] == earlier._read()[own] != earlier._first[own]:
+            # The task has loaded the earlier scheduler's state, so both have the same beginning.
+            self._first, self._first_rates = earlier._first, earlier._first_rates
+            self._origin = earlier._origin
+        if _is_scheduler(scheduler):
+            _watched[id(scheduler)] = self
+            _wrap_step(type(scheduler))
+
+    @property
+    def _groups(self) -> list[Values]:
+        """The optimiser's ``load_state_dict`` replaces them, so they are looked up each time."""
+        return list(self.optimizer.param_groups[: len(self._first_rates)])
 
     def state(self) -> SchedulerState:
         changes = [
-            {key: value for key, value in now.items() if key not in first or first[key] != value}
+            {k: v for k, v in now.items() if k not in first or first[k] != v or k == "last_epoch"}
             for first, now in zip(self._first, self._read(), strict=False)
         ]
         return SchedulerState(
@@ -157,7 +273,7 @@ class _Schedule:
 
     def rewind(self) -> None:
         self._write(self._first)
-        self._steps, self._is_replayable = 0, True
+        self._steps, self._is_replayable = 0, _is_scheduler(self.scheduler)
 
     def resume(self, state: SchedulerState) -> None:
         fits = (len(state.first_rates), len(state.changes)) == (len(self._groups), len(self._first))
@@ -179,14 +295,14 @@ class _Schedule:
                 steps = int(own["last_epoch"] - getattr(self.scheduler, "last_epoch", 0))
         with warnings.catch_warnings(action="ignore"):  # PyTorch expects optimiser steps between.
             for _ in range(min(steps, state.steps, REPLAY_STEPS_MAX)):
-                self._step()
+                self.scheduler.step()
 
-    def _step(self, *arguments: Any, **options: Any) -> Any:
+    def step(self, own: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         before, result = self._read_groups(), None
         self._steps += 1
         self._is_replayable &= not (arguments or options)
         try:
-            result = self._own_step(*arguments, **options)
+            result = own(self.scheduler, *arguments, **options)
         except (ValueError, LookupError, ArithmeticError, StopIteration) as error:
             if self._steps == 1:  # A schedule that never worked has a fault, not an end.
                 raise
@@ -217,6 +333,40 @@ class _Schedule:
                     target[key] = _like(target.get(key), value)
 
 
+_watched: WeakValueDictionary[int, _Schedule] = WeakValueDictionary()
+"""The schedules of all trainers in this process, by the id of their scheduler."""
+_wrapped: WeakSet[type] = WeakSet()
+
+
+def _wrap_step(kind: Any) -> None:
+    """Route a class's ``step`` through ``_Schedule.step``, for the instances that trainers watch.
+
+    A wrapper on the instance would become a part of its ``state_dict`` and of its copies.
+    """
+    if kind in _wrapped:
+        return
+    own = kind.step
+
+    @wraps(own)
+    def step(scheduler: Any, /, *arguments: Any, **options: Any) -> Any:
+        # A subclass that calls ``super().step()`` has already been counted.
+        if type(scheduler) is kind and (schedule := _watched.get(id(scheduler))):
+            return schedule.step(own, *arguments, **options)
+        return own(scheduler, *arguments, **options)
+
+    kind.step = step
+    _wrapped.add(kind)
+
+
+def _base_rate(group: Values) -> float:
+    return _rate(group.get("initial_lr", group.get("lr")))
+
+
+def _rate(value: object) -> float:
+    """Return a group's rate as a number, or 0 if the optimiser chooses its own."""
+    return float(plain) if isinstance(plain := _plain(value), int | float) else 0.0
+
+
 def _plain(value: Any) -> Any:
     """Convert scalars of PyTorch and NumPy to Python's, and copy short sequences as lists."""
     if isinstance(value, list | tuple) and len(value) <= ITEMS_MAX:
@@ -241,16 +391,25 @@ def _like(present: Any, value: Any) -> Any:
 
 def _is_scheduler(value: object) -> bool:
     """Recognise a scheduler by its shape, since those of timm have another base class."""
-    kind = type(value)
-    if not (hasattr(kind, "step") and hasattr(kind, "state_dict")) or hasattr(kind, "zero_grad"):
+    return hasattr(type(value), "state_dict") and _may_schedule(value)
+
+
+def _may_schedule(value: object) -> bool:
+    if not hasattr(type(value), "step") or hasattr(type(value), "zero_grad"):
         return False
     return isinstance(getattr(value, "__dict__", {}).get("optimizer"), Optimizer)
+
+
+def _is_helper(value: object) -> bool:
+    """Tell whether an object without ``state_dict`` holds tensors, which its counters may need."""
+    held = () if hasattr(value, "state_dict") else leaves_of(vars(value))
+    return any(isinstance(each, torch.Tensor | torch.nn.Module) for each in held)
 
 
 def _parts(scheduler: object) -> list[object]:
     """Return a scheduler and those that it consists of, as ``SequentialLR`` does."""
     parts = [scheduler]
-    for part in parts:
+    for part in filter(_is_scheduler, parts):
         for value in vars(part).values():
             for each in value[:ITEMS_MAX] if isinstance(value, list | tuple) else (value,):
                 if _is_scheduler(each) and each not in parts:
@@ -268,8 +427,8 @@ def _search(owner: object, path: str, seen: set[int], depth: int = 1) -> Iterato
         if isinstance(value, int | float | str | torch.Tensor) or id(value) in seen:
             continue
         name = f"{path}.{key if isinstance(key, str) else index}"
-        if _is_scheduler(value):
+        if _may_schedule(value) and not _is_helper(value):
             seen.add(id(value))
             yield name, value
-        elif depth < DEPTH_MAX:
+        if depth < DEPTH_MAX and not _is_scheduler(value):
             yield from _search(value, name, seen, depth + 1)

@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 import time
 from collections import ChainMap
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -60,6 +60,7 @@ from hetertrain.task.evaluating import not_finite
 from hetertrain.task.failures import code_of, message_of, summarise
 from hetertrain.task.private import private_sgd, with_frozen
 from hetertrain.task.proximal import ProximalTerm
+from hetertrain.task.tensors import check_optimizer
 from hetertrain.text import without_middle
 from hetertrain.transport.pipe import (
     TrainerReady,
@@ -68,6 +69,7 @@ from hetertrain_vehicle.training.agreement import probe
 from hetertrain_vehicle.training.bad_batches.skipping import Skipping
 from hetertrain_vehicle.training.batches import Batches, Position
 from hetertrain_vehicle.training.changes import Changes
+from hetertrain_vehicle.training.declared_state import DeclaredState
 from hetertrain_vehicle.training.master_weights import MasterWeights, optimizers_of
 from hetertrain_vehicle.training.modes import Modes
 from hetertrain_vehicle.training.own_buffers import OwnBuffers
@@ -107,6 +109,8 @@ class Trainer:
     """With the job's shapes for ``local`` tensors; the node's own never leave the trainer."""
     frozen: Mapping[str, Fingerprint] = field(init=False)
     moment: SharedMoment = field(init=False)
+    schedules: Schedules = field(init=False, default_factory=Schedules)
+    declared: DeclaredState = field(init=False)
     _built: ParameterLayout = field(init=False)
     """With the node's own shapes."""
     _parameters: list[nn.Parameter] = field(init=False)
@@ -121,7 +125,6 @@ class Trainer:
     _skipping: Skipping = field(init=False)
     _batches: Iterator[Batch] = field(init=False)
     _proximal: ProximalTerm | None = field(init=False, default=None)
-    _schedules: Schedules = field(init=False, default_factory=Schedules)
     _is_loaded: bool = field(init=False, default=False)
     _total_steps: int = field(init=False, default=0)
     _before_extra: Progress | None = field(init=False, default=None)
@@ -142,16 +145,19 @@ class Trainer:
         self.frozen = frozen_of(self.task, self.model)
         fixed, self._frozen_names = freeze(self.task, self.model)
         self.moment = SharedMoment(self.model, self.layout)
-        self.reset_optimizer()
+        self._build_optimizer()
         self.layout = with_frozen(self.layout, self.task, self.model, self._optimizer)
         self._modes = Modes(self.model, fixed, self.layout.frozen)
         self._watch_tensors()
         data = self.task.train_batches(self.node) if self.batches is None else self.batches
+        if data is None:
+            raise TaskError("train_batches returned nothing: return a DataLoader or other batches")
         reopen = partial(_reopen, self.task, self.model, self.node)
         self._data = Batches(
             data, self.node, self.num_steps, reopen if self.batches is None else None
         )
         self._batches = self._skipping = Skipping(self.task, self.model, self._data)
+        self.declared = DeclaredState(self.task, self.model)
 
     def _watch_tensors(self) -> None:
         self._parameters = list(self.model.parameters())
@@ -191,21 +197,22 @@ class Trainer:
 
     @property
     def progress(self) -> Progress:
-        """How far the node has trained in this job, including its schedulers' positions."""
+        """How far the node has trained in this job, with its schedules and declared state."""
         if self._before_extra is not None:
             return self._before_extra
-        return Progress(self._total_steps, self._run_id, self.version, self._schedules.state)
+        schedulers, declared = self.schedules.state, self.declared.save()
+        return Progress(self._total_steps, self._run_id, self.version, schedulers, declared)
 
     @progress.setter
     def progress(self, progress: Progress) -> None:
-        self._total_steps, self._schedules.state = progress.steps, progress.schedulers
+        self._total_steps, self.schedules.state = progress.steps, progress.schedulers
         self._run_id, self.version, self._before_extra = progress.run_id, progress.version, None
+        self.declared.load(progress.declared)
 
     @property
     def has_hidden_scheduler(self) -> bool:
         """Whether the optimiser has a scheduler that cannot be found, and therefore restarts."""
-        groups = getattr(self._optimizer, "param_groups", ())
-        return any("initial_lr" in group for group in groups) and not self._schedules
+        return self.schedules.has_hidden
 
     def follow(self, command: TrainCommand) -> None:
         """Note the version that an order trains on, and the fleet's second moment.
@@ -222,7 +229,7 @@ class Trainer:
         if is_other_run and not self.progress.applies_to(command.run_id, version):
             self.progress = Progress()
         if command.is_resumed:
-            self._schedules.restart_spent()
+            self.schedules.restart_spent()
         self._run_id, self.version = command.run_id, version
         if command.is_extra:
             self._before_extra = self.progress
@@ -259,7 +266,7 @@ class Trainer:
         """Go on from another model; the optimiser's state stays."""
         self._changed()
         tensors = self._buffers.withhold(self.layout.unflatten(vector, integers))
-        masters = MasterWeights(optimizers_of(self.task, self._optimizer), self._parameters)
+        masters = self.master_weights()
         masters.shift(-1)
         write_tensors(self.model, tensors)
         masters.shift(1)
@@ -273,6 +280,10 @@ class Trainer:
             # Else the node would send its own rounding as something that it has learnt.
             rounded, _ = self.vector(spare)
             self._rounding = np.subtract(vector, rounded, out=rounded)
+
+    def master_weights(self) -> MasterWeights:
+        """Find the copies of the weights that the task's optimisers hold at present."""
+        return MasterWeights(optimizers_of(self.task, self._optimizer), self._parameters)
 
     def pull_towards(self, anchor: Vector, mu: float) -> None:
         """Train with FedProx's term from now on; with a ``mu`` of 0, without."""
@@ -314,14 +325,21 @@ class Trainer:
         return other
 
     def reset_optimizer(self) -> None:
-        """Forget the optimiser's momentum. Its schedulers keep their positions."""
+        """Forget the optimiser's momentum. Schedules and the task's declared state continue."""
+        declared = self.declared.save()
+        self._build_optimizer()
+        if declared:
+            self.declared.load(declared)
+
+    def _build_optimizer(self) -> None:
         self.moment.restart()
         self._optimizer = self.task.optimizer(self.model)
+        check_optimizer(self.task, self._optimizer)
         if self.learning_rate is not None:
             for group in self._optimizer.param_groups:
                 group["lr"] = self.learning_rate
         owners = {"task": self.task, "optimizer": self._optimizer, "model": self.model}
-        self._schedules.adopt(owners, self.parameters)
+        self.schedules.adopt(owners, self.parameters)
 
     def use_sgd(self, learning_rate: float) -> None:
         """Train the task's optimiser's parameters with plain SGD, until the optimiser is reset."""
@@ -473,21 +491,28 @@ class Trainer:
 
     def step_skipping(self, *, is_private: bool = False) -> float:
         """Make one step as a vehicle does, which skips rare bad batches; see ``Skipping.step``."""
-
-        def attempt() -> float:
-            before = self.num_steps, self._total_steps, self._schedules.state
-            try:
-                return self.step()
-            except Exception:
-                self.num_steps, self._total_steps, self._schedules.state = before
-                raise
-
         started = time.monotonic()
         try:
-            return self._skipping.step(attempt, is_private=is_private)
+            return self._skipping.step(self, is_private=is_private)
         finally:
             if is_private:  # A skipped step is padded like any other.
                 time.sleep(max(0.0, started + self.step_seconds_min - time.monotonic()))
+
+    def step_strictly(self) -> float:
+        """Make one step that any bad batch fails, even one that a ``GradScaler`` would hide."""
+        return self._skipping.step_strictly(self)
+
+    def checkpoint(self) -> Callable[[], None]:
+        """Return a function that restores the present counters, schedules and declared state."""
+        before = self.num_steps, self._total_steps, self.schedules.state
+        declared = self.declared.save()
+
+        def rollback() -> None:
+            self.num_steps, self._total_steps, self.schedules.state = before
+            if declared:
+                self.declared.load(declared)
+
+        return rollback
 
     def pop_skipped(self) -> tuple[int, str]:
         """Return how many batches were skipped since the last call, and the latest cause."""
@@ -505,15 +530,18 @@ class Trainer:
         self._optimizer.zero_grad(set_to_none=True)
         for parameter in self._parameters:  # A second optimiser may train the others.
             parameter.grad = None
-        self._schedules.resume()
+        self.schedules.resume()
         step = Step(number=self.num_steps, version=self.version, total=self._total_steps)
         proximal = nullcontext() if self._proximal is None else self._proximal.applied()
         with proximal, self.moment.applied():
             loss = self.task.local_step(self.model, self._optimizer, self._batches, step)
         self.num_steps += 1
         self._total_steps += 1
+        self.schedules.note_step()
         if loss is None:
             raise TaskError("local_step returned nothing: return the step's loss")
+        if isinstance(loss, Mapping | tuple | list):
+            raise TaskError(f"local_step returned {type(loss).__name__}: return only the loss")
         value = float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
         if not isfinite(value):
             raise TrainError(f"the loss is {value}: lower the learning rate, or check the data")

@@ -20,7 +20,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.description import ModelDescription, differing
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import (
@@ -51,6 +50,7 @@ from hetertrain.transport.pipe import (
 from hetertrain_vehicle.training.allocator import keep_freed_memory
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.data_watch import SCAN_SECONDS, DataWatch
+from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.private_step import private_delta
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
 from hetertrain_vehicle.training.trainer_state import TrainerState
@@ -162,35 +162,14 @@ def _prepared(trainer: Trainer, command: TrainCommand) -> Trainer:
 def _train(
     trainer: Trainer, command: TrainCommand, pipe: TrainerEnd, cpu_limit: CpuLimit
 ) -> Trained:
-    if command.has_start:
-        trainer.load(pipe.vector, np.asarray(command.integers, np.int64))
-    if command.is_fresh:
-        trainer.reset_optimizer()
-    trainer.pull_towards(pipe.anchor, command.proximal_mu)
-    trainer.follow(command)
-    started, cpu_started = time.monotonic(), time.process_time()
-    loss, done = 0.0, 0
-    while done < command.steps and not pipe.poll(
-        cpu_limit.rest_seconds(time.monotonic(), time.process_time())
-    ):
-        loss += trainer.step_skipping()
-        done += 1
-    seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
-    integers = trainer.write(pipe.vector)
-    skipped, cause = trainer.pop_skipped()
-    return Trained(
-        steps=done,
-        skipped_batches=skipped,
-        skip_cause=cause,
-        seconds=seconds,
-        loss=loss / done if done else None,
-        integers=plain_integers(integers),
-        covers=trainer.covers,
-        moments=trainer.moment.pop_summary(),
-        examples=trainer.examples,
-        differing=differing(trainer.frozen, trainer.job_frozen),
-        cpu_seconds=cpu_seconds,
+    def is_interrupted() -> bool:
+        return pipe.poll(cpu_limit.rest_seconds(time.monotonic(), time.process_time()))
+
+    report = train_order(
+        trainer, command, pipe.vector, pipe.anchor, skips=True, is_interrupted=is_interrupted
     )
+    names = differing(trainer.frozen, trainer.job_frozen)
+    return replace(report, examples=trainer.examples, differing=names)
 
 
 def train_privately(

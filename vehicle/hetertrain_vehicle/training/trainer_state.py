@@ -1,5 +1,5 @@
 """What of a trainer outlives ignition: its personal tensors, its position in the data, the progress
-of its schedules, and the number of its starts.
+of its schedules, the state that its task declares, and the number of its starts.
 
 None is worth a failure of training, so a disk that fails is only logged. No step waits for the disk
 either: each file is synced and replaced by a thread of its own, and until then the older one stays.
@@ -11,11 +11,13 @@ import io
 import json
 import sys
 import time
+import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
+import msgpack
 import numpy as np
 from torch import nn
 
@@ -32,12 +34,12 @@ from hetertrain_vehicle.training.own_buffers import loss_weights
 from hetertrain_vehicle.training.schedules import Progress, SchedulerState
 
 STARTS, PERSONAL, POSITION = "starts", "personal.npz", "position.json"
-SCHEDULE = "schedule.json"
+SCHEDULE, DECLARED = "schedule.json", "declared.msgpack"
 POSITION_SECONDS_MIN, POSITION_SECONDS_MAX = 1.0, 60.0
 """Between two writes of position or progress; a power cut repeats the steps since the last."""
 _TRAINED_ONLY = "trained_only"
 SAVE_BYTES_PER_SECOND = 1 << 14
-"""Large personal layers are saved less often, to spare the flash."""
+"""Large personal layers and declared states are saved less often, to spare the flash."""
 
 
 class TrainerState:
@@ -49,10 +51,12 @@ class TrainerState:
         self._writers: dict[str, WriterThreads] = {}
         self._writing: set[str] = set()
         """The files that are on their way to the disk. Only a last save may queue behind one."""
-        self._position, self._steps = Position(), 0
+        self._position, self._steps, self._loaded_steps = Position(), 0, 0
         self._due: dict[str, tuple[float, float]] = {}
         """For each file, the time of its next write and the pause after that."""
         self._save_at = time.monotonic() + SAVE_SECONDS
+        self._declared_crc, self._declared_at = 0, time.monotonic()
+        """The checksum and time of the declared state's last write; at first 0 and the start."""
 
     def count_start(self) -> int:
         """Return this start's number, from 1; 0: starts are not counted."""
@@ -138,15 +142,30 @@ class TrainerState:
         except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
             get_logger().warning("schedule_unusable", error=repr(error))
             return Progress()
-        self._steps = progress.steps
-        return progress
+        self._steps = self._loaded_steps = progress.steps
+        return replace(progress, declared=_read_declared(self._folder / DECLARED, progress))
 
     def save_progress(self, progress: Progress, *, is_last: bool = False) -> None:
         """Write the progress if there were steps, and that is due."""
         if progress.steps != self._steps and self._is_due(SCHEDULE, is_last=is_last):
             self._steps = progress.steps
-            text = json.dumps(seal(json.dumps(asdict(progress))))
-            self._write(SCHEDULE, text.encode(), "schedule_not_kept")
+            # After a rollback of the agent, a further key would make the file unreadable.
+            plain = {key: value for key, value in asdict(progress).items() if key != "declared"}
+            self._write(SCHEDULE, json.dumps(seal(json.dumps(plain))).encode(), "schedule_not_kept")
+        if progress.declared and progress.steps != self._loaded_steps:
+            self._save_declared(progress, is_last=is_last)
+
+    def _save_declared(self, progress: Progress, *, is_last: bool) -> None:
+        pause = len(progress.declared) // SAVE_BYTES_PER_SECOND
+        # Even a large state is saved once on each trip.
+        due_at = self._declared_at + (pause if self._declared_crc else min(pause, SAVE_SECONDS))
+        if not is_last and time.monotonic() < due_at:
+            return
+        crc = zlib.crc32(progress.declared)
+        if crc != self._declared_crc and self._is_due(DECLARED, is_last=is_last):
+            self._declared_crc, self._declared_at = crc, time.monotonic()
+            content = msgpack.packb([progress.run_id, progress.version, crc, progress.declared])
+            self._write(DECLARED, content, "declared_state_not_kept")
 
     def close(self) -> None:
         """Wait until all files are written, for ``CLOSE_SECONDS`` each at most."""
@@ -178,3 +197,18 @@ class TrainerState:
             self._writers[name] = WriterThreads(lambda _done: self._writing.discard(name))
         self._writing.add(name)
         self._writers[name].run(Job("file", write, nothing, time.monotonic()))
+
+
+def _read_declared(path: Path, progress: Progress) -> bytes:
+    """Return the saved snapshot if it is whole and from the same training, or else nothing."""
+    try:
+        run_id, version, crc, snapshot = msgpack.unpackb(path.read_bytes())
+        if zlib.crc32(snapshot) != crc:
+            raise ValueError("the checksum is wrong")
+        saved = Progress(run_id=run_id, version=version)
+        return snapshot if saved.applies_to(progress.run_id, progress.version) else b""
+    except FileNotFoundError:
+        return b""
+    except (OSError, ValueError, TypeError, AttributeError) as error:
+        get_logger().error("declared_state_unusable", reason=repr(error)[:500])
+        return b""

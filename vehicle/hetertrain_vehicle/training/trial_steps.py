@@ -9,7 +9,6 @@ import os
 import resource
 import signal
 import sys
-import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +26,7 @@ from hetertrain.task import Node, find_task, job_layout_of
 from hetertrain.task.evaluating import not_finite
 from hetertrain.task.failures import code_of
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
+from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.trainer import Trainer
 from hetertrain_vehicle.training.trainer_process import node_from
 
@@ -44,21 +44,9 @@ def train(trainer: Trainer, steps: int) -> Trained:
     """Make steps as a vehicle does; the report's payload is the model after them."""
     vector, integers = trainer.vector()
     trainer.load(vector, integers)
-    trainer.moment.follow(b"", 1.0)
-    began = time.monotonic()
-    loss = sum(trainer.step_skipping() for _ in range(steps))
-    seconds, (skipped, cause) = time.monotonic() - began, trainer.pop_skipped()
-    return Trained(
-        steps=steps,
-        seconds=seconds,
-        loss=loss / steps if steps else None,
-        integers=plain_integers(trainer.write(vector)),
-        covers=trainer.covers,
-        moments=trainer.moment.pop_summary(),
-        skipped_batches=skipped,
-        skip_cause=cause,
-        payload=vector.data.cast("B"),
-    )
+    command = TrainCommand(steps=steps, is_fresh=False, moment_gain=1.0)
+    report = train_order(trainer, command, vector, skips=True)
+    return replace(report, payload=vector.data.cast("B"))
 
 
 def evaluate(trainer: Trainer) -> Trained:

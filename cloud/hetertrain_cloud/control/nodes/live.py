@@ -48,7 +48,7 @@ LEFT_MAX = 256
 FIGURES = (
     *("steps", "step_seconds", "updates", "version", "metrics", "measured", "budgets"),
     *("bytes_up", "bytes_down", "received", "month_bytes", "backlog_updates", "backlog_bytes"),
-    *("skipped_batches", "skip_cause"),
+    *("skipped_batches", "skip_cause", "rate_collapsed_after"),
 )
 """The fields of a heartbeat that a last will would set back to the start of its connection."""
 
@@ -214,8 +214,8 @@ class LiveFleet:
             # A clean stop looks like a last will, but its figures are the newest.
             if state.bytes_down < last.bytes_down and state.job == last.job:
                 state = replace(state, **{name: getattr(last, name) for name in FIGURES})
-        if state.skipped_batches and before is not None and state.job == before.state.job:
-            state = replace(state, skip_cause=state.skip_cause or before.state.skip_cause)
+        if before is not None and state.job == before.state.job:
+            state = _with_unrepeated(state, before.state)
         budget = _budget(state, before)
         seen = Seen(state, at, self._change, via, doing, when_away, rule, *budget, *recorded)
         self._nodes[state.node] = seen
@@ -441,6 +441,16 @@ def _topic_of(state: NodeState) -> str:
     return topics.state(state.node, state.job, state.cell)
 
 
+def _with_unrepeated(state: NodeState, before: NodeState) -> NodeState:
+    """Add what still holds from the previous heartbeat in the same job, but is not repeated."""
+    if state.skipped_batches and not state.skip_cause:
+        state = replace(state, skip_cause=before.skip_cause)
+    # An agent that has restarted knows nothing of its learning rate until it trains again.
+    if before.rate_collapsed_after and not (state.steps or state.updates):
+        state = replace(state, rate_collapsed_after=before.rate_collapsed_after)
+    return state
+
+
 def _budget(state: NodeState, before: Seen | None) -> tuple[float | None, float | None]:
     """Return a vehicle's ε, spent and left. A plain heartbeat has none, and a last will is as old
     as its connection.
@@ -457,7 +467,7 @@ def _state_of(report: CellMembers, member: Member) -> NodeState:
         *("node", "tier", "active", "version", "doing", "waiting_for"),
         *("updates", "bytes_up", "bytes_down", "backlog_updates", "backlog_bytes"),
         *("releases", "recording", "spans", "reasons", "agent", "refused_jobs"),
-        *("skipped_batches", "skip_cause", "inventory"),
+        *("skipped_batches", "skip_cause", "inventory", "rate_collapsed_after"),
     )
     said = {name: getattr(member, name) for name in same}
     state = NodeState(job=report.job, cell=report.cell, role="vehicle", is_online=True, **said)

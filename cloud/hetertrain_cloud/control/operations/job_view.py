@@ -7,6 +7,7 @@ from datetime import datetime
 
 from sqlalchemy import func, select
 
+from hetertrain.core.results.collapse import collapse_warnings
 from hetertrain.core.results.evaluation import NAMED_MAX, Headline
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.phrases import reworded
@@ -133,6 +134,9 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
             *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
             *history.warnings(plane.key_holders),
             *_pending(job, history),
+            *collapse_warnings(
+                s.rate_collapsed_after for s in plane.live.states() if s.job == job.name
+            ),
             *_quorum_warnings(job, split),
             *season_warnings(record, span),
             *(() if top is None else far_behind(history, top, top)),

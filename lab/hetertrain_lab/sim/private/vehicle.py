@@ -8,8 +8,8 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import ArrayLike
 
-from hetertrain.core.layout import Integers, Vector
-from hetertrain.core.messages import TrainCommand
+from hetertrain.core.layout import Vector
+from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.core.private import PrivateCommand, restate
 from hetertrain.errors import TrainError
 from hetertrain.privacy.plan import Plan, Scope
@@ -39,21 +39,22 @@ class PrivateTrainer(SimulatedTrainer):
     def interrupt(self) -> None:
         """Go on: a private order is never cut short."""
 
-    def _train(self, command: TrainCommand, steps: int) -> tuple[Vector, Integers, float | None]:
-        learner, local = self.learner, self._vector
+    def _train(self, learner: Learner, command: TrainCommand, vector: Vector) -> Trained:
         assert isinstance(command, PrivateCommand), "the driver is private"
-        assert local is not None, "an order has a vector"
         if not isinstance(learner, Trainer):
-            vector, integers, _ = super()._train(command, steps)
-            return vector - local[:], integers, None
-        learner.version, integers = command.version, np.asarray(command.integers, np.int64)
-        delta, failure = private_delta(
-            learner, local[:], integers, steps=steps, learning_rate=command.learning_rate
+            base = vector.copy()
+            report = super()._train(learner, command, vector)
+            vector -= base
+            return replace(report, loss=None)
+        learner.follow(command)
+        integers = np.asarray(command.integers, np.int64)
+        vector[:], failure = private_delta(
+            learner, vector, integers, steps=command.steps, learning_rate=command.learning_rate
         )
         # A real vehicle sends zeros. So does this one if the loss overflows, which noise can cause.
         if failure is not None and not isinstance(failure, TrainError):
             raise failure
-        return delta, integers, None
+        return Trained(steps=command.steps, seconds=0.0)
 
 
 class QuietUplink(PrivateUplink):

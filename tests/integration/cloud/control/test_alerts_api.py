@@ -10,11 +10,14 @@ from typing import Any
 
 import pytest
 
+from hetertrain.core.frames import pack, unpack
+from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.training import jobs
 from hetertrain_cloud.store.history import open_store
+from hetertrain_edge.relay.cell_report import member_of
 from tests.support.builders import make_state, make_update, refusal
 from tests.support.cloud.control import JOB, Bench, control_plane
 from tests.support.cloud.job_driver import LAYOUT, make_versions, start
@@ -163,3 +166,20 @@ def test_skipped_batches_are_reported(bench):
     for car, count in (("car-1", 0), ("car-2", 3)):
         bench.plane.live.see(make_state(car, skipped_batches=count))
     assert "1 vehicle has skipped bad batches: car-2." in str(asked(bench))
+
+
+def test_a_jobs_status_warns_of_a_collapsed_rate_until_its_vehicles_train_with_another(bench):
+    (client := bench.client()).post("/api/v1/jobs", json=JOB)
+
+    def warnings_after(**said):
+        bench.plane.live.see(make_state("car", job="fleet", **said))
+        return str(client.get("/api/v1/jobs/fleet").json()["warnings"])
+
+    assert "on 1 vehicle: after 13 steps" in warnings_after(steps=40, rate_collapsed_after=13)
+    assert "collapsed" in warnings_after(is_online=False)
+    assert "collapsed" in warnings_after(steps=0)
+    assert "collapsed" not in warnings_after(steps=8)
+    member = member_of(make_state("behind", rate_collapsed_after=20), 0.0)
+    report = CellMembers(job="fleet", cell="gate", number=1, part=0, parts=1, members=(member,))
+    bench.plane.live.on_members(unpack(pack(report)), {"behind"})
+    assert "after 20 steps" in warnings_after(steps=9)

@@ -468,3 +468,53 @@ def test_a_file_that_needs_its_neighbour_is_told_to_pass_the_folder(tmp_path, li
     (warning,) = rehearsal_warnings(str(tmp_path / "task.py"), {}, Node(id="car"))
     assert f"pass the folder {tmp_path} instead" in warning
     assert "__file__" not in warning
+
+
+COUNTS = """
+count = 0
+
+def local_step(self, model, optimizer, batches, step):  # here
+    self.count += 1
+    optimizer.param_groups[0]["lr"] = self.count / 100
+    return super().local_step(model, optimizer, batches, step)
+"""
+DECLARES = """
+def state_dict(self):
+    return {"count": self.count}
+
+def load_state_dict(self, state):
+    self.count = state["count"]
+
+def optimizer(self, model):
+    self.decay = torch.optim.lr_scheduler.StepLR(super().optimizer(model), 9)
+    return self.decay.optimizer
+"""
+
+
+@slow
+@pytest.mark.forks_tasks
+def test_a_counter_that_restarts_the_schedule_at_each_ignition_is_named(plan):
+    made, place = plan(COUNTS, exports=False)
+    (warning,) = rehearse(made).warnings
+    assert "restarts at each ignition" in warning
+    assert warning.endswith(place)
+
+
+@slow
+@pytest.mark.forks_tasks
+def test_the_dry_run_lists_the_state_that_was_declared_or_found(plan, capsys):
+    found = rehearse(plan(COUNTS + DECLARES, exports=False)[0])
+    assert (found.failure, found.warnings) == ("", ())
+    assert "count (declared), task.decay (StepLR, found)" in capsys.readouterr().err
+
+
+@slow
+@pytest.mark.forks_tasks
+@pytest.mark.parametrize("changes", [{}, {"node": None}])
+def test_an_optimizer_method_that_returns_a_dict_is_named_with_its_line(plan, changes):
+    body = "def optimizer(self, model):  # here\n    return {'optimizer': super().optimizer(model)}"
+    made, place = plan(body, exports=False, **changes)
+    found = rehearse(made)
+    text = found.warnings[0] if changes else found.failure
+    assert "optimizer returned dict" in text
+    assert place in text

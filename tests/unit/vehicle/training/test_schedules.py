@@ -1,6 +1,9 @@
 """A task's schedulers give the rates of a plain loop, whatever happens to its trainer."""
 
+import copy
+import io
 import multiprocessing
+import re
 import threading
 
 import pytest
@@ -12,6 +15,7 @@ from torch.optim import lr_scheduler as lr
 from hetertrain import Node, Task
 from hetertrain.core.messages import TrainCommand
 from hetertrain.core.node.local_model import array
+from hetertrain.errors import TaskError
 from hetertrain.transport.pipe import AgentEnd
 from hetertrain_lab.demo.references import PooledTrainer, RelayedTrainer
 from hetertrain_lab.sim.fleet_task import FleetTask
@@ -19,8 +23,25 @@ from hetertrain_vehicle.training import schedules
 from hetertrain_vehicle.training.trainer import start_trainer
 from hetertrain_vehicle.training.trainer_loop import serve
 from hetertrain_vehicle.training.trainer_state import SCHEDULE, TrainerState
+from tests.support.paths import ROOT
 
 NODE = Node(id="car")
+
+
+class WithoutStateDict:
+    def __init__(self, optimizer):
+        self.optimizer, self.count, self.base = optimizer, 0, float(optimizer.defaults["lr"])
+
+    def step(self):
+        self.count += 1
+        self.optimizer.param_groups[0]["lr"] = self.base * self.count / 20
+
+
+class Subclass(lr.ExponentialLR):
+    def step(self):
+        super().step()
+
+
 KINDS = {
     "warm-up": lambda o: lr.LambdaLR(o, lambda n: min(1, (n + 1) / 20)),
     "one cycle": lambda o: lr.OneCycleLR(o, float(o.defaults["lr"]), total_steps=12),
@@ -29,6 +50,8 @@ KINDS = {
     "sequential": lambda o: lr.SequentialLR(o, [lr.LinearLR(o), lr.CosineAnnealingLR(o, 9)], [4]),
     "chained": lambda o: lr.ChainedScheduler([lr.ConstantLR(o), lr.ExponentialLR(o, 0.9)]),
     "plateau": lambda o: lr.ReduceLROnPlateau(o, factor=0.5, patience=3),
+    "without state_dict": WithoutStateDict,
+    "subclass": lambda o: Subclass(o, 0.9),
 }
 
 
@@ -239,3 +262,139 @@ def test_the_pooled_baseline_follows_the_schedule_of_an_average_vehicle(kind):
     pooled = kind(fleet, [fleet.trainer(Node(id=name)) for name in "ab"], 0)
     rates = [plain_loop(Scheduled, step)[0] for step in (1, 1, 2, 2, 3, 3)]
     assert [pooled.step() for _ in rates] == rates
+
+
+@pytest.mark.parametrize("kind", ["warm-up", "cosine", "sequential", "plateau"])
+def test_a_schedulers_state_dict_is_the_same_as_without_a_trainer(kind):
+    ours, plain = start(task := task_with(KINDS[kind])).task, task()
+    plain.optimizer(plain.model())
+    torch.save(ours.schedulers[0].state_dict(), file := io.BytesIO())
+    file.seek(0)
+    assert torch.load(file, weights_only=True) == plain.schedulers[0].state_dict()
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_copy_of_a_scheduler_does_not_step_the_original():
+    scheduler = start(steps=1).task.schedulers[0]
+    copy.copy(scheduler).step()
+    assert scheduler.last_epoch == 1
+
+
+@pytest.mark.parametrize("with_optimizer", [False, True])
+@pytest.mark.parametrize("kind", ["warm-up", "one cycle", "cosine", "sequential", "plateau"])
+def test_a_task_may_carry_its_schedule_over_by_itself(kind, with_optimizer, tmp_path):
+    class Carrying(task_with(KINDS[kind])):
+        schedulers = ()
+
+        def optimizer(self, model):
+            earlier, optimizer = self.schedulers, super().optimizer(model)
+            for old, new in zip(earlier, self.schedulers, strict=False):
+                new.load_state_dict(old.state_dict())
+                if with_optimizer:
+                    new.optimizer.load_state_dict(old.optimizer.state_dict())
+            return optimizer
+
+    trainer = start(Carrying)
+    for done in range(1, 11):
+        trainer.step()
+        assert trainer.task.seen == pytest.approx(plain_loop(Carrying, done))
+        trainer = restart(trainer, tmp_path) if done == 6 else trainer
+        if done % 2 == 0:
+            trainer.reset_optimizer()
+
+
+class Manual(Scheduled):
+    """Halves its rate by hand at the end of each epoch of two steps."""
+
+    def optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), self.parameters.rate)
+
+    def local_step(self, _model, optimizer, _batches, step):
+        rate = optimizer.param_groups[0]["lr"]
+        optimizer.param_groups[0]["lr"] /= 1 + step.total % 2
+        return rate
+
+
+def test_a_rate_that_is_set_by_hand_outlasts_synchronisations_and_restarts(tmp_path):
+    trainer = start(Manual, steps=2)
+    trainer.reset_optimizer()
+    assert [trainer.step(), trainer.step()] == [0.05, 0.05]
+    assert restart(trainer, tmp_path).step() == 0.025
+    assert trainer.with_parameters('{"rate": 0.5}').step() == 0.5
+
+
+def test_a_helper_with_tensors_is_not_taken_for_a_scheduler():
+    class Averaging:
+        def __init__(self, optimizer):
+            self.optimizer, self.count, self.total = optimizer, 0, None
+
+        def step(self):
+            self.total = self.total + 1 if self.count else torch.ones(2)
+            self.count += 1
+
+    trainer = start(task_with(Averaging), steps=2)
+    trainer.reset_optimizer()
+    trainer.step()
+    assert trainer.task.schedulers[0].count == 1
+
+
+@pytest.mark.parametrize(
+    ("task", "after"),
+    [
+        (task_with(lambda o: lr.StepLR(o, 2, 0.5)), 13),
+        (Manual, 13),
+        (task_with(lambda o: lr.PolynomialLR(o, 10)), 9),
+        (task_with(lambda o: lr.CosineAnnealingLR(o, 40)), 0),
+        (task_with(lambda o: lr.CosineAnnealingWarmRestarts(o, 20)), 0),
+        (task_with(lambda o: lr.MultiStepLR(o, [3, 6])), 0),
+        (task_with(lambda o: lr.LambdaLR(o, lambda n: n / 10_000)), 0),
+    ],
+)
+def test_a_rate_has_collapsed_if_most_steps_were_far_below_its_peak(task, after, tmp_path):
+    trainer = start(task)
+    for done in range(1, 41):
+        trainer.step()
+        trainer = trainer if done % 8 else restart(trainer, tmp_path)
+    assert trainer.progress.rate_collapsed_after == after
+
+
+def test_a_rate_that_the_operator_has_lowered_has_not_collapsed():
+    trainer = start(steps=2).with_parameters('{"rate": 1e-6}')
+    for _ in range(10):
+        trainer.step()
+    assert not trainer.progress.rate_collapsed_after
+
+
+@pytest.mark.parametrize(
+    ("method", "result"),
+    [
+        *(("optimizer", each) for each in ({"optimizer": 1}, ([1], [2]), None, torch.optim.SGD)),
+        ("model", (nn.Linear(1, 1), "tokenizer")),
+        ("train_batches", None),
+        ("local_step", {"loss": 1.0}),
+    ],
+)
+def test_a_method_that_returns_something_else_is_named(method, result):
+    with pytest.raises(TaskError, match=f"^{method} returned "):
+        start(type("Wrong", (Scheduled,), {method: lambda *_: result}), steps=1)
+
+
+def test_the_manuals_schedule_by_epochs_steps_once_in_each_pass(tmp_path):
+    blocks = re.findall(
+        r"```python\n(.*?)```", (ROOT / "docs/how-to/task.md").read_text(), re.DOTALL
+    )
+    (code,) = (block for block in blocks if "epoch_steps" in block)
+
+    class Base(Manual):
+        local_step = Task.local_step
+
+        def optimizer(self, model):
+            self.scheduler = lr.StepLR(super().optimizer(model), 1, 0.5)
+            return self.scheduler.optimizer
+
+    names = {"Base": Base, "DataLoader": torch.utils.data.DataLoader}
+    names["read_rows"] = lambda *_, **__: torch.ones(96, 1)
+    exec(f"class ByEpochs(Base):\n{code}".replace("\n", "\n    "), names)
+    trainer = restart(start(names["ByEpochs"], steps=5), tmp_path)
+    trainer.step()
+    assert trainer.schedules.rates == [0.025]

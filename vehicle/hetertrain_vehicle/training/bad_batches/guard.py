@@ -8,11 +8,12 @@ PyTorch has no hook for ``backward``, so that function is wrapped while the step
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
 from functools import cache
 from math import isfinite
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor, nn
@@ -20,61 +21,103 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from hetertrain.errors import TrainError
 from hetertrain.task import Task
+from hetertrain.task.attributes import ITEMS_MAX, AttributeCopy, leaves_of
 from hetertrain.task.buffer_copy import BufferCopy, are_finite
+from hetertrain.task.evaluating import seeded
+from hetertrain_vehicle.training.bad_batches.libraries import LibraryState, wrapped
 
 ADVICE = "lower the learning rate, or check the data"
+BAD_GRADIENT = f"a gradient is not finite: {ADVICE}"
+PROBE_PASSES = 2
+"""A step that prefetches uses a new batch only in its second backward pass."""
+
+
+class _ProbePassed(BaseException):
+    """Ends a probe. It is no ``Exception``, so that the task's own handlers let it through."""
 
 
 class StepGuard:
-    """Watches the steps of one model."""
+    """Guards one attempt at a step, and can roll it back."""
 
-    def __init__(self, task: Task, model: nn.Module) -> None:
+    def __init__(self, task: Task, model: nn.Module, *, is_compiled: bool = False) -> None:
         self._task, self._model = task, model
-        self._buffers = BufferCopy(nn.Module())
+        self._buffers = BufferCopy(model)
+        self._attributes = {
+            name: copy(each) if type(each) in (list, dict) and len(each) <= ITEMS_MAX else each
+            for name, each in vars(task).items()
+        }
         self._weights: list[tuple[Tensor, Tensor]] = []
-        self._is_compiled = False
-        self.has_own_step = type(task).local_step is not Task.local_step
+        self._is_probe, self._num_passes = False, 0
+        self.libraries = LibraryState()
+        self.is_compiled = is_compiled
+        """Whether the task compiles its optimiser's step, which then takes no hook."""
+        self.has_stepped = False
+        """Whether an optimiser has changed the weights."""
 
     @contextmanager
-    def applied(self, *, is_private: bool) -> Iterator[None]:
-        """Guard one step. A private one fails only after its backward pass, to take as long.
+    def applied(self, *, is_private: bool = False) -> Iterator[None]:
+        """Guard the step. A private one fails only after its backward pass, to take as long.
 
         Raises:
             TrainError: a loss, a buffer or a gradient is not finite.
         """
-        self._buffers, backward = BufferCopy(self._model), torch.autograd.backward
         find_fault = _never_compiled() if "torch._dynamo" in sys.modules else _find_fault
 
-        def checked(tensors: Any, *arguments: Any, **options: Any) -> None:
+        def checked(backward: Any, tensors: Any, *arguments: Any, **options: Any) -> None:
             fault = find_fault(tensors, self._buffers)
             if is_private or not fault:
                 backward(tensors, *arguments, **options)
             if fault:
                 raise TrainError(f"{fault}: {ADVICE}")
+            if self._is_probe and _is_loss(tensors):
+                _check_gradients(self._trained())
+                self._num_passes += 1
+                if self._num_passes == PROBE_PASSES:
+                    raise _ProbePassed
 
-        hook = register_optimizer_step_pre_hook
-        torch.autograd.backward = checked
+        with ExitStack() as stack:
+            stack.enter_context(wrapped(torch.autograd, "backward", checked))
+            stack.enter_context(self.libraries.watched(scales_by_zero=self._is_probe))
+            if not self.is_compiled:
+                stack.enter_context(register_optimizer_step_pre_hook(self._before_step))
+            yield
+
+    @contextmanager
+    def probing(self) -> Iterator[None]:
+        """Guard a step that only tests a batch. It ends before any optimiser's step, and is undone.
+
+        Raises:
+            TrainError: a loss, a buffer or a gradient is not finite.
+        """
+        self._is_probe, attributes = True, AttributeCopy([self._task])
+        self.copy_weights()
         try:
-            with nullcontext() if self._is_compiled else hook(self._before_step):
+            with suppress(_ProbePassed), seeded(self._model), self.applied():
                 yield
         finally:
-            torch.autograd.backward = backward
-        self._weights = []
+            self.undo()
+            attributes.restore()
 
     def copy_weights(self) -> None:
         """Prepare for a step that will probably fail, and may write to the weights by itself."""
-        if self.has_own_step and not self._weights:
+        if not self._weights:
             self._weights = [(each, each.detach().clone()) for each in self._trained()]
 
     def undo(self) -> bool:
-        """Take back a failed step; return whether the model can train on."""
+        """Roll the step back, and return whether the model can train on."""
         self._buffers.restore()
+        self.libraries.restore()
         while self._weights:
-            parameter, before = self._weights.pop()
-            parameter.data.copy_(before)
-        for each in vars(self._task).values():
-            if isinstance(each, torch.amp.GradScaler) and each.is_enabled():
-                each._per_optimizer_states.clear()  # Else it refuses the next ``unscale_``.
+            parameter, values = self._weights.pop()
+            parameter.data.copy_(values)
+        # The task's other attributes stay, because they may follow the data, which has moved on.
+        attributes = vars(self._task)
+        for name, value in list(attributes.items()):
+            before = self._attributes.get(name)
+            if _is_spoiled(value, before) and not _is_spoiled(before, value):
+                del attributes[name]
+                if name in self._attributes:
+                    attributes[name] = before
         return are_finite(self._trained())
 
     def _trained(self) -> Iterator[Tensor]:
@@ -84,26 +127,45 @@ class StepGuard:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
         if torch.compiler.is_compiling():  # Each step's hook would make it compile again.
-            self._is_compiled = True
-        if self._is_compiled or hasattr(optimizer, "found_inf"):  # A GradScaler has checked.
+            self.is_compiled = True
+        if self.is_compiled:
             return None
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if not callable(closure):
-            _check_gradients(optimizer)
+            self._permit(optimizer)
             return None
 
         def checked() -> Any:
             loss = closure()
-            _check_gradients(optimizer)
+            self._permit(optimizer)
             return loss
 
         if len(args) > 1:
             return (args[0], checked, *args[2:]), kwargs
         return args, kwargs | {"closure": checked}
 
+    def _permit(self, optimizer: Optimizer) -> None:
+        if not hasattr(optimizer, "found_inf"):  # Else a GradScaler has checked, and may skip it.
+            _check_gradients(p for group in optimizer.param_groups for p in group["params"])
+            self.has_stepped = True
+        if self._is_probe:
+            raise _ProbePassed
+
+
+def _is_spoiled(value: object, other: object) -> bool:
+    """Tell whether a value has a tensor that is not finite, and that ``other`` does not have."""
+    shared = set(map(id, leaves_of(other)))
+    own = (each for each in leaves_of(value) if id(each) not in shared)
+    return not are_finite(each for each in own if isinstance(each, Tensor))
+
+
+def _is_loss(value: object) -> TypeGuard[Tensor]:
+    """Tell a loss from the tensors with which checkpointing calls ``backward``."""
+    return isinstance(value, Tensor) and value.numel() == 1
+
 
 def _find_fault(loss: object, buffers: BufferCopy) -> str:
-    if torch.compiler.is_compiling() or not isinstance(loss, Tensor) or loss.numel() != 1:
+    if torch.compiler.is_compiling() or not _is_loss(loss):
         return ""
     if not loss.is_meta and not isfinite(abs(value := loss.item())):
         return f"the loss is {value}"
@@ -117,14 +179,13 @@ def _never_compiled() -> Any:
     return torch.compiler.disable(_find_fault)  # type: ignore[no-untyped-call]  # torch leaves it untyped
 
 
-def _check_gradients(optimizer: Optimizer) -> None:
+def _check_gradients(parameters: Iterable[Tensor]) -> None:
     """Check the norm, which also overflows where Adam's second moment would."""
     alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            if (gradient := parameter.grad) is not None:
-                values = gradient._values() if gradient.is_sparse else gradient
-                alike.setdefault((values.device, values.dtype), []).append(values)
+    for parameter in parameters:
+        if (gradient := parameter.grad) is not None:
+            values = gradient._values() if gradient.is_sparse else gradient
+            alike.setdefault((values.device, values.dtype), []).append(values)
     for (device, dtype), gradients in alike.items():
         if dtype is torch.float16:  # Its own range is too small for a sound norm.
             norms = [torch.linalg.vector_norm(each, dtype=torch.float32) for each in gradients]
@@ -133,4 +194,4 @@ def _check_gradients(optimizer: Optimizer) -> None:
         if device.type != "cpu":  # Each ``item`` waits for the device.
             norms = [torch.stack(norms).sum()]
         if not isfinite(sum(each.item() for each in norms)):
-            raise TrainError(f"a gradient is not finite: {ADVICE}")
+            raise TrainError(BAD_GRADIENT)

@@ -3,6 +3,10 @@
 A batch that cannot be read is replaced by the next one, within the same step. A step that fails is
 taken back and made again. No report is sent between the two, so a model that has diverged fails.
 
+A step may use many batches, in any order. To find the bad one, each gets a *probe*: the beginning
+of a step in which every draw returns that batch. The next attempt gets the others again. Probes
+also tell a bad batch from an overflow, which look alike to a ``GradScaler``.
+
 NaN in a batch may be a mask that the task understands. So a batch is dropped untried only if others
 with such values in the same tensors have failed, and none has worked. The 1st, 2nd, 4th, 8th and so
 on are tried.
@@ -13,7 +17,11 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Self
+from contextlib import contextmanager
+from dataclasses import replace
+from time import monotonic
+from traceback import clear_frames
+from typing import Protocol, Self
 
 import torch
 from torch import Tensor, nn
@@ -21,16 +29,22 @@ from torch import Tensor, nn
 from hetertrain.errors import TaskError, TrainError
 from hetertrain.logging import get_logger
 from hetertrain.task import Batch, Task
-from hetertrain.task.buffer_copy import are_finite
+from hetertrain.task.buffer_copy import finite_flags
 from hetertrain.task.device import device_of, move
 from hetertrain.task.failures import cause_of, causes, code_of, message_of, summarise
-from hetertrain_vehicle.training.bad_batches.guard import StepGuard
+from hetertrain_vehicle.training.bad_batches.guard import BAD_GRADIENT, StepGuard
+from hetertrain_vehicle.training.bad_batches.libraries import LibraryState
+from hetertrain_vehicle.training.bad_batches.replay import KEPT_BYTES_MAX, Drawn, Pattern, Replay
 from hetertrain_vehicle.training.batches import Batches, Unreadable
 
 CREDIT_AT_START, CREDIT_MAX, CREDIT_PER_BATCH = 20.0, 64.0, 2 / 3
 """A bad batch costs 1, so the credit runs out if more than two in five are bad."""
 ATTEMPTS_MAX = 16
 """Of one step; fewer than the agent's watchdog waits for."""
+ATTEMPTS_UNSCREENED, SCREENED_MAX = 4, 1024
+"""Before each later attempt, new batches are probed in advance."""
+PROBE_SECONDS_MAX = 30.0
+"""No further probe begins once those of a step have taken this long."""
 PATTERNS_MAX = 256
 REST_LOST = "the data's iterator died, so what follows is not trained on"
 _OF_THE_MACHINE = re.compile(
@@ -40,24 +54,34 @@ _OF_THE_MACHINE = re.compile(
     re.IGNORECASE,
 )
 
-Pattern = tuple[int, ...]
-"""The positions of a batch's tensors that have NaN or infinity."""
+
+class Stepping(Protocol):
+    """What skipping needs of a ``Trainer``."""
+
+    def step(self) -> float:
+        """Make one step and return its loss."""
+
+    def checkpoint(self) -> Callable[[], None]:
+        """Return a function that restores the present counters, schedules and declared state."""
 
 
 class Skipping:
     """The batches that a task's ``local_step`` gets. Only within ``step`` are any skipped."""
 
     def __init__(self, task: Task, model: nn.Module, data: Batches) -> None:
-        self._task, self._data, self._device = task, data, device_of(model)
+        self._task, self._model, self._data, self._device = task, model, data, device_of(model)
+        self._has_own_step = type(task).local_step is not Task.local_step
         self._batches: Iterator[Batch] | None = None
-        self._guard = StepGuard(task, model)
-        self._is_on = self._is_private = self._has_trained = False
+        self._guard: StepGuard | None = None
+        """The guard of the present attempt; None outside ``step``."""
+        self._replay = Replay()
+        self._probed: Drawn | None = None
+        self._probe_seconds = 0.0
+        self._keeps = self._is_private = self._is_compiled = False
+        self._has_trained = self._scale_has_fitted = False
         self._credit = CREDIT_AT_START
         self._is_fatal = False
         """Drawing a batch has raised in this attempt, as it does if it cannot skip."""
-        self._patterns: list[Pattern] = []
-        self._indices: list[int] = []
-        """Of the batches that the present attempt has drawn."""
         self._harmless: set[Pattern] = {()}
         self._harmful = Counter[Pattern]()
         self._count = self._reported = 0
@@ -67,78 +91,183 @@ class Skipping:
         return self
 
     def __next__(self) -> Batch:
+        if self._probed is not None:
+            return move(self._probed.copy(), self._device)
         try:
-            return move(self._draw(), self._device)
+            drawn = self._replay.waiting.popleft() if self._replay.waiting else self._draw()
+            if self._guard and self._has_own_step and drawn.pattern not in self._harmless:
+                self._guard.copy_weights()
+            is_watched = self._guard or self._keeps
+            batch = self._replay.use(drawn, keeps=self._keeps) if is_watched else drawn.batch
+            return move(batch, self._device)
         except Exception:
             self._is_fatal = True
             raise
 
-    def step(self, attempt: Callable[[], float], *, is_private: bool = False) -> float:
+    def step(self, trainer: Stepping, *, is_private: bool = False) -> float:
         """Attempt a step until it works, and return its loss. A private one is attempted once, so
         that its turn takes no longer, and has the loss 0 if it was skipped.
 
         Raises:
             TrainError: bad batches are frequent. What is no batch's fault passes as it is.
         """
-        attempts = 0
-        while True:
-            self._is_on, self._is_private, self._is_fatal = True, is_private, False
-            self._patterns, self._indices, attempts = [], [], attempts + 1
-            try:
-                with self._guard.applied(is_private=is_private):
-                    loss = attempt()
-            except Exception as error:  # the user's code may raise anything
-                if not _is_skippable(error) or not self._guard.undo() or self._is_fatal:
-                    raise
-                self._harmful.update(set(self._patterns) - self._harmless)
-                self._skip(error, self._indices, is_last=attempts == ATTEMPTS_MAX)
-                if is_private:
-                    return 0.0
-            else:
-                self._note_success()
-                return loss
-            finally:
-                self._is_on = False
+        with self._watching(is_private=is_private):
+            number = 1
+            while (loss := self._attempt(trainer, number)) is None and not is_private:
+                number += 1
+                if number > ATTEMPTS_UNSCREENED:
+                    self._screen(trainer)
+        return loss or 0.0
+
+    def step_strictly(self, trainer: Stepping) -> float:
+        """Make a step that skips nothing, and return its loss.
+
+        Raises:
+            TrainError: a ``GradScaler`` has taken a bad batch for an overflow.
+        """
+        if not self._has_own_step:
+            return trainer.step()
+        with self._watching(is_private=False):
+            with (libraries := LibraryState()).watched():
+                loss = trainer.step()
+            if libraries.lowered_scale() is not None and self._find_bad(trainer):
+                raise TrainError(BAD_GRADIENT)
+        return loss
 
     def pop_report(self) -> tuple[int, str]:
         """Return how many batches were skipped since the last call, and the latest cause."""
         count, self._reported = self._count - self._reported, self._count
         return count, self._cause if count else ""
 
-    def _draw(self) -> Batch:
+    @contextmanager
+    def _watching(self, *, is_private: bool) -> Iterator[None]:
+        self._is_private, self._probe_seconds = is_private, 0.0
+        self._keeps = self._has_own_step and not (is_private or self._is_compiled)
+        try:
+            yield
+        finally:
+            self._guard, self._keeps = None, False
+            self._replay.pop_used()
+
+    def _attempt(self, trainer: Stepping, number: int) -> float | None:
+        """Return the loss of one attempt, or None after it has failed and was rolled back."""
+        guard = StepGuard(self._task, self._model, is_compiled=self._is_compiled)
+        self._guard, self._is_fatal, rollback = guard, False, trainer.checkpoint()
+        try:
+            with guard.applied(is_private=self._is_private):
+                loss = trainer.step()
+            self._check_scale(trainer, guard.libraries.lowered_scale())
+        except Exception as error:  # the user's code may raise anything
+            can_continue = _is_skippable(error) and guard.undo() and not self._is_fatal
+            rollback()
+            if not can_continue:
+                raise
+            clear_frames(error.__traceback__)  # Probes need the memory of the failed step's graph.
+            is_open = len(self._replay.used) > 1 and not guard.has_stepped
+            bad = self._find_bad(trainer) if is_open else []
+            self._discard(bad, error, is_last=number == ATTEMPTS_MAX)
+            return None
+        finally:
+            self._is_compiled = guard.is_compiled
+        self._note_success()
+        return loss
+
+    def _check_scale(self, trainer: Stepping, lowered: float | None) -> None:
+        """Fail a step that a ``GradScaler`` has skipped because of its data, not of its scale."""
+        has_fitted, self._scale_has_fitted = self._scale_has_fitted, lowered is None
+        # Probes miss some faults, which must not wear the scale down until all gradients vanish. A
+        # model that needs so low a scale still reaches it, because it overflows twice in a row.
+        if lowered is not None and ((lowered < 1 and has_fitted) or self._find_bad(trainer)):
+            raise TrainError(BAD_GRADIENT)
+
+    def _find_bad(self, trainer: Stepping) -> list[Drawn]:
+        """Return the batches of the present attempt that fail a probe."""
+        bad, used = list[Drawn](), self._replay.used
+        self._replay.bytes_max = KEPT_BYTES_MAX
+        for drawn in reversed(used):
+            if self._probe(trainer, drawn):
+                bad.append(drawn)
+            elif used[-1] in bad:  # Most steps fail at once, on their latest batch.
+                break
+        return bad
+
+    def _probe(self, trainer: Stepping, drawn: Drawn) -> Exception | None:
+        """Return the error of a step that gets only this batch; None if it passes or cannot run."""
+        if drawn.is_sound or drawn.batch is None or self._probe_seconds > PROBE_SECONDS_MAX:
+            return None
+        self._probed, rollback, began = drawn, trainer.checkpoint(), monotonic()
+        try:
+            with StepGuard(self._task, self._model).probing():
+                trainer.step()
+        except Exception as error:  # the user's code may raise anything
+            if not _is_skippable(error):
+                raise
+            return error
+        finally:
+            rollback()
+            self._probed, self._probe_seconds = None, self._probe_seconds + monotonic() - began
+        drawn.is_sound = True
+        return None
+
+    def _discard(self, bad: list[Drawn], error: Exception, *, is_last: bool) -> None:
+        """Skip a failed attempt's ``bad`` batches, and queue its others for the next attempt."""
+        used = self._replay.pop_used()
+        groups = [used]  # Unless probes have told them apart, the batches share the blame.
+        if 0 < len(bad) < len(used):
+            groups = [[each] for each in bad]
+            others = [each for each in used if each not in bad and each.batch is not None]
+            self._replay.waiting.extendleft(reversed(others))
+        for group in groups:
+            self._harmful.update({each.pattern for each in group} - self._harmless)
+            self._skip(error, [index for each in group for index in each.indices], is_last=is_last)
+
+    def _screen(self, trainer: Stepping) -> None:
+        """Double the queue with probed batches, so that a long step needs few more attempts."""
+        waiting = self._replay.waiting
+        for _ in range(len(waiting)):
+            is_full = sum(each.num_bytes for each in waiting) >= KEPT_BYTES_MAX
+            if is_full or len(waiting) >= SCREENED_MAX:
+                return
+            if error := self._probe(trainer, drawn := self._draw()):
+                self._skip(error, drawn.indices)
+            else:
+                waiting.append(replace(drawn, batch=drawn.copy()))
+
+    def _draw(self) -> Drawn:
         self._batches = self._batches or self._data.with_failures()
         while True:
             batch = next(self._batches)
             if isinstance(batch, Unreadable):
-                if not (self._is_on and _is_skippable(batch.error)):
+                if not (self._guard and _is_skippable(batch.error)):
                     raise batch.error
                 self._skip(batch.error, self._data.indices, ends_pass=batch.ends_pass)
-            elif not self._is_on or self._admit(batch):
-                return batch
+            elif self._admit(pattern := self._pattern_of(batch)):
+                return Drawn(batch, pattern, self._data.indices)
 
-    def _admit(self, batch: Batch) -> bool:
+    def _pattern_of(self, batch: Batch) -> Pattern:
         # The default step needs no copy of the weights, so sound data need not be looked at.
-        is_checked = not self._is_private and (self._count or self._guard.has_own_step)
-        tensors = _tensors(batch) if is_checked else ()
-        pattern = tuple(place for place, each in enumerate(tensors) if not are_finite([each]))
-        if pattern not in self._harmless:
-            if self._has_trained and (self._harmful[pattern] + 1).bit_count() > 1:
-                self._harmful[pattern] += 1
-                text = f"tensor {pattern[0]} of the batch is not finite: check the data"
-                self._skip(TrainError(text), self._data.indices)
-                return False
-            self._guard.copy_weights()
-        self._patterns.append(pattern)
-        self._indices += self._data.indices
-        return True
+        if not self._guard or self._is_private or not (self._count or self._has_own_step):
+            return ()
+        flags = finite_flags(list(_tensors(batch)))
+        return tuple(place for place, is_finite in enumerate(flags) if not is_finite)
+
+    def _admit(self, pattern: Pattern) -> bool:
+        is_tried = not self._has_trained or (self._harmful[pattern] + 1).bit_count() == 1
+        if is_tried or pattern in self._harmless:
+            return True
+        self._harmful[pattern] += 1
+        text = f"tensor {pattern[0]} of the batch is not finite: check the data"
+        self._skip(TrainError(text), self._data.indices)
+        return False
 
     def _note_success(self) -> None:
-        earned = CREDIT_PER_BATCH * max(1, len(self._patterns))
+        used = self._replay.pop_used()
+        earned = CREDIT_PER_BATCH * max(1, len(used))
         self._credit, self._has_trained = min(CREDIT_MAX, self._credit + earned), True
         if len(self._harmless) + len(self._harmful) > PATTERNS_MAX:
             self._harmless, self._harmful = {()}, Counter()
-        self._harmless.update(self._patterns)
-        self._data.clear(self._indices)
+        self._harmless.update(each.pattern for each in used)
+        self._data.clear([index for each in used for index in each.indices])
 
     def _skip(
         self,
@@ -148,7 +277,8 @@ class Skipping:
         is_last: bool = False,
         ends_pass: bool = False,
     ) -> None:
-        if self._credit < 1 or is_last:
+        unearned = CREDIT_PER_BATCH * (len(self._replay.used) + len(self._replay.waiting))
+        if self._credit + unearned < 1 or is_last:
             if not self._has_trained:
                 raise error  # Nothing says that the batches are at fault.
             what = f"{ATTEMPTS_MAX} steps in a row failed" if is_last else "too many bad batches"

@@ -19,7 +19,9 @@ import torch
 from torch import nn
 
 from hetertrain.core.layout import Integers, Vector
+from hetertrain.errors import TaskError
 from hetertrain.task import Task, freeze
+from hetertrain.task.tensors import check_optimizer
 from hetertrain.text import first_of
 from hetertrain_vehicle.training.inspection.watch import Watch, Watched
 from hetertrain_vehicle.training.trainer import Trainer
@@ -65,12 +67,16 @@ def inspect_optimizer(task: Task, model: nn.Module) -> list[str]:
     """Return the warnings that need no data, from steps with a gradient of 1. These change the
     model. A ``local_step`` of the task's own may update it in any way, and is not judged.
     """
-    if type(task).local_step is not Task.local_step:
-        return []
     try:
         freeze(task, model)
         optimizer = task.optimizer(model)
     except (Exception, SystemExit):  # It may need a vehicle's data.
+        return []
+    try:
+        check_optimizer(task, optimizer)
+    except TaskError as error:  # With a vehicle's data, it may return something else.
+        return [str(error)]
+    if type(task).local_step is not Task.local_step:
         return []
 
     def step(_: Watch) -> float:

@@ -1,0 +1,65 @@
+"""Carries out a training order: on a vehicle, in the simulator, in ``try`` and in the dry run."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import numpy as np
+
+from hetertrain.core.aggregation.relay import plain_integers
+from hetertrain.core.layout import Vector
+from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain_vehicle.training.trainer import Trainer
+
+
+def train_order(
+    trainer: Trainer,
+    command: TrainCommand,
+    vector: Vector,
+    anchor: Vector | None = None,
+    *,
+    skips: bool,
+    is_interrupted: Callable[[], bool] = lambda: False,
+) -> Trained:
+    """Make the steps of one order, and return the report on them.
+
+    Args:
+        trainer: the node's trainer, which already has the order's parameters.
+        command: the order.
+        vector: shape ``(layout.size,)``. It holds the model to load if the order ``has_start``,
+            and receives the trained model.
+        anchor: the global model for FedProx's term, or None to leave that term as it is.
+        skips: whether rare bad batches are skipped. Otherwise the first one raises its error.
+        is_interrupted: is called before each step, and ends the order by returning true.
+
+    Raises:
+        TaskError, TrainError: the task cannot train. Its own exceptions pass through as well.
+    """
+    if command.has_start:
+        trainer.load(vector, np.asarray(command.integers, np.int64))
+    if command.is_fresh:
+        trainer.reset_optimizer()
+    if anchor is not None:
+        trainer.pull_towards(anchor, command.proximal_mu)
+    trainer.follow(command)
+    started, cpu_started = time.monotonic(), time.process_time()
+    loss, done = 0.0, 0
+    while done < command.steps and not is_interrupted():
+        loss += trainer.step_skipping() if skips else trainer.step_strictly()
+        done += 1
+    seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
+    integers = trainer.write(vector)
+    skipped, cause = trainer.pop_skipped()
+    return Trained(
+        steps=done,
+        skipped_batches=skipped,
+        skip_cause=cause,
+        seconds=seconds,
+        loss=loss / done if done else None,
+        integers=plain_integers(integers),
+        covers=trainer.covers,
+        moments=trainer.moment.pop_summary(),
+        cpu_seconds=cpu_seconds,
+        rate_collapsed_after=trainer.progress.rate_collapsed_after,
+    )
