@@ -13,19 +13,26 @@ x-hardened: &hardened
   pids_limit: 256
   logging: {options: {max-size: 10m, max-file: "3"}}
 
+# Docker passes its client's proxy to every container, and that proxy cannot reach these services.
+x-no-proxy: &no-proxy
+  NO_PROXY: &exempt "cloud,broker,key-holder,edge,${no_proxy:-${NO_PROXY:-}}"
+  no_proxy: *exempt
+
 x-part: &part
   <<: *hardened
   image: hetertrain:local
+  environment: *no-proxy
   build: {context: ., target: hetertrain, args: &args {TORCH_INDEX: "${TORCH_INDEX-https://download.pytorch.org/whl/cpu}"}}
 
 x-cloud-settings: &cloud-settings
+  <<: *no-proxy
   HETERTRAIN_CLOUD_STATE_DIRECTORY: /data
   HETERTRAIN_CLOUD_AUTHORITY_PASSPHRASE_FILE: /run/secrets/authority-passphrase
 
 x-node: &node
   <<: *part
   entrypoint: [node]
-  environment: {JOB: &job driving}
+  environment: {<<: *no-proxy, JOB: &job driving}
   mem_limit: 1g
   depends_on:
     first-steps: {condition: service_completed_successfully}
@@ -139,7 +146,7 @@ services:
     <<: *part
     restart: "no"
     entrypoint: [first-steps]
-    environment: {JOB: *job}
+    environment: {<<: *no-proxy, JOB: *job}
     volumes:
       - operator:/data
       - handover:/handover

@@ -22,6 +22,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from hetertrain.config import Settings, read_text
 from hetertrain.errors import SettingsError, StoreError, install_advice
+from hetertrain.transport.http_proxy import is_exempt
 
 CONNECT_SECONDS, READ_SECONDS = 5, 15
 """Of each attempt: to connect, and for each read or write of the socket."""
@@ -46,7 +47,8 @@ def _check_url(text: str) -> str:
 
 def _check_endpoint(text: str) -> str:
     url = urlsplit(text)
-    if url.scheme not in ("http", "https") or not url.hostname or "@" in url.netloc or url.query:
+    has_address = url.hostname and url.port != 0
+    if url.scheme not in ("http", "https") or not has_address or "@" in url.netloc or url.query:
         raise ValueError("write it as https://HOST or https://HOST:PORT, without credentials")
     return text
 
@@ -233,7 +235,10 @@ def _client(settings: StoreSettings, keys: dict[str, str]) -> Any:
     import boto3
     from botocore.config import Config
 
+    server = urlsplit(settings.store_endpoint or "")
+    port = server.port or (80 if server.scheme == "http" else 443)
     configuration = Config(
+        proxies={} if server.hostname and is_exempt(server.hostname, port) else None,
         connect_timeout=CONNECT_SECONDS,
         read_timeout=READ_SECONDS,
         retries={"mode": "standard", "total_max_attempts": ATTEMPTS},

@@ -11,6 +11,7 @@ from __future__ import annotations
 import queue
 import secrets
 import socket
+import ssl
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -21,6 +22,7 @@ import httpx2
 from hetertrain.doctor.run import BUSY, SECONDS_MAX, Check, Finding, failed, ok, skipped, warning
 from hetertrain.errors import HetertrainError, LinkError, SettingsError
 from hetertrain.identity.broker_search import fetch_address
+from hetertrain.identity.control import http_client
 from hetertrain.identity.known_brokers import BrokerAddress
 from hetertrain.service import BrokerSettings
 from hetertrain.text import first_of
@@ -193,11 +195,9 @@ def _web_status(endpoint: Endpoint) -> str:
     scheme = "http" if context is None else "https"
     url = f"{scheme}://{endpoint.host}:{endpoint.port}{endpoint.websocket_path}"
     try:
-        may_proxy = proxy_for(endpoint.host, endpoint.port) is not None
-        response = httpx2.get(
-            url, verify=context or True, timeout=LINK_SECONDS, trust_env=may_proxy
-        )
-    except (httpx2.InvalidURL, ValueError):  # Their texts can quote a proxy's password.
+        with http_client(url, context or ssl.create_default_context(), LINK_SECONDS) as http:
+            response = http.get(url)
+    except (httpx2.InvalidURL, SettingsError, ValueError):
         return "nothing, because its URL or the proxy's is malformed"
     except httpx2.HTTPError as error:
         return str(error) or type(error).__name__

@@ -23,7 +23,7 @@ import httpx2
 from hetertrain.errors import ControlError, SettingsError
 from hetertrain.identity.issued import pinned_authority
 from hetertrain.storage.files import reserved_temporary, write_whole
-from hetertrain.transport.http_proxy import URL_ADVICE, is_loopback
+from hetertrain.transport.http_proxy import URL_ADVICE, proxy_for
 from hetertrain.url_paths import check_path, url_path
 
 STORED_BYTES_PER_SECOND = 1 << 20
@@ -176,20 +176,23 @@ class ControlClient:
 def http_client(
     url: str, context: ssl.SSLContext, timeout_seconds: float = TIMEOUT_SECONDS
 ) -> httpx2.Client:
-    """Return a client for a server. It uses the environment's proxy, except for this machine.
+    """Return a client for one server, with the proxy that ``proxy_for`` chooses.
+
+    Only ``context`` decides which servers are trusted. A default one reads ``SSL_CERT_FILE``.
 
     Raises:
-        SettingsError: a proxy's URL is malformed.
+        SettingsError: that proxy's URL is malformed, or of a kind that cannot be used.
     """
     base = httpx2.URL(url)
-    may_proxy = not is_loopback(base.host)
+    proxy = proxy_for(base.raw_host.decode(), base.port or (80 if base.scheme == "http" else 443))
     try:
         return httpx2.Client(
-            base_url=base, verify=context, timeout=timeout_seconds, trust_env=may_proxy
+            base_url=base, verify=context, timeout=timeout_seconds, proxy=proxy, trust_env=False
         )
-    except (httpx2.InvalidURL, ValueError, ImportError):  # Their texts can quote a password.
-        variables = "HTTPS_PROXY, HTTP_PROXY, ALL_PROXY or NO_PROXY"
-        raise SettingsError(f"cannot use {variables}: for a proxy, {URL_ADVICE}") from None
+    except ImportError:
+        raise SettingsError("SOCKS in HTTPS_PROXY needs socksio: pip install socksio") from None
+    except (httpx2.InvalidURL, ValueError):  # Their texts can quote a password.
+        raise SettingsError(f"cannot use HTTPS_PROXY or ALL_PROXY: {URL_ADVICE}") from None
 
 
 def _api_path(path: str) -> str:

@@ -20,6 +20,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.errors import KeyHolderError, PrivacyError, SettingsError
+from hetertrain.identity.control import http_client
 from hetertrain.identity.security import public_digest
 from hetertrain.key_holder.exchange import (
     BODY_BYTES_MAX,
@@ -39,7 +40,6 @@ from hetertrain.privacy.reports import (
     read_answer,
 )
 from hetertrain.text import printable
-from hetertrain.transport.http_proxy import is_loopback
 from hetertrain.url_paths import url_path
 
 TIMEOUT_SECONDS = 20.0
@@ -180,14 +180,13 @@ class KeyHolderClient:
         timeout = httpx2.Timeout(self._timeout_seconds, read=seconds)
         request.extensions["timeout"] = timeout.as_dict()
         try:
-            may_proxy = not is_loopback(request.url.host)
-            with httpx2.Client(verify=context, trust_env=may_proxy) as http:
+            with http_client(self.url, context) as http:
                 response = http.send(request, stream=True)
                 for chunk in response.iter_raw():
                     content += chunk
                     if len(content) > BODY_BYTES_MAX or time.monotonic() > deadline:
                         raise httpx2.ReadError("the response is too long or too slow")
-        except httpx2.HTTPError as error:
+        except (httpx2.HTTPError, SettingsError) as error:
             self._trusted = None  # The next call says so if another service has taken its place.
             text = f"{self.url}: {type(error).__name__}: {error}"
             raise KeyHolderError("key_holder_unreachable", text) from error

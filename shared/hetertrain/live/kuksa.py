@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import threading
 from collections.abc import Collection, Mapping
 from functools import partial
@@ -15,6 +16,7 @@ from hetertrain.errors import SettingsError, install_advice
 from hetertrain.live.table import POLL_SECONDS, OnSignals, SignalsHeard, flat, lateness, uptime
 from hetertrain.logging import get_logger
 from hetertrain.text import encoding_of
+from hetertrain.transport.http_proxy import is_exempt
 
 RETRY_SECONDS = 5.0
 INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED = 3, 5, 7
@@ -50,6 +52,8 @@ class KuksaSource:
         self._client_class: Any = VSSClient
         self._error_class: Any = VSSClientError
         self._host, self._port = parts.hostname, parts.port or 55555
+        if self._host and is_exempt(self._host, self._port):
+            _exempt_from_grpc_proxy(self._host)
         self._ca = None if ca_file is None else Path(ca_file)
         self._token_file = token_file
         self._on_signals = on_signals
@@ -236,3 +240,12 @@ class _Progress:
                 # Not the present: after a stall, this thread may run before the one that reads.
                 self.caught_up_at, self._offsets, self._lost_seconds = looked_at, {}, 0.0
             looked_at, num_messages = uptime(), self._num_messages
+
+
+def _exempt_from_grpc_proxy(host: str) -> None:
+    """Add a host to gRPC's own list. gRPC would ask a proxy even for loopback, and the KUKSA client
+    takes no options for its channel.
+    """
+    variable = "no_grpc_proxy"
+    listed = os.environ.get(variable, os.environ.get("no_proxy", "")).split(",")
+    os.environ[variable] = ",".join(dict.fromkeys(filter(None, (*listed, host))))

@@ -11,7 +11,9 @@ import ipaddress
 import re
 import socket
 import urllib.request
-from contextlib import closing
+from contextlib import closing, suppress
+from fnmatch import fnmatchcase
+from importlib.util import find_spec
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
 from hetertrain.errors import LinkError
@@ -23,6 +25,7 @@ _ADVICE = {
     403: "ask its administrator to allow CONNECT to that address, or serve MQTT on port 443",
     407: _LOGIN_ADVICE,
 }
+_WITH_PORT = re.compile(r"(\[.*\]|[^:]*):(\d+)")
 
 
 def is_loopback(host: str) -> bool:
@@ -36,12 +39,40 @@ def is_loopback(host: str) -> bool:
 
 
 def proxy_for(host: str, port: int) -> str | None:
-    """Return the URL of the proxy that may be used for an address, if there is one."""
-    proxies = urllib.request.getproxies_environment()
-    url = proxies.get("https") or proxies.get("all")
-    if not url or is_loopback(host) or urllib.request.proxy_bypass(f"{host}:{port}"):
+    """Return the URL of the proxy for HTTPS or MQTT to an address, if there is one.
+
+    Without any proxy variable, the system's settings apply on macOS and Windows. Desktops export
+    a SOCKS proxy as ``ALL_PROXY`` for every program, so that counts only if httpx2 can use it.
+    """
+    if is_exempt(host, port):
         return None
-    return url
+    proxies = urllib.request.getproxies()
+    socks = re.match(r"(socks\w*)://", proxies.get("all", "").lower())
+    if socks and not (socks[1] in ("socks5", "socks5h") and find_spec("socksio")):
+        del proxies["all"]
+    if not (url := proxies.get("https") or proxies.get("all")):
+        return None
+    return url if "://" in url else f"http://{url}"
+
+
+def is_exempt(host: str, port: int) -> bool:
+    """Tell whether an address is on this machine or in ``NO_PROXY``. No name is resolved."""
+    listed = urllib.request.getproxies_environment().get("no", "")
+    entries, host = listed.lower().replace(",", " ").split(), host.lower().rstrip(".")
+    return is_loopback(host) or any(_covers(entry, host, port) for entry in entries)
+
+
+def _covers(entry: str, host: str, port: int) -> bool:
+    """Match one entry of ``NO_PROXY``. A malformed entry matches nothing."""
+    entry = re.sub(r"^(https|all)://", "", entry).rstrip("/")
+    if with_port := _WITH_PORT.fullmatch(entry):
+        if with_port[2] != str(port):
+            return False
+        entry = with_port[1]
+    entry = re.sub(r"[\[\]]", "", entry).strip(".")
+    with suppress(ValueError):
+        return ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False)
+    return fnmatchcase(host, entry) or host.endswith(f".{entry}")
 
 
 def open_tunnel(url: str, host: str, port: int, seconds: float) -> socket.socket:
@@ -77,7 +108,7 @@ def open_tunnel(url: str, host: str, port: int, seconds: float) -> socket.socket
 
 def _parse(url: str) -> SplitResult:
     try:
-        parts = urlsplit(url if "://" in url else f"http://{url}")
+        parts = urlsplit(url)
         # After an unencoded / ? or # in a password, its first part would pass for the port.
         is_whole = "@" not in parts.path + parts.query + parts.fragment
         has_address = re.fullmatch(r"[\w.:%-]+", parts.hostname or "") and parts.port != 0

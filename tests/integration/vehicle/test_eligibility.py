@@ -41,6 +41,7 @@ from tests.support.logs.can_bus import DBC, frame
 from tests.support.processes.commands import Forked
 from tests.support.processes.first_model import aggregator_of
 from tests.support.servers.mosquitto import Mosquitto
+from tests.support.servers.relays import HttpProxy, forget_proxies
 from tests.support.waiting import WAIT_SECONDS, has_ended, poll, wait_until
 
 pytestmark = pytest.mark.broker
@@ -266,6 +267,20 @@ def test_an_odd_value_makes_its_signal_unknown_and_the_next_good_one_is_heard(
             say({"Vehicle.Speed": value})
             expected = None if value is odd else value
             wait_until(partial(is_known, expected), f"{value} is {expected}")
+
+
+def test_a_databroker_on_this_machine_is_not_proxied(tmp_path, broker, monkeypatch):
+    heard: list[SignalsHeard] = []
+    with ExitStack() as stack:
+        proxy = stack.enter_context(HttpProxy(0, "HTTP/1.1 403 Forbidden"))
+        forget_proxies(monkeypatch)
+        monkeypatch.setenv("https_proxy", proxy.url)
+        url, say = stack.enter_context(kuksa_source(tmp_path, broker))
+        say(PARKED)
+        stack.callback((signals := open_source(url, None, heard.append)).stop)
+        signals.want(frozenset(PARKED))
+        wait_until(lambda: bool(proxy.requests) or any(each.values for each in heard), "a value")
+    assert not proxy.requests
 
 
 @pytest.fixture

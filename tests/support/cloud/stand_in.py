@@ -29,7 +29,7 @@ class StandIn:
 
         def connect(*, verify, **options):
             self.trusted.update(verify.get_ca_certs(binary_form=True))
-            return client(**options, transport=httpx2.MockTransport(self._answer))
+            return client(**options | {"proxy": None}, transport=httpx2.MockTransport(self._answer))
 
         monkeypatch.setattr(httpx2, "Client", connect)
         monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *_: None)

@@ -151,3 +151,11 @@ def test_a_shipped_broker_names_users_by_certificate_and_bounds_messages(name: s
     assert options["require_certificate"] == options["use_identity_as_username"] == "true"
     assert int(options["max_packet_size"]) > 0
     assert int(options["max_queued_bytes"]) > 0
+
+
+def test_the_services_of_compose_reach_each_other_without_dockers_proxy() -> None:
+    for name, service in yaml.safe_load((ROOT / "compose.yaml").read_text())["services"].items():
+        if service["image"] == "hetertrain:local":
+            for variable in ("NO_PROXY", "no_proxy"):
+                exempt = service["environment"][variable].split(",")
+                assert {"cloud", "broker", "key-holder"} <= set(exempt), name

@@ -18,7 +18,8 @@ from authlib.integrations.base_client import BaseApp, FrameworkIntegration, OAut
 from authlib.integrations.httpx_client import OAuth2Client
 from joserfc.errors import JoseError
 
-from hetertrain.identity.control import is_secure_url
+from hetertrain.errors import SettingsError
+from hetertrain.identity.control import http_client, is_secure_url
 from hetertrain.text import printable
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.sso.identity import Grant, Identity
@@ -44,6 +45,17 @@ class _Client(OAuth2Mixin[httpx2.Response], OpenIDMixin, BaseApp[httpx2.Response
     client_cls = OAuth2Client
 
 
+class _Transport(httpx2.BaseTransport):
+    """Chooses the proxy for each request, because a provider's endpoints can be on many hosts."""
+
+    def __init__(self, tls: ssl.SSLContext) -> None:
+        self._tls = tls
+
+    def handle_request(self, request: httpx2.Request) -> httpx2.Response:
+        with http_client(str(request.url.join("/")), self._tls) as http:
+            return http.send(request)
+
+
 class Provider:
     """A short conversation with the identity provider.
 
@@ -63,7 +75,7 @@ class Provider:
             server_metadata_url=settings.sso_issuer.rstrip("/") + DISCOVERY_PATH,
             client_kwargs={
                 "code_challenge_method": "S256",
-                "verify": tls,
+                "transport": _Transport(tls),
                 "timeout": TIMEOUT_SECONDS,
                 "leeway": 0,  # An access token is used at once, however short its life.
             },
@@ -235,6 +247,7 @@ def _problems(step: str) -> Iterator[None]:
     except (
         httpx2.HTTPError,
         httpx2.InvalidURL,
+        SettingsError,
         ValueError,
         TypeError,
         KeyError,
