@@ -30,6 +30,8 @@ _FOR_INSTALLERS = re.compile(
 )
 _NAMED_LOCATION = re.compile(r"[^;]*[#&]egg=([\w.\[\],-]+)[^;]*|(?:[^;\s]*/)?([\w.]+)-[^/\s]+\.whl")
 _NAMELESS = re.compile(r"-e|--editable|[.~]|\$\{|file:|[^;]*[/\\]")
+_ONE_PYTHON = re.compile(r"^cp\d+-(?!abi3)\w+")
+_EXTENSION = re.compile(r"\.(?:cpython-|cp)(3\d+)(t?)[\w-]*\.(?:so|pyd)$")
 _ARCHIVE = re.compile(r"[\w.+-]+\.(zip|tgz|tar(\.\w+)?)(?![\w.-])")
 
 
@@ -60,7 +62,8 @@ def declared_libraries(source: Path) -> tuple[Libraries, list[str]]:
                 f"such as {folder / BUNDLE_PREFIX}linux-aarch64"
             )
         raise TaskError(f"on this machine, {first_of(lacking, 8, '; ')}. {remedy}")
-    return with_extras(found), warnings
+    found, about_extras = with_extras(found)
+    return found, warnings + about_extras
 
 
 def _read(file: Path, seen: set[Path], warnings: list[str]) -> Iterator[str]:
@@ -106,6 +109,7 @@ def _bundled(source: Path) -> dict[Path, Distribution]:
     for path in sorted((*beside, *source.glob(f"{BUNDLE_PREFIX}*/*.dist-info"))):
         try:
             each = describe(PathDistribution(path), path.parent.name * (path.parent != source))
+            each = each.model_copy(update={"tags": _true_tags(each.tags, PathDistribution(path))})
         except (OSError, ValueError) as error:
             raise TaskError(f"{path} is damaged: {error}; bundle the library again") from error
         if any((each.name, each.folder) == (d.name, d.folder) for d in found.values()):
@@ -119,3 +123,19 @@ def _bundled(source: Path) -> dict[Path, Distribution]:
             )
         found[path] = each
     return found
+
+
+def _true_tags(tags: tuple[str, ...], found: PathDistribution) -> tuple[str, ...]:
+    """Correct tags that name one version of Python, according to the library's extension modules.
+
+    pip reads a wheel's file name, so ``WHEEL`` can name whichever Python has built the library.
+    """
+    if not any(map(_ONE_PYTHON.match, tags)) or not (files := found.files):
+        return tags
+    named = filter(None, (_EXTENSION.search(file.name) for file in files))
+    pythons = {f"cp{each[1]}-cp{each[1]}{each[2]}" for each in named}
+    binaries = (Path(f.locate()) for f in files if re.search(r"(?<!\.abi3)\.(so|pyd)$", f.name))
+    if not pythons and any(path.is_file() and b"PyInit_" in path.read_bytes() for path in binaries):
+        return tags  # It has an extension module whose name says nothing.
+    corrected = {_ONE_PYTHON.sub(each, tag) for each in pythons or ["py3-none"] for tag in tags}
+    return tuple(sorted(corrected))

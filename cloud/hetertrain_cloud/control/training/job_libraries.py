@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 from sqlalchemy import Text, cast, func, select
 
 from hetertrain.bundles import own_bundle
-from hetertrain.ota.libraries import unmet
+from hetertrain.ota.libraries import judge
 from hetertrain.ota.package_outline import Libraries, read_outline
 from hetertrain.wire.inventory import PLAIN_BYTES_MAX, Machine
 from hetertrain_cloud.control.db.database import Database
@@ -83,4 +83,4 @@ def machine_of(payload: bytes | None) -> Machine | None:
 
 @lru_cache(maxsize=4 * INVENTORIES_MAX)
 def _unmet(needed: Libraries, payload: bytes | None) -> tuple[str, ...] | None:
-    return None if (machine := machine_of(payload)) is None else unmet(needed, machine)
+    return None if (machine := machine_of(payload)) is None else judge(needed, machine)

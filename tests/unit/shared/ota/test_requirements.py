@@ -188,3 +188,62 @@ def test_the_export_needs_only_what_the_module_and_the_model_import(task):
     methods = " def model(self): import msgpack\n def train_batches(self): import pytest"
     (task / "task.py").write_text(f"import rich\nclass A(Task):\n{methods}")
     assert export_libraries(files_of(task), "task", "") == ("msgpack", "rich")
+
+
+@pytest.mark.parametrize(
+    ("line", "build", "reason"),
+    [
+        ("opencv-python", "opencv_python_headless", None),
+        ("OpenCV_Python_Headless>=2", "opencv_contrib_python", None),
+        ("onnxruntime>=2", "onnxruntime_gpu", None),
+        ("opencv-contrib-python", "opencv_python", "is missing"),
+        ("onnxruntime-gpu", "onnxruntime", "is missing"),
+        ("opencv-python>=3", "opencv_contrib_python", "is missing (found opencv-contrib-python 2)"),
+    ],
+)
+def test_an_equivalent_build_meets_a_requirement(task, line, build, reason):
+    install(task / "site", build)
+    needed, wanted = Libraries(requirements=(line,)), (f"{line} {reason}",) if reason else ()
+    assert unmet(needed) == unmet(needed, this_machine()) == wanted
+
+
+def test_an_equivalent_build_counts_in_an_extra_and_in_a_bundle(task):
+    (task / "requirements.txt").write_text("hetertrain[predict]\nopencv-python")
+    install(task, "opencv_python_headless")
+    needed, versions = declared_libraries(task)[0], {"hetertrain": "1"}
+    assert unmet(needed, replace(this_machine(), distributions=versions))
+    versions["onnxruntime-gpu"] = "1.23"
+    assert not unmet(needed, replace(this_machine(), distributions=versions))
+
+
+def test_an_extra_that_a_library_has_dropped_only_gets_a_warning(task):
+    (task / "requirements.txt").write_text("flame[all]")
+    needed, (warning,) = declared_libraries(task)
+    assert "flame[all] adds nothing" in warning
+    assert unmet(needed) == unmet(needed, this_machine()) == ()
+
+
+@pytest.mark.parametrize(
+    ("stated", "file", "content", "fitting"),
+    [
+        ("cp36-cp36m", "liblens.so", b"", ["3.11", "3.12"]),
+        ("cp311-cp311", "liblens.so", b"", ["3.11", "3.12"]),
+        ("cp39-cp39", "lens.abi3.so", b"PyInit_lens", ["3.11", "3.12"]),
+        ("cp312-abi3", "lens.abi3.so", b"PyInit_lens", ["3.12"]),
+        ("cp311-cp311", "lens.so", b"PyInit_lens", ["3.11"]),
+        ("cp39-cp39", "lens.cpython-312-s390x-linux-gnu.so", b"", ["3.12"]),
+        ("cp36-cp36m", "lens.cpython-36m-s390x-linux-gnu.so", b"", []),
+    ],
+)
+def test_a_bundles_extensions_decide_which_python_it_needs(task, stated, file, content, fitting):
+    install(task / FOREIGN, "flame", tag=f"{stated}-linux_s390x")
+    (task / FOREIGN / file).write_bytes(content)
+    (task / FOREIGN / "flame-2.dist-info/RECORD").write_text(f"{file},,")
+    needed, other = declared_libraries(task)[0], replace(this_machine(), architecture="s390x")
+    assert [v for v in ("3.11", "3.12") if not unmet(needed, replace(other, python=v))] == fitting
+
+
+@pytest.mark.parametrize(("architecture", "is_refused"), [(MACHINE, False), ("s390x", True)])
+def test_only_the_platform_of_a_stale_tag_counts(architecture, is_refused):
+    decord = Distribution(name="decord", version="0.6", tags=[f"cp36-cp36m-linux_{architecture}"])
+    assert bool(unmet(Libraries(bundled=[decord]))) == is_refused

@@ -90,3 +90,25 @@ def test_the_cloud_names_only_what_its_export_lacks(tmp_path):
     stored, (warning,) = find_libraries(StoredPackage(tmp_path / "made", True))
     assert Libraries(**stored) == needed
     assert "the cloud lacks absent" in warning
+
+
+@pytest.mark.parametrize(
+    ("lines", "verdict"),
+    [
+        (["onnxruntime>=1.20"], "met"),
+        (['stats; "tegra" in platform_release'], "unknown"),
+        (['stats; platform_release >= "5" and python_version < "3"'], "met"),
+        (['stats; "x" not in platform_version or python_version > "3"'], "unmet"),
+        (["kit[video]"], "unknown"),
+        (["kit[video]", "absent"], "unmet"),
+    ],
+)
+def test_what_only_a_vehicle_can_check_is_unknown(bench, lines, verdict):
+    client = bench.client()
+    client.post("/api/v1/jobs", json={"name": "fleet", "specification": {"task": TASK}})
+    with bench.plane.change("test") as change:
+        change.find(Job, "fleet").libraries = {"requirements": lines}
+    enrol(bench, client, ["car"])
+    machine = replace(this_machine(), distributions={"kit": "1", "onnxruntime-gpu": "1.23"})
+    Inventories(bench.plane).review([Inventory(node="car", payload=machine.packed())])
+    assert client.get("/api/v1/jobs/fleet").json()["libraries"][verdict] == 1
