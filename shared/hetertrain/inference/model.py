@@ -24,11 +24,14 @@ NO_RELEASE = "the vehicle has no active release of {job}"
 
 
 def import_runtime() -> Any:
-    """Return onnxruntime; raises ``SettingsError`` if it is not installed."""
+    """Return onnxruntime; raises ``SettingsError`` if it is missing or broken."""
     os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # Read when onnxruntime is imported.
     try:
         import onnxruntime
     except ImportError as error:
+        if not isinstance(error, ModuleNotFoundError) or error.name != "onnxruntime":
+            # The extra would overwrite this build, which may only lack its GPU's libraries.
+            raise SettingsError(f"onnxruntime is installed, but fails to load: {error}") from error
         raise SettingsError(f"predictions need onnxruntime: {install_advice('predict')}") from error
     return onnxruntime
 

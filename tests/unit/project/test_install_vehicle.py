@@ -137,3 +137,30 @@ def test_no_torch_is_sought_to_predict_or_in_place_of_the_owners(
 def test_wrong_arguments_install_nothing(board: Board, arguments: list[str]) -> None:
     done = board.install(*arguments)
     assert (done.returncode, "--extras" in done.stderr, board.requests) == (1, True, [])
+
+
+@pytest.mark.parametrize(
+    ("code", "added"),
+    [
+        ("get_available_providers = lambda: ['CUDAExecutionProvider']", set()),
+        ("raise ImportError('libcudnn.so.9')", set()),
+        ("get_available_providers = lambda: ['CPUExecutionProvider']", {"onnxruntime-1"}),
+    ],
+    ids=["GPU", "without its libraries", "CPU"],
+)
+def test_only_a_runtime_for_cpus_is_replaced(board: Board, code: str, added: set[str]) -> None:
+    (board.site / "onnxruntime.py").write_text(code)
+    done = board.install("--predict-only")
+    assert done.returncode == 0, done.stderr
+    assert board.installed == {"hetertrain-1"} | added
+
+
+def test_a_vendors_pytorch_keeps_its_numpy(board: Board) -> None:
+    write_wheel(board.folder / "check out", "hetertrain", "1", "Requires-Dist: numpy")
+    (board.folder / "check out/constraints.txt").write_text("numpy==2\n")
+    write_wheel(board.folder / "pypi/numpy", "numpy", "2")
+    for own in (("torch", "2.5.0a0+nv"), ("numpy", "1.26")):
+        shutil.unpack_archive(write_wheel(board.folder, *own), board.site, "zip")
+    done = board.install()
+    assert done.returncode == 0, done.stderr
+    assert board.installed == {"hetertrain-1", "numpy-1.26", "torch-2.5.0a0+nv"}
