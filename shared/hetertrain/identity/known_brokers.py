@@ -6,6 +6,9 @@ together with its CA, and the file is replaced whole, so a power cut cannot sepa
 
 from __future__ import annotations
 
+import base64
+import re
+import ssl
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Self
@@ -21,18 +24,23 @@ CA_CHARACTERS_MAX = 16 << 10
 """About ten certificates. Vehicles pay for them with each renewal."""
 Place = tuple[str, int, str | None]
 """Host, port and WebSocket path."""
+_CERTIFICATE = re.compile(r"-----BEGIN ((?:X509 )?CERTIFICATE)-----([^-]*)-----END \1-----")
 
 
 def _certificates(pem: str) -> str:
-    """Return only the certificates of a PEM text, which may also hold a private key."""
-    from cryptography import x509  # A node without TLS never loads it.
-    from cryptography.hazmat.primitives.serialization import Encoding
+    """Return only the certificates of a PEM text, which may also hold a private key.
 
+    ``ssl`` checks them, because ``cryptography`` objects to public roots with the serial number 0.
+    """
     try:
-        found = x509.load_pem_x509_certificates(pem.encode())
-    except (ValueError, x509.InvalidVersion):
-        raise ValueError("it must hold certificates in PEM") from None
-    text = "".join(each.public_bytes(Encoding.PEM).decode() for each in found)
+        found = [base64.b64decode(body) for _, body in _CERTIFICATE.findall(pem)]
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        for each in found:
+            context.load_verify_locations(cadata=each)
+    except (ValueError, ssl.SSLError):
+        found = []
+    if not (text := "".join(map(ssl.DER_cert_to_PEM_cert, found))):
+        raise ValueError("it must hold certificates in PEM")
     if len(text) > CA_CHARACTERS_MAX:
         raise ValueError(f"it has over {CA_CHARACTERS_MAX} bytes: keep only the broker's root CAs")
     return text
