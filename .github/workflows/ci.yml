@@ -41,6 +41,24 @@ jobs:
         env:
           SUDO: sudo
 
+  oldest-pytorch:
+    # A vehicle may keep its vendor's PyTorch, which can be as old as the extra `vehicle` allows.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install -c constraints.txt -e '.[dev]'
+      - name: Downgrade PyTorch, and the libraries that depend on its version
+        run: python -m pip install torch==2.4.0 accelerate torchmetrics 'transformers<5'
+      - run: python -m pytest tests/unit/vehicle/training tests/unit/shared/task
+
   arm:
     # Real ARM processors must reproduce the digests in tests/golden, which come from x86-64.
     runs-on: ubuntu-24.04-arm

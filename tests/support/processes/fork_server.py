@@ -250,7 +250,11 @@ if __name__ == "__main__":
     assert not [name for name in sys.modules if name.startswith("hetertrain")]
     gc.disable()
     for name in sys.argv[1:]:
-        importlib.import_module(name)
+        try:
+            importlib.import_module(name)
+        except ModuleNotFoundError:
+            if not name.startswith("torch."):  # An older PyTorch has other private modules.
+                raise
     if cli := sys.modules.get("hetertrain.cli"):
         cli.installed_commands()
     list_onnx_operators_once()

@@ -2,15 +2,20 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
+import tomllib
 
 import pytest
+import yaml
+from packaging.version import Version
 
 from tests.support.paths import ROOT
 from tests.support.skips import ALLOWED
 from tests.support.waiting import WAIT_SECONDS
 
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 TESTS = f"""
 import pytest
 
@@ -118,3 +123,17 @@ def test_the_github_workflow_passes_actionlint():
     folder = subprocess.run(install, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
     workflow = ROOT / ".github" / "workflows" / "ci.yml"
     subprocess.run([f"{folder}/actionlint", workflow], check=True, timeout=WAIT_SECONDS)
+
+
+def test_the_github_workflow_tests_the_trainer_on_the_oldest_allowed_pytorch():
+    job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["oldest-pytorch"]
+    *_, install, test = (step.get("run") for step in job["steps"])
+    allowed = " ".join(PYPROJECT["project"]["optional-dependencies"]["vehicle"])
+    oldest = Version(re.search(r"torch>=([\d.]+)", allowed)[1])
+    assert Version(re.search(r"torch==(\S+)", install)[1]) == oldest
+    assert {"tests/unit/vehicle/training", "tests/unit/shared/task"} <= set(test.split())
+
+
+def test_every_allowed_build_backend_knows_our_licence_fields():
+    (backend,) = PYPROJECT["build-system"]["requires"]
+    assert Version(backend.removeprefix("hatchling>=")) >= Version("1.27")
