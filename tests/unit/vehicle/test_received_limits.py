@@ -42,6 +42,7 @@ from tests.support.nodes.publishers import FINGERPRINT
 from tests.support.nodes.releases import make_release
 from tests.support.nodes.signatures import check
 from tests.support.nodes.virtual_agent import Data, Run
+from tests.support.servers.relays import forget_proxies
 
 LOG = silent_logger()
 STATE = NodeState(node="car", job="job", cell="cloud", tier="t2", role="vehicle", is_online=True)
@@ -250,6 +251,7 @@ def test_a_malformed_enrolment_is_refused(hostile):
 @pytest.mark.parametrize("parts", [iter(lambda: b" " * 65536, None), [b"[]"], [b"[" * 100_000]])
 def test_an_answer_that_is_endless_or_no_object_is_refused(monkeypatch, parts):
     transport = httpx2.MockTransport(lambda _request: httpx2.Response(200, content=iter(parts)))
+    forget_proxies(monkeypatch)
     monkeypatch.setattr(httpx2, "Client", partial(httpx2.Client, transport=transport))
 
     with ControlClient(URL) as client, pytest.raises(ControlError, match="answer_invalid"):
@@ -293,6 +295,7 @@ def test_a_valid_answer_is_refused_if_it_is_too_long_or_compressed(monkeypatch, 
     headers = {"Content-Encoding": encoding}
     response = httpx2.Response(200, headers=headers, content=iter([content]))
     transport = httpx2.MockTransport(lambda _request: response)
+    forget_proxies(monkeypatch)
     monkeypatch.setattr(httpx2, "Client", partial(httpx2.Client, transport=transport))
 
     with ControlClient(URL) as client, pytest.raises(ControlError, match="answer_invalid"):
