@@ -51,7 +51,8 @@ def evaluate(
 
     with _preserved(model), fresh_metrics(task, model), seeded(model):
         model.eval()
-        returned = task.evaluate(model, node)
+        with torch.set_grad_enabled(torch.is_grad_enabled()):  # The task may leave them off.
+            returned = task.evaluate(model, node)
         with torch.no_grad():  # Else torch warns when a loss becomes a number.
             metrics = check_metrics(returned)
     examples = examples_in(metrics)

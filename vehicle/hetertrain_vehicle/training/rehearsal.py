@@ -230,8 +230,15 @@ class _Rehearsal:
 
     def _evaluate(self, trainer: Trainer) -> None:
         task, cloud, began = trainer.task, self._cloud, monotonic()
+        schedules = trainer.schedules.state
         with called_from_processor(trainer.model), self._real.recorded(trainer.model):
             metrics, examples = evaluate(task, trainer.model, trainer.node)
+        if trainer.schedules.state != schedules:
+            self._warn(
+                "evaluate steps the learning rate's schedule, but runs whenever the job asks, also "
+                "for old versions, and never on some vehicles. Step it in local_step",
+                task.evaluate,
+            )
         if examples != 0 and monotonic() - began < EVALUATION_SECONDS_MAX:
             self._to_inspect = metrics
         self._metrics, name = list(metrics), task.headline_metric
@@ -293,7 +300,11 @@ class _Rehearsal:
             raise
         if not any(folder.iterdir()):
             raise TaskError("export() wrote no file: write the release's files into its directory")
-        return load_model(self._new_task(), file, {})  # An export may convert its model in place.
+        model = load_model(self._new_task(), file, {})  # An export may convert its model in place.
+        for text in inspection.inspect_release(self._new_task(), model, folder):
+            self._warn(text, self._class.export)
+        self._answer()
+        return model
 
     def _differs_in_cloud(self, error: Exception) -> str:
         """Say why an export may work in the cloud although it failed here; empty: it cannot."""

@@ -65,6 +65,7 @@ from hetertrain.text import without_middle
 from hetertrain.transport.pipe import (
     TrainerReady,
 )
+from hetertrain_vehicle.training.accelerate_state import AccelerateState
 from hetertrain_vehicle.training.agreement import probe
 from hetertrain_vehicle.training.bad_batches.skipping import Skipping
 from hetertrain_vehicle.training.batches import Batches, Position
@@ -125,6 +126,7 @@ class Trainer:
     _skipping: Skipping = field(init=False)
     _batches: Iterator[Batch] = field(init=False)
     _proximal: ProximalTerm | None = field(init=False, default=None)
+    _accelerate: AccelerateState = field(init=False, default_factory=AccelerateState)
     _is_loaded: bool = field(init=False, default=False)
     _total_steps: int = field(init=False, default=0)
     _before_extra: Progress | None = field(init=False, default=None)
@@ -145,11 +147,17 @@ class Trainer:
         self.frozen = frozen_of(self.task, self.model)
         fixed, self._frozen_names = freeze(self.task, self.model)
         self.moment = SharedMoment(self.model, self.layout)
-        self._build_optimizer()
+        data = self.batches
+        try:
+            self._build_optimizer()
+        except (AttributeError, TypeError):  # A schedule may need the length of the loader.
+            own = self.task.train_batches(self.node)
+            data = own if data is None else data
+            self._build_optimizer()
         self.layout = with_frozen(self.layout, self.task, self.model, self._optimizer)
         self._modes = Modes(self.model, fixed, self.layout.frozen)
         self._watch_tensors()
-        data = self.task.train_batches(self.node) if self.batches is None else self.batches
+        data = self.task.train_batches(self.node) if data is None else data
         if data is None:
             raise TaskError("train_batches returned nothing: return a DataLoader or other batches")
         reopen = partial(_reopen, self.task, self.model, self.node)
@@ -333,7 +341,8 @@ class Trainer:
 
     def _build_optimizer(self) -> None:
         self.moment.restart()
-        self._optimizer = self.task.optimizer(self.model)
+        with self._accelerate.replacing_optimizers():
+            self._optimizer = self.task.optimizer(self.model)
         check_optimizer(self.task, self._optimizer)
         if self.learning_rate is not None:
             for group in self._optimizer.param_groups:
@@ -360,12 +369,14 @@ class Trainer:
                 with forked_rng(self.model):
                     trainer = self.with_parameters(command.parameters)
             trainer.load(vector, np.asarray(command.integers, np.int64))
+            trainer.schedules.resume()  # A task may step its scheduler with the result.
             started = time.monotonic()
             with called_from_processor(trainer.model):
                 metrics, examples = evaluate(trainer.task, trainer.model, trainer.node)
             if self.asks_agreement:
-                seconds = time.monotonic() - started
+                seconds, rollback = time.monotonic() - started, trainer.checkpoint()
                 metrics |= probe(trainer.task, trainer.model, trainer.node, metrics, seconds)
+                rollback()
         except Exception as error:  # the user's code may raise anything
             cause = explain(error, self.node.data_directory) or message_of(error)
             text, kind = f"evaluate raised {type(error).__name__}: {cause}", type(self.task)
@@ -505,10 +516,11 @@ class Trainer:
     def checkpoint(self) -> Callable[[], None]:
         """Return a function that restores the present counters, schedules and declared state."""
         before = self.num_steps, self._total_steps, self.schedules.state
-        declared = self.declared.save()
+        declared, gradients = self.declared.save(), self._accelerate.gradients
 
         def rollback() -> None:
             self.num_steps, self._total_steps, self.schedules.state = before
+            self._accelerate.gradients = gradients
             if declared:
                 self.declared.load(declared)
 
@@ -533,7 +545,8 @@ class Trainer:
         self.schedules.resume()
         step = Step(number=self.num_steps, version=self.version, total=self._total_steps)
         proximal = nullcontext() if self._proximal is None else self._proximal.applied()
-        with proximal, self.moment.applied():
+        accumulation = self._accelerate.applied(self._optimizer, self._parameters)
+        with proximal, self.moment.applied(), accumulation:
             loss = self.task.local_step(self.model, self._optimizer, self._batches, step)
         self.num_steps += 1
         self._total_steps += 1

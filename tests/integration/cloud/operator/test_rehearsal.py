@@ -518,3 +518,29 @@ def test_an_optimizer_method_that_returns_a_dict_is_named_with_its_line(plan, ch
     text = found.warnings[0] if changes else found.failure
     assert "optimizer returned dict" in text
     assert place in text
+
+
+@slow
+@pytest.mark.forks_tasks
+def test_a_schedule_in_evaluate_and_the_export_of_an_untrained_copy_are_named(plan):
+    made, place = plan("""
+def model(self, node):
+    import copy
+    self.average = copy.deepcopy(model := super().model(node))
+    return model
+
+def optimizer(self, model):
+    self.sgd = super().optimizer(model)
+    return self.sgd
+
+def evaluate(self, model, node):
+    self.sgd.param_groups[0]["lr"] /= 2
+    return super().evaluate(model, node)
+
+def export(self, model, directory):  # here
+    super().export(self.average, directory)
+""")
+    schedule, export = rehearse(made).warnings
+    assert schedule.startswith("evaluate steps the learning rate's schedule")
+    assert export.startswith("export writes untrained weights")
+    assert export.endswith(place)

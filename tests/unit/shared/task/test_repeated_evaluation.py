@@ -11,6 +11,7 @@ from torch import nn
 
 from hetertrain import Node, Task
 from hetertrain.task import evaluate
+from hetertrain_vehicle.training import trial_steps
 from hetertrain_vehicle.training.trainer import Trainer
 from tests.support.tasks.inspected import warnings_of
 
@@ -152,3 +153,46 @@ def test_a_random_evaluation_gets_no_warning(seed):
             }
 
     assert warnings_of(Sampling()) == []
+
+
+def test_an_evaluation_may_leave_gradients_switched_off():
+    class Switching(Regression):
+        def evaluate(self, model, node):
+            torch.set_grad_enabled(False)
+            return super().evaluate(model, node)
+
+    with torch.enable_grad():
+        assert curve(Switching()) == curve(Regression())
+
+
+def test_the_search_for_outliers_steps_no_scheduler():
+    class Stepping(Regression):
+        def optimizer(self, model):
+            self.scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(super().optimizer(model))
+            return self.scheduler.optimizer
+
+        def evaluate(self, model, node):
+            self.scheduler.step(self.loss(model, X).item())
+            return super().evaluate(model, node)
+
+    trainer = Trainer(Stepping(), Node(id="car"))
+    trainer.step()
+    for _ in range(2):
+        trial_steps.evaluate(trainer)
+    trainer.step()
+    assert trainer.task.scheduler.last_epoch == 2
+
+
+def test_averaged_weights_that_are_swapped_in_are_noticed_despite_batch_norm():
+    class Swapping(Regression):
+        def model(self):
+            model = nn.Sequential(nn.BatchNorm1d(3), super().model())
+            self.average = {name: each.detach().clone() for name, each in model.named_parameters()}
+            return model
+
+        def evaluate(self, model, node):
+            model.load_state_dict(self.average, strict=False)
+            return super().evaluate(model, node)
+
+    (warning,) = warnings_of(Swapping())
+    assert "returns the same mse" in warning

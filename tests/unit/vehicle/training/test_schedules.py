@@ -398,3 +398,15 @@ def test_the_manuals_schedule_by_epochs_steps_once_in_each_pass(tmp_path):
     trainer = restart(start(names["ByEpochs"], steps=5), tmp_path)
     trainer.step()
     assert trainer.schedules.rates == [0.025]
+
+
+def test_a_schedule_may_take_its_length_from_the_loader():
+    class Sized(Scheduled):
+        def train_batches(self, node):
+            self.loader = super().train_batches(node) * 12
+            return self.loader
+
+        def build(self, optimizer):
+            return lr.CosineAnnealingLR(optimizer, len(self.loader))
+
+    assert start(Sized, steps=3).task.seen == plain_loop(task_with(KINDS["cosine"]), 3)

@@ -4,6 +4,7 @@ from math import nan
 
 import pytest
 import torch
+from structlog.testing import capture_logs
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import DataLoader
@@ -12,6 +13,7 @@ from hetertrain import Node, Task
 from hetertrain.errors import TrainError
 from hetertrain.task.buffer_copy import BufferCopy
 from hetertrain_vehicle.training.trainer import Trainer
+from tests.support.tasks.scripts.image_classifier import ImageClassifier
 
 ROWS = torch.rand(1600, 3, generator=torch.Generator().manual_seed(0))
 GOOD = list(ROWS.split(4))
@@ -237,3 +239,63 @@ def test_the_check_of_buffers_reads_no_single_value():
     assert reads.count == 0
     model[30].running_var[1] = nan
     assert buffers.spoiled() == "running_var"
+
+
+def test_a_meter_whose_average_is_the_steps_loss_does_not_keep_its_nan():
+    (task := ImageClassifier()).train_set.tensors[0][7] = nan
+    assert trained(task, 62).pop_skipped()[0] == 1
+
+
+class Prefetching(Plain):
+    def local_step(self, model, optimizer, batches, _step):
+        self.batch = next(batches) if self.batch is None else self.batch
+        loss, self.batch = self.loss(model, self.batch), next(batches)
+        loss.backward()
+        optimizer.step()
+        return loss
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_step_that_prefetches_gets_past_a_bad_batch_and_blames_no_sound_example(fault):
+    rows = ROWS[:40].clone()
+    rows[10, fault[0]] = fault[1]
+    with capture_logs() as logs:
+        trainer = trained(Prefetching(DataLoader(rows, 4), batch=None), 60)
+    assert 0 < trainer.pop_skipped()[0] <= 7
+    assert not [each for each in logs if each["event"] == "example_left_out"]
+
+
+class Prepared(Accelerated):
+    """Has one accelerator, and epochs that end within a step."""
+
+    def __init__(self):
+        from accelerate import Accelerator
+
+        self.accelerator = Accelerator(cpu=True, gradient_accumulation_steps=4)
+        self.data = self.accelerator.prepare(DataLoader(ROWS[:40], 4))
+
+    def optimizer(self, model):
+        optimizer = Plain.optimizer(self, model)
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+        return self.accelerator.prepare(optimizer, scheduler)[0]
+
+
+@pytest.mark.slow
+def test_accelerate_accumulates_as_in_a_plain_loop_also_beside_another_trainer():
+    twin = trained(task := Prepared(), 0)
+    optimizer, batches = task.optimizer(twin.model), (b for _ in range(3) for b in task.data)
+    for _ in range(6):
+        task.local_step(twin.model, optimizer, batches, None)
+    car, other = trained(Prepared(), 0), trained(Prepared(), 1)
+    for _ in range(6):
+        car.step_skipping()
+        other.step_skipping()
+    assert_same(car, twin)
+
+
+@pytest.mark.slow
+def test_an_accelerator_forgets_the_optimisers_that_were_replaced():
+    trainer = trained(task := Prepared(), 1)
+    for _ in range(3):
+        trainer.reset_optimizer()
+    assert len(task.accelerator._optimizers) == len(task.accelerator._schedulers) == 1

@@ -10,7 +10,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from copy import copy
 from functools import cache
 from math import isfinite
 from typing import Any, TypeGuard
@@ -21,10 +20,11 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from hetertrain.errors import TrainError
 from hetertrain.task import Task
-from hetertrain.task.attributes import ITEMS_MAX, AttributeCopy, leaves_of
+from hetertrain.task.attributes import AttributeCopy
 from hetertrain.task.buffer_copy import BufferCopy, are_finite
 from hetertrain.task.evaluating import seeded
 from hetertrain_vehicle.training.bad_batches.libraries import LibraryState, wrapped
+from hetertrain_vehicle.training.bad_batches.task_attributes import TaskAttributes
 
 ADVICE = "lower the learning rate, or check the data"
 BAD_GRADIENT = f"a gradient is not finite: {ADVICE}"
@@ -42,10 +42,7 @@ class StepGuard:
     def __init__(self, task: Task, model: nn.Module, *, is_compiled: bool = False) -> None:
         self._task, self._model = task, model
         self._buffers = BufferCopy(model)
-        self._attributes = {
-            name: copy(each) if type(each) in (list, dict) and len(each) <= ITEMS_MAX else each
-            for name, each in vars(task).items()
-        }
+        self.attributes = TaskAttributes(task)
         self._weights: list[tuple[Tensor, Tensor]] = []
         self._is_probe, self._num_passes = False, 0
         self.libraries = LibraryState()
@@ -110,14 +107,7 @@ class StepGuard:
         while self._weights:
             parameter, values = self._weights.pop()
             parameter.data.copy_(values)
-        # The task's other attributes stay, because they may follow the data, which has moved on.
-        attributes = vars(self._task)
-        for name, value in list(attributes.items()):
-            before = self._attributes.get(name)
-            if _is_spoiled(value, before) and not _is_spoiled(before, value):
-                del attributes[name]
-                if name in self._attributes:
-                    attributes[name] = before
+        self.attributes.restore_spoiled()
         return are_finite(self._trained())
 
     def _trained(self) -> Iterator[Tensor]:
@@ -150,13 +140,6 @@ class StepGuard:
             self.has_stepped = True
         if self._is_probe:
             raise _ProbePassed
-
-
-def _is_spoiled(value: object, other: object) -> bool:
-    """Tell whether a value has a tensor that is not finite, and that ``other`` does not have."""
-    shared = set(map(id, leaves_of(other)))
-    own = (each for each in leaves_of(value) if id(each) not in shared)
-    return not are_finite(each for each in own if isinstance(each, Tensor))
 
 
 def _is_loss(value: object) -> TypeGuard[Tensor]:

@@ -22,7 +22,7 @@ class LibraryState:
 
     def __init__(self) -> None:
         self._scalers: dict[GradScaler, dict[str, Any]] = {}
-        self._accelerators: dict[Any, tuple[int, bool]] = {}
+        self._accelerators: dict[Any, int] = {}
 
     @contextmanager
     def watched(self, *, scales_by_zero: bool = False) -> Iterator[None]:
@@ -42,8 +42,7 @@ class LibraryState:
             return map_tensors(lambda each: each * 0, scaled) if scales_by_zero else scaled
 
         def accumulate(own: Any, accelerator: Any, *models: Any) -> Any:
-            before = accelerator.step, accelerator.sync_gradients
-            self._accelerators.setdefault(accelerator, before)
+            self._accelerators.setdefault(accelerator, accelerator.step)
             return own(accelerator, *models)
 
         with ExitStack() as stack:
@@ -63,7 +62,7 @@ class LibraryState:
             scaler.load_state_dict(state)
             scaler._per_optimizer_states.clear()  # Else it refuses the next ``unscale_``.
         for accelerator, before in self._accelerators.items():
-            accelerator.step, accelerator.sync_gradients = before
+            accelerator.step = before
 
 
 @contextmanager

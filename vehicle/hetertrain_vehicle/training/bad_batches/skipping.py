@@ -35,6 +35,7 @@ from hetertrain.task.failures import cause_of, causes, code_of, message_of, summ
 from hetertrain_vehicle.training.bad_batches.guard import BAD_GRADIENT, StepGuard
 from hetertrain_vehicle.training.bad_batches.libraries import LibraryState
 from hetertrain_vehicle.training.bad_batches.replay import KEPT_BYTES_MAX, Drawn, Pattern, Replay
+from hetertrain_vehicle.training.bad_batches.task_attributes import TaskAttributes
 from hetertrain_vehicle.training.batches import Batches, Unreadable
 
 CREDIT_AT_START, CREDIT_MAX, CREDIT_PER_BATCH = 20.0, 64.0, 2 / 3
@@ -74,7 +75,7 @@ class Skipping:
         self._batches: Iterator[Batch] | None = None
         self._guard: StepGuard | None = None
         """The guard of the present attempt; None outside ``step``."""
-        self._replay = Replay()
+        self._replay, self._before_success = Replay(), TaskAttributes(task)
         self._probed: Drawn | None = None
         self._probe_seconds = 0.0
         self._keeps = self._is_private = self._is_compiled = False
@@ -163,12 +164,14 @@ class Skipping:
             if not can_continue:
                 raise
             clear_frames(error.__traceback__)  # Probes need the memory of the failed step's graph.
-            is_open = len(self._replay.used) > 1 and not guard.has_stepped
-            bad = self._find_bad(trainer) if is_open else []
+            if not self._replay.used:  # The task has fetched the bad batch in advance.
+                self._before_success.restore_tensors()
+            bad = [] if guard.has_stepped else self._find_bad(trainer)
             self._discard(bad, error, is_last=number == ATTEMPTS_MAX)
             return None
         finally:
             self._is_compiled = guard.is_compiled
+        self._before_success = guard.attributes
         self._note_success()
         return loss
 
@@ -193,7 +196,8 @@ class Skipping:
 
     def _probe(self, trainer: Stepping, drawn: Drawn) -> Exception | None:
         """Return the error of a step that gets only this batch; None if it passes or cannot run."""
-        if drawn.is_sound or drawn.batch is None or self._probe_seconds > PROBE_SECONDS_MAX:
+        is_possible = drawn.batch is not None and not (self._guard and self._guard.is_compiled)
+        if drawn.is_sound or not is_possible or self._probe_seconds > PROBE_SECONDS_MAX:
             return None
         self._probed, rollback, began = drawn, trainer.checkpoint(), monotonic()
         try:
@@ -212,7 +216,8 @@ class Skipping:
     def _discard(self, bad: list[Drawn], error: Exception, *, is_last: bool) -> None:
         """Skip a failed attempt's ``bad`` batches, and queue its others for the next attempt."""
         used = self._replay.pop_used()
-        groups = [used]  # Unless probes have told them apart, the batches share the blame.
+        # Unless probes have told them apart, the batches share the blame.
+        groups = [[each for each in used if not each.is_sound]]
         if 0 < len(bad) < len(used):
             groups = [[each] for each in bad]
             others = [each for each in used if each not in bad and each.batch is not None]

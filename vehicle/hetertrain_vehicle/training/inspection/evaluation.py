@@ -153,7 +153,8 @@ def _disturbed(
             if place.role is Role.PARAMETER:
                 scale = max(float(np.sqrt(np.square(values).mean())), SCALE_MIN)
                 values += (4 * noise * scale) * (draws - 0.5)
-            else:
+            # Other statistics would change the result even if averaged weights are swapped in.
+            elif not place.name.endswith(("running_mean", "running_var")):
                 values *= draws + 0.5  # A variance must stay positive.
     return result
 
