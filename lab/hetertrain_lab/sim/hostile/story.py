@@ -201,6 +201,7 @@ class _Story:
             return httpx2.Response(200, stream=httpx2.ByteStream(json.dumps(plain).encode()))
 
         self._patch("ssl.SSLContext.load_default_certs", lambda *_: None)  # It takes long.
+        self._patch("hetertrain.identity.control.proxy_for", lambda *_: None)
         self._patch("httpx2.Client", partial(httpx2.Client, transport=httpx2.MockTransport(answer)))
 
     def _enrol(self) -> None:

@@ -3,11 +3,15 @@
 import sys
 
 import pytest
+import torch
 
 from tests.support.paths import ROOT
 from tests.support.processes.commands import run_program
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(torch.__version__ < "2.13", reason="the stand-in needs PyTorch 2.13"),
+]
 
 
 def check(name):

@@ -336,7 +336,7 @@ def test_a_compiled_optimiser_keeps_its_own_moment_and_is_not_compiled_at_each_s
     trainer = start(update=update)
     compiled = torch.compile(trainer.task.built.step, backend="eager")
     first = moves(trainer, 2)
-    with torch.compiler.set_stance("fail_on_recompile"):
+    with torch._dynamo.config.patch(error_on_recompile=True):
         later = moves(trainer, 4)
     assert_near(torch.cat((first, later)), moves(start(gain=0.0)))
 
