@@ -17,6 +17,7 @@ from torch import Tensor, nn
 DEPTH_MAX, ITEMS_MAX = 4, 1024
 """Deeper or larger containers hold data, and are not searched for tensors."""
 TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))
+_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
 _SCALARS = frozenset((bool, int, float, str, type(None)))
 _CONTAINERS = (dict, list, tuple, set, deque)
 _MUTABLE = (dict, OrderedDict, defaultdict, Counter, list, set, deque)
@@ -34,17 +35,26 @@ class AttributeCopy:
         """The tensors in plain attributes and their containers, except parameters."""
         self._contents: list[tuple[Any, Any]] = []
         self._lengths: list[tuple[list[Any], int]] = []
+        self._hooks: list[dict[int, Any]] = []
         for owner in owners:
             attributes = vars(owner)
+            self._hooks += [attributes[name] for name in _HOOKS if name in attributes]
             self._contents.append((attributes, dict(attributes)))
             if isinstance(buffers := attributes.get("_buffers"), dict):
                 self._contents.append((buffers, dict(buffers)))
             for name in attributes.keys() - TORCH_ATTRIBUTES:
                 if type(value := attributes[name]) not in _SCALARS:  # This runs before each step.
                     self._record(value, DEPTH_MAX)
+        self._num_hooks = sum(map(len, self._hooks))
 
     def restore(self) -> None:
-        """Give each attribute and container its recorded contents, and delete new attributes."""
+        """Give each attribute and container its recorded contents, and delete new attributes.
+
+        Nothing is restored if a module has gained a hook. Transformers installs its hooks on first
+        use, and would install them again without the attribute that records this.
+        """
+        if sum(map(len, self._hooks)) != self._num_hooks:
+            return
         for items, length in self._lengths:
             del items[length:]
         for container, before in self._contents:

@@ -39,7 +39,7 @@ class BufferCopy:
 
     def spoiled(self) -> str:
         """Name a copied buffer that was finite and no longer is; empty: there is none."""
-        now = finite_flags([module._buffers.get(name) for module, name, _ in self._buffers])
+        now = finite_flags([getattr(module, name, None) for module, name, _ in self._buffers])
         suspects = [
             each for each, is_finite in zip(self._buffers, now, strict=True) if not is_finite
         ]
@@ -54,12 +54,13 @@ class BufferCopy:
                 tensor.data = before
             elif not torch.equal(tensor, before):
                 tensor.data.copy_(before)
-        for module, name, buffer in self._buffers:  # TorchScript keeps them outside of Python.
-            module._buffers[name] = buffer
+        for module, name, buffer in self._buffers:
+            if name not in module._non_persistent_buffers_set:  # A cache goes with the attributes.
+                module._buffers[name] = buffer
 
 
 def _is_copyable(tensor: Tensor | None) -> TypeGuard[Tensor]:
-    return type(tensor) is Tensor and _is_dense(tensor)
+    return type(tensor) is Tensor and _is_dense(tensor) and 0 not in tensor.stride()
 
 
 def _is_dense(tensor: Tensor) -> bool:

@@ -49,25 +49,31 @@ def move(value: Any, device: torch.device | str) -> Any:
     return map_tensors(lambda each: each.to(device, non_blocking=str(device) != "cpu"), value)
 
 
-def map_tensors(change: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
-    """Return a batch in new containers, with ``change`` applied to each of its tensors."""
+def map_tensors(
+    change: Callable[[torch.Tensor], torch.Tensor],
+    value: Any,
+    other: Callable[[Any], Any] = lambda each: each,
+) -> Any:
+    """Return a batch in new containers, with ``change`` applied to each of its tensors, and
+    ``other`` to each of its other values.
+    """
     match value:
         case torch.Tensor():
             return change(value)
         case dict() | UserDict():  # Hugging Face's batches and outputs are read by attribute, too.
             same = copy(value)
             for key, each in value.items():
-                same[key] = map_tensors(change, each)
+                same[key] = map_tensors(change, each, other)
             return same
         case Mapping():
-            return {key: map_tensors(change, each) for key, each in value.items()}
+            return {key: map_tensors(change, each, other) for key, each in value.items()}
         case list():
-            return [map_tensors(change, each) for each in value]
+            return [map_tensors(change, each, other) for each in value]
         case tuple():
-            changed = [map_tensors(change, each) for each in value]
+            changed = [map_tensors(change, each, other) for each in value]
             return type(value)(*changed) if hasattr(value, "_fields") else tuple(changed)
         case _:
-            return value
+            return other(value)
 
 
 @contextmanager

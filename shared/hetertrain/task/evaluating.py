@@ -20,7 +20,7 @@ from hetertrain.task.tensors import (
 )
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
 
 
 def measure(task: Task, model: nn.Module, node: Node | None) -> dict[str, float]:
@@ -85,18 +85,31 @@ def _preserved(model: nn.Module) -> Iterator[None]:
     tensors = [*model.buffers(), *(each for each in model.parameters() if each.requires_grad)]
     tensors += [each for each in attributes.tensors if not (each.is_meta or each.is_nested)]
     copies = [(each, each.detach().clone()) for each in tensors if is_plain("", each)]
+    persistent = {id(each) for each in model.state_dict(keep_vars=True).values()}
+    frozen = _frozen_samples(model)
     try:
         yield
     finally:
         model.train(modes[0][1])
         for module, mode in modes:
             module.training = mode
-        attributes.restore()
-        for module, name, buffer in buffers:  # TorchScript keeps them outside of Python.
-            module._buffers[name] = buffer
+        # Frozen weights have no copy. If an adapter was merged into them, that must stay on record.
+        if all(map(torch.equal, frozen, _frozen_samples(model))):
+            attributes.restore()
+        for module, name, buffer in buffers:
+            if id(buffer) in persistent:  # Others are caches, which go with plain attributes.
+                setattr(module, name, buffer)
         for tensor, before in copies:
             if not torch.equal(tensor, before):
                 tensor.data = before
+
+
+def _frozen_samples(model: nn.Module) -> list[Tensor]:
+    """Copy the first values of each frozen parameter, except of quantised ones."""
+    from torch import nn
+
+    frozen = (p for p in model.parameters() if type(p) is nn.Parameter and not p.requires_grad)
+    return [each.flatten()[:64].to("cpu", copy=True) for each in frozen if is_plain("", each)]
 
 
 @contextmanager

@@ -12,6 +12,9 @@ from torch import nn
 
 from hetertrain.task.attributes import leaves_of
 
+_IS_STALE = "_hetertrain_is_stale"
+"""Marks a metric to reset. Unlike a closure, it lets the task copy or save its model."""
+
 
 @contextmanager
 def fresh_metrics(task: object, model: nn.Module) -> Iterator[None]:
@@ -19,22 +22,25 @@ def fresh_metrics(task: object, model: nn.Module) -> Iterator[None]:
 
     A metric that the block only reads, such as a training accuracy, keeps its value.
     """
-    used = {id(each): each for each in _metrics(task, model) if each.update_count}
-
-    def reset_once(metric: Any, *_inputs: object) -> None:
-        if used.pop(id(metric), None) is not None:
-            metric.reset()
-
-    def update(metric: Any, own: Any, /, *arguments: Any, **options: Any) -> None:
-        reset_once(metric)
-        own(*arguments, **options)
-
     with ExitStack() as undo:
-        for metric in used.values():
-            undo.enter_context(metric.register_forward_pre_hook(reset_once))
-            undo.callback(setattr, metric, "update", own := metric.update)
-            metric.update = wraps(own)(partial(update, metric, own))
+        for metric in {id(each): each for each in _metrics(task, model)}.values():
+            if metric.update_count or list(metric.children()):  # A wrapper counts no updates.
+                vars(metric)[_IS_STALE] = True
+                undo.callback(vars(metric).pop, _IS_STALE, None)
+                undo.enter_context(metric.register_forward_pre_hook(_reset_once))
+                undo.callback(setattr, metric, "update", own := metric.update)
+                metric.update = wraps(own)(partial(_update, metric, own))
         yield
+
+
+def _reset_once(metric: Any, *_inputs: object) -> None:
+    if vars(metric).pop(_IS_STALE, False):
+        metric.reset()
+
+
+def _update(metric: Any, own: Any, /, *arguments: Any, **options: Any) -> None:
+    _reset_once(metric)
+    own(*arguments, **options)
 
 
 def _metrics(task: object, model: nn.Module) -> list[Any]:

@@ -7,7 +7,7 @@ cannot be saved or loaded ends no training: it is logged, and the dry run warns 
 from __future__ import annotations
 
 import io
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -25,12 +25,14 @@ from hetertrain.task.device import device_of
 from hetertrain.task.failures import cause_of
 
 BYTES_MAX = 256 << 20
+_FACTORIES: tuple[Any, ...] = (int, float, list, dict, set)
 _DECODERS: dict[str, Callable[[Any], Any]] = {
     "tuple": tuple,
     "set": set,
     "int": int,
     "Counter": Counter,
     "OrderedDict": OrderedDict,
+    "defaultdict": lambda plain: defaultdict(_FACTORIES[plain[0]], plain[1]),
     "deque": lambda plain: deque(*plain),
     "array": lambda plain: np.load(io.BytesIO(plain), allow_pickle=False),
 }
@@ -122,6 +124,8 @@ def _extension(value: Any) -> Any:
         plain = [list(value), value.maxlen] if isinstance(value, deque) else list(value)
     elif type(value) in (Counter, OrderedDict):
         plain = dict(value)
+    elif type(value) is defaultdict and value.default_factory in _FACTORIES:
+        plain = [_FACTORIES.index(value.default_factory), dict(value)]
     elif type(value) is int:  # The state of NumPy's generators has 128 bits.
         plain = str(value)
     else:

@@ -10,7 +10,7 @@ number has fallen to half or less.
 
 An object with ``step`` and ``optimizer`` but no ``state_dict`` continues too, unless it holds
 tensors. It may do more than schedule, so it is never stepped or wrapped. Without any scheduler, a
-rate that the task has set in the optimiser itself is carried over.
+rate that the task has lowered in the optimiser itself is carried over.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ SPENT_SHARE = 0.01
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """Other keys of a parameter group may be the optimiser's state, which must be reset."""
 
+_SETTINGS = {"milestones", "_schedule_phases"}
+"""The settings of PyTorch's schedulers that are not plain data."""
 RATES = "rates"
 """The name of ``_Rates`` among the schedulers, whose names all have a dot."""
 
@@ -193,10 +195,11 @@ class _Rates:
     """The rates of the task's optimiser, whatever sets them, and how long they have collapsed."""
 
     def __init__(self, optimizer: object, *, is_manual: bool = False) -> None:
-        """If it ``is_manual``, no scheduler was found, so the rates are carried over."""
+        """If it ``is_manual``, no scheduler was found, so a decay is carried over."""
         self.optimizer, self._is_manual = optimizer, is_manual
         self._first_rates = [_base_rate(each) for each in self._groups]
         self._steps, self._collapsed_steps, self._peak = 0, 0, 0.0
+        self._num_keys, self._has_stepped = sum(map(len, self._groups)), False
 
     @property
     def _groups(self) -> list[Values]:
@@ -209,18 +212,24 @@ class _Rates:
     def read(self) -> list[float]:
         return [_rate(each.get("lr")) for each in self._groups]
 
-    def note_step(self) -> None:
-        # As a share of the base rate, which the job's parameters may lower on purpose.
+    def _share(self) -> float:
+        """Return the rate as a share of the base rate, which a job may lower on purpose."""
         groups = zip_longest(self.read(), self._first_rates, fillvalue=0.0)
-        share = max((rate / (first or 1.0) for rate, first in groups), default=0.0)
+        return max((rate / (first or 1.0) for rate, first in groups), default=0.0)
+
+    def note_step(self) -> None:
+        share, self._has_stepped = self._share(), True
         self._steps, self._peak = self._steps + 1, max(self._peak, share)
         is_low = share < COLLAPSED_SHARE * self._peak
         self._collapsed_steps = self._collapsed_steps + 1 if is_low else 0
 
     def state(self) -> SchedulerState:
-        is_carried = self._is_manual and not self.has_scheduler
+        # A warm-up may rely on the new optimiser's rate, and so may a task that notes its base rate
+        # in the groups.
+        is_decay = self._share() < self._peak and sum(map(len, self._groups)) == self._num_keys
+        is_carried = self._is_manual and not self.has_scheduler and is_decay
         groups = zip(self.read(), self._first_rates, strict=False)
-        changes = [{"lr": rate} if is_carried and rate != first else {} for rate, first in groups]
+        changes = [{"lr": rate if is_carried else first, "own": rate} for rate, first in groups]
         own = {"peak": self._peak, "collapsed": self._collapsed_steps}
         return SchedulerState(self._steps, False, 0, self._first_rates, [*changes, own])
 
@@ -234,7 +243,9 @@ class _Rates:
         if state is None or state.first_rates != self._first_rates:
             changes = [{} for _ in self._first_rates]
         for group, first, changed in zip(self._groups, self._first_rates, changes, strict=False):
-            if _rate(group.get("lr")) != (rate := changed.get("lr", first)):
+            # A rollback on the same optimiser restores even a rate that a new one would not get.
+            rate = changed.get("own" if self._has_stepped else "lr", first)
+            if _rate(group.get("lr")) != rate:
                 group["lr"] = _like(group.get("lr"), rate)
 
 
@@ -248,6 +259,11 @@ class _Schedule:
         self._steps, self._is_replayable = 0, _is_scheduler(scheduler)
         self._first: list[Values] = self._read()
         self._origin: int = zlib.crc32(json.dumps([parameters, self._first]).encode())
+        # If the task declares it too, loading brings back the milestones of earlier parameters.
+        self._settings = [
+            (vars(part), {key: vars(part)[key] for key in vars(part).keys() & _SETTINGS})
+            for part in _parts(scheduler)
+        ]
         own = slice(len(self._first_rates), None)
         if earlier and self._first[own] == earlier._read()[own] != earlier._first[own]:
             # The task has loaded the earlier scheduler's state, so both have the same beginning.
@@ -272,6 +288,8 @@ class _Schedule:
         )
 
     def rewind(self) -> None:
+        for attributes, settings in self._settings:
+            attributes.update(settings)
         self._write(self._first)
         self._steps, self._is_replayable = 0, _is_scheduler(self.scheduler)
 

@@ -1,5 +1,6 @@
 """An evaluation does not depend on the one before, or else the dry run says so."""
 
+import io
 from itertools import cycle
 from statistics import fmean
 
@@ -21,6 +22,7 @@ X = torch.randn(200, 3, generator=torch.Generator().manual_seed(0))
 Y = X.sum(1)
 METRICS = {
     "sums": lambda: tm.MeanSquaredError(squared=False),
+    "wrapper": lambda: tm.wrappers.Running(tm.MeanSquaredError(), 9),
     "lists": tm.SpearmanCorrCoef,
     "collection": lambda: tm.MetricCollection(
         {"mse": tm.MeanSquaredError(), "rmse": tm.MeanSquaredError(squared=False)}
@@ -73,6 +75,7 @@ def test_a_torchmetrics_object_needs_no_reset(kind, use, method):
             return super().loss(model, batch)
 
         def evaluate(self, model, _node):
+            torch.save(model, io.BytesIO())
             for x, y in zip(X.split(50), Y.split(50), strict=True):
                 getattr(self.owner.metric, method)(model(x)[:, 0].detach(), y)
             result = self.owner.metric.compute()
@@ -196,3 +199,23 @@ def test_averaged_weights_that_are_swapped_in_are_noticed_despite_batch_norm():
 
     (warning,) = warnings_of(Swapping())
     assert "returns the same mse" in warning
+
+
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        lambda model: model.register_forward_hook(lambda _model, _inputs, output: output + 1),
+        lambda model: model.bias.data.add_(1),
+    ],
+    ids=["hook", "merged adapter"],
+)
+def test_a_change_that_cannot_be_undone_is_not_made_twice(prepare):
+    class Preparing(Regression):
+        def evaluate(self, model, node):
+            if not hasattr(model, "is_prepared"):
+                model.is_prepared = True
+                prepare(model)
+            return super().evaluate(model, node)
+
+    model = nn.Linear(3, 1).requires_grad_(False)
+    assert evaluate(Preparing(), model, None) == evaluate(Preparing(), model, None)

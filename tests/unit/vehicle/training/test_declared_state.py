@@ -1,6 +1,6 @@
 """What a task's ``state_dict`` returns lasts as long as its training does."""
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from math import nan
 
 import numpy as np
@@ -102,6 +102,7 @@ def test_ordinary_values_keep_their_types(tmp_path):
         "hidden": (torch.ones(2, 3).T, None),
         "milestones": Counter([30, 60]),
         "generator": np.random.default_rng(0).bit_generator.state,
+        "counts": defaultdict(int, a=1),
         "recent": deque([0.5, -np.inf], maxlen=3),
         "by_key": {(1, "a"): {2}, 3: np.arange(3, dtype=np.int8)},
     }

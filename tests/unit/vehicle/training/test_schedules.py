@@ -411,3 +411,37 @@ def test_a_schedule_may_take_its_length_from_the_loader():
             return lr.CosineAnnealingLR(optimizer, len(self.loader))
 
     assert start(Sized, steps=3).task.seen == plain_loop(task_with(KINDS["cosine"]), 3)
+
+
+@pytest.mark.parametrize(
+    ("rate_of", "last"),
+    [
+        (lambda group, total: group.setdefault("base", group["lr"]) / (total + 1), 0.1 / 6),
+        (lambda group, total: 0.001 if total < 2 else group["lr"], 0.1),
+    ],
+)
+def test_a_task_may_rely_on_the_rate_of_its_new_optimiser(rate_of, last):
+    class Relying(Manual):
+        def local_step(self, _model, optimizer, _batches, step):
+            optimizer.param_groups[0]["lr"] = rate = rate_of(optimizer.param_groups[0], step.total)
+            return rate
+
+    trainer = start(Relying)
+    for _ in range(3):
+        trainer.reset_optimizer()
+        rates = trainer.step(), trainer.step()
+    assert rates[-1] == last
+
+
+def test_a_scheduler_that_is_also_declared_follows_changed_parameters():
+    class Declaring(Scheduled):
+        def build(self, optimizer):
+            return lr.MultiStepLR(optimizer, [round(20 * self.parameters.rate)])
+
+        def state_dict(self):
+            return self.schedulers[0].state_dict()
+
+        def load_state_dict(self, state):
+            self.schedulers[0].load_state_dict(state)
+
+    assert start(Declaring, steps=4).with_parameters('{"rate": 0.5}').step() == 0.5

@@ -1,6 +1,7 @@
 """A bad example costs one batch, also if a step has many batches or keeps state of its own."""
 
 from math import nan
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -299,3 +300,51 @@ def test_an_accelerator_forgets_the_optimisers_that_were_replaced():
     for _ in range(3):
         trainer.reset_optimizer()
     assert len(task.accelerator._optimizers) == len(task.accelerator._schedulers) == 1
+
+
+def test_arrays_and_records_are_repeated_as_they_were_before_the_task_changed_them():
+    class Converting(Accumulating):
+        def draw(self, batches):
+            for batch in super().draw(batches):
+                batch.rows = torch.from_numpy(batch.rows)
+                yield batch.rows
+
+    def run(data):
+        return trained(Converting([SimpleNamespace(rows=each.numpy()) for each in data]), 1)
+
+    assert_same(run(data_with([9], FAULTS[2])), run(data_with()))
+
+
+class Paired(Scaled):
+    """Its loss has no gradient for two equal batches, and its step freezes a layer for a while."""
+
+    def local_step(self, model, optimizer, batches, step):
+        was_trained = model[0].weight.requires_grad
+        model[0].requires_grad_(False)
+        loss = super().local_step(model, optimizer, zip(batches, batches, strict=True), step)
+        model[0].requires_grad_(was_trained)
+        return loss
+
+    def loss(self, model, pair):
+        first, second = (Plain.loss(self, model, each) for each in pair)
+        return first + (first - second).square().sqrt()
+
+
+def test_a_pair_of_batches_is_skipped_together_and_may_overflow():
+    car = trained(Paired(data_with([4], FAULTS[1]), scale=2.0**22), 12)
+    assert_same(car, trained(Paired(GOOD[:4] + GOOD[5:], scale=2.0**22), 12, Trainer.step))
+    assert car.model[0].weight.requires_grad
+    assert car.pop_skipped()[0] == 1
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_scripted_layer_and_a_tasks_tensor_that_changes_in_place_are_rolled_back():
+    class Centred(Plain):
+        def model(self):
+            self.centre = torch.zeros(2)
+            return nn.Sequential(torch.jit.script(nn.BatchNorm1d(2)), nn.Linear(2, 1))
+
+        def predict(self, model, inputs):
+            return model(inputs - self.centre.lerp_(inputs.mean(0), 0.1))
+
+    assert_same(trained(Centred(data_with([2], FAULTS[0])), 4), trained(Centred(GOOD), 4))

@@ -28,8 +28,6 @@ from hetertrain_vehicle.training.bad_batches.task_attributes import TaskAttribut
 
 ADVICE = "lower the learning rate, or check the data"
 BAD_GRADIENT = f"a gradient is not finite: {ADVICE}"
-PROBE_PASSES = 2
-"""A step that prefetches uses a new batch only in its second backward pass."""
 
 
 class _ProbePassed(BaseException):
@@ -43,8 +41,12 @@ class StepGuard:
         self._task, self._model = task, model
         self._buffers = BufferCopy(model)
         self.attributes = TaskAttributes(task)
+        has_own_step = type(task).local_step is not Task.local_step
+        self._unfrozen = list(self._trained()) if has_own_step else []
         self._weights: list[tuple[Tensor, Tensor]] = []
-        self._is_probe, self._num_passes = False, 0
+        self._is_probe, self._passes_max = False, 0
+        self.num_passes = 0
+        """The number of backward passes so far."""
         self.libraries = LibraryState()
         self.is_compiled = is_compiled
         """Whether the task compiles its optimiser's step, which then takes no hook."""
@@ -66,10 +68,10 @@ class StepGuard:
                 backward(tensors, *arguments, **options)
             if fault:
                 raise TrainError(f"{fault}: {ADVICE}")
+            self.num_passes += _is_loss(tensors)
             if self._is_probe and _is_loss(tensors):
                 _check_gradients(self._trained())
-                self._num_passes += 1
-                if self._num_passes == PROBE_PASSES:
+                if self.num_passes == self._passes_max:
                     raise _ProbePassed
 
         with ExitStack() as stack:
@@ -80,13 +82,14 @@ class StepGuard:
             yield
 
     @contextmanager
-    def probing(self) -> Iterator[None]:
-        """Guard a step that only tests a batch. It ends before any optimiser's step, and is undone.
+    def probing(self, num_batches: int) -> Iterator[None]:
+        """Guard a step that only tests batches. It ends before any optimiser's step, and is undone.
 
         Raises:
             TrainError: a loss, a buffer or a gradient is not finite.
         """
         self._is_probe, attributes = True, AttributeCopy([self._task])
+        self._passes_max = num_batches + 1  # A step that prefetches uses each one pass later.
         self.copy_weights()
         try:
             with suppress(_ProbePassed), seeded(self._model), self.applied():
@@ -104,6 +107,8 @@ class StepGuard:
         """Roll the step back, and return whether the model can train on."""
         self._buffers.restore()
         self.libraries.restore()
+        for parameter in self._unfrozen:  # A GAN's step freezes each network for a while.
+            parameter.requires_grad_()
         while self._weights:
             parameter, values = self._weights.pop()
             parameter.data.copy_(values)

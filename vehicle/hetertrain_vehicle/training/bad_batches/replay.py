@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from copy import copy
+from dataclasses import dataclass, is_dataclass
+from numbers import Number
+from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Any
 
+import numpy as np
 from torch import Tensor
 
 from hetertrain.task import Batch
-from hetertrain.task.attributes import leaves_of
 from hetertrain.task.device import map_tensors
 
 SOUND_BYTES_MAX, KEPT_BYTES_MAX = 16 << 20, 256 << 20
@@ -31,16 +36,30 @@ class Drawn:
     """The indices of its examples, if they are known."""
     is_sound: bool = False
     """Whether it has passed a probe."""
-
-    @property
-    def num_bytes(self) -> int:
-        """The size of the batch's tensors."""
-        tensors = (each for each in leaves_of(self.batch) if isinstance(each, Tensor))
-        return sum(each.numel() * each.element_size() for each in tensors)
+    num_bytes: int = 0
+    """The size of the tensors and arrays in its latest copy."""
 
     def copy(self) -> Batch:
-        """Return a copy of the batch, because a task may change its batch in place."""
-        return map_tensors(lambda each: each if each.requires_grad else each.clone(), self.batch)
+        """Return a copy, because a task may change its batch; None if it has unknown objects."""
+        self.num_bytes = 0
+        try:
+            return map_tensors(self._copied, self.batch, self._copied)
+        except TypeError:
+            return None
+
+    def _copied(self, value: Any) -> Any:
+        if isinstance(value, Tensor):
+            self.num_bytes += value.numel() * value.element_size()
+            return value if value.requires_grad else value.clone()
+        if isinstance(value, np.ndarray):
+            self.num_bytes += value.nbytes
+            return value.copy()
+        if is_dataclass(value) or isinstance(value, SimpleNamespace):
+            vars(same := copy(value)).update(map_tensors(self._copied, vars(value), self._copied))
+            return same
+        if value is None or isinstance(value, Number | str | bytes | PurePath | np.generic):
+            return value
+        raise TypeError(f"{type(value).__name__} cannot be copied safely")
 
 
 class Replay:

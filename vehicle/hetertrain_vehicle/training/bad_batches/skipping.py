@@ -4,8 +4,8 @@ A batch that cannot be read is replaced by the next one, within the same step. A
 taken back and made again. No report is sent between the two, so a model that has diverged fails.
 
 A step may use many batches, in any order. To find the bad one, each gets a *probe*: the beginning
-of a step in which every draw returns that batch. The next attempt gets the others again. Probes
-also tell a bad batch from an overflow, which look alike to a ``GradScaler``.
+of a step in which every draw returns that batch. The next attempt gets the others again. A probe
+of all batches tells a bad one from an overflow, which look alike to a ``GradScaler``.
 
 NaN in a batch may be a mask that the task understands. So a batch is dropped untried only if others
 with such values in the same tensors have failed, and none has worked. The 1st, 2nd, 4th, 8th and so
@@ -18,7 +18,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from itertools import cycle
 from time import monotonic
 from traceback import clear_frames
 from typing import Protocol, Self
@@ -46,6 +46,8 @@ ATTEMPTS_UNSCREENED, SCREENED_MAX = 4, 1024
 """Before each later attempt, new batches are probed in advance."""
 PROBE_SECONDS_MAX = 30.0
 """No further probe begins once those of a step have taken this long."""
+GROUP_MAX = 3
+"""So few batches for one backward pass may each have a role, and are skipped together."""
 PATTERNS_MAX = 256
 REST_LOST = "the data's iterator died, so what follows is not trained on"
 _OF_THE_MACHINE = re.compile(
@@ -76,7 +78,7 @@ class Skipping:
         self._guard: StepGuard | None = None
         """The guard of the present attempt; None outside ``step``."""
         self._replay, self._before_success = Replay(), TaskAttributes(task)
-        self._probed: Drawn | None = None
+        self._probed: Iterator[Drawn] | None = None
         self._probe_seconds = 0.0
         self._keeps = self._is_private = self._is_compiled = False
         self._has_trained = self._scale_has_fitted = False
@@ -86,6 +88,10 @@ class Skipping:
         self._harmless: set[Pattern] = {()}
         self._harmful = Counter[Pattern]()
         self._count = self._reported = 0
+        self._usual_batches = 0
+        """The number of batches in the latest successful step."""
+        self._passes_at_draw = 0
+        """The number of backward passes that the attempt had made before its latest batch."""
         self._cause = ""
 
     def __iter__(self) -> Self:
@@ -93,11 +99,12 @@ class Skipping:
 
     def __next__(self) -> Batch:
         if self._probed is not None:
-            return move(self._probed.copy(), self._device)
+            return move(next(self._probed).copy(), self._device)
         try:
             drawn = self._replay.waiting.popleft() if self._replay.waiting else self._draw()
             if self._guard and self._has_own_step and drawn.pattern not in self._harmless:
                 self._guard.copy_weights()
+            self._passes_at_draw = self._guard.num_passes if self._guard else 0
             is_watched = self._guard or self._keeps
             batch = self._replay.use(drawn, keeps=self._keeps) if is_watched else drawn.batch
             return move(batch, self._device)
@@ -131,7 +138,7 @@ class Skipping:
         with self._watching(is_private=False):
             with (libraries := LibraryState()).watched():
                 loss = trainer.step()
-            if libraries.lowered_scale() is not None and self._find_bad(trainer):
+            if libraries.lowered_scale() is not None and self._probe(trainer, *self._replay.used):
                 raise TrainError(BAD_GRADIENT)
         return loss
 
@@ -178,30 +185,36 @@ class Skipping:
     def _check_scale(self, trainer: Stepping, lowered: float | None) -> None:
         """Fail a step that a ``GradScaler`` has skipped because of its data, not of its scale."""
         has_fitted, self._scale_has_fitted = self._scale_has_fitted, lowered is None
+        if lowered is None:
+            return
         # Probes miss some faults, which must not wear the scale down until all gradients vanish. A
         # model that needs so low a scale still reaches it, because it overflows twice in a row.
-        if lowered is not None and ((lowered < 1 and has_fitted) or self._find_bad(trainer)):
+        if (lowered < 1 and has_fitted) or self._probe(trainer, *self._replay.used):
             raise TrainError(BAD_GRADIENT)
 
     def _find_bad(self, trainer: Stepping) -> list[Drawn]:
         """Return the batches of the present attempt that fail a probe."""
         bad, used = list[Drawn](), self._replay.used
-        self._replay.bytes_max = KEPT_BYTES_MAX
+        is_small = max(len(used), self._usual_batches) <= GROUP_MAX
+        if len(used) > 1 and is_small and not self._passes_at_draw:
+            return []
         for drawn in reversed(used):
-            if self._probe(trainer, drawn):
+            if not drawn.is_sound and self._probe(trainer, drawn):
                 bad.append(drawn)
             elif used[-1] in bad:  # Most steps fail at once, on their latest batch.
                 break
         return bad
 
-    def _probe(self, trainer: Stepping, drawn: Drawn) -> Exception | None:
-        """Return the error of a step that gets only this batch; None if it passes or cannot run."""
-        is_possible = drawn.batch is not None and not (self._guard and self._guard.is_compiled)
-        if drawn.is_sound or not is_possible or self._probe_seconds > PROBE_SECONDS_MAX:
+    def _probe(self, trainer: Stepping, *batches: Drawn) -> Exception | None:
+        """Return the error of a step on only these batches; None if it passes or cannot run."""
+        self._replay.bytes_max = KEPT_BYTES_MAX
+        are_kept = batches and all(each.batch is not None for each in batches)
+        is_compiled = self._guard and self._guard.is_compiled
+        if not are_kept or is_compiled or self._probe_seconds > PROBE_SECONDS_MAX:
             return None
-        self._probed, rollback, began = drawn, trainer.checkpoint(), monotonic()
+        self._probed, rollback, began = cycle(batches), trainer.checkpoint(), monotonic()
         try:
-            with StepGuard(self._task, self._model).probing():
+            with StepGuard(self._task, self._model).probing(len(batches)):
                 trainer.step()
         except Exception as error:  # the user's code may raise anything
             if not _is_skippable(error):
@@ -210,7 +223,7 @@ class Skipping:
         finally:
             rollback()
             self._probed, self._probe_seconds = None, self._probe_seconds + monotonic() - began
-        drawn.is_sound = True
+        batches[0].is_sound |= len(batches) == 1
         return None
 
     def _discard(self, bad: list[Drawn], error: Exception, *, is_last: bool) -> None:
@@ -233,10 +246,12 @@ class Skipping:
             is_full = sum(each.num_bytes for each in waiting) >= KEPT_BYTES_MAX
             if is_full or len(waiting) >= SCREENED_MAX:
                 return
-            if error := self._probe(trainer, drawn := self._draw()):
+            drawn = self._draw()
+            drawn.batch = drawn.copy()
+            if error := self._probe(trainer, drawn):
                 self._skip(error, drawn.indices)
-            else:
-                waiting.append(replace(drawn, batch=drawn.copy()))
+            elif drawn.batch is not None:
+                waiting.append(drawn)
 
     def _draw(self) -> Drawn:
         self._batches = self._batches or self._data.with_failures()
@@ -267,7 +282,7 @@ class Skipping:
 
     def _note_success(self) -> None:
         used = self._replay.pop_used()
-        earned = CREDIT_PER_BATCH * max(1, len(used))
+        self._usual_batches, earned = len(used), CREDIT_PER_BATCH * max(1, len(used))
         self._credit, self._has_trained = min(CREDIT_MAX, self._credit + earned), True
         if len(self._harmless) + len(self._harmful) > PATTERNS_MAX:
             self._harmless, self._harmful = {()}, Counter()

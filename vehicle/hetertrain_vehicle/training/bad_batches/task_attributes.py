@@ -14,17 +14,27 @@ from torch import Tensor
 from hetertrain.task.attributes import ITEMS_MAX, leaves_of
 from hetertrain.task.buffer_copy import are_finite
 
+VALUES_MAX = 1 << 16
+"""A larger tensor holds data, and is not copied."""
+
 
 class TaskAttributes:
     """The attributes of a task and of its meters before one step."""
 
     def __init__(self, task: object) -> None:
-        meters = (each for each in vars(task).values() if hasattr(type(each), "update"))
+        held = list(vars(task).values())
+        held += [each for value in held if isinstance(value, dict) for each in leaves_of(value, 1)]
+        small = (each for each in held if type(each) is Tensor and each.numel() <= VALUES_MAX)
+        self._copies = [(each, each.detach().clone()) for each in small]
+        meters = (each for each in held if hasattr(type(each), "update"))
         owners = [getattr(each, "__dict__", {}) for each in (task, *meters)]
         self._owners = [(own, {k: _shallow(each) for k, each in own.items()}) for own in owners]
 
     def restore_spoiled(self) -> None:
         """Restore or delete each attribute that has got NaN or infinity since."""
+        for tensor, values in self._copies:
+            if not are_finite([tensor]) and are_finite([values]):
+                tensor.data.copy_(values)
         for attributes, before in self._owners:
             for name, value in list(attributes.items()):
                 old = before.get(name)
