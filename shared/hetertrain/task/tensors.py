@@ -38,10 +38,17 @@ def build_model(task: Task, node: Node | None, seed: int = MODEL_SEED) -> nn.Mod
 
     torch.manual_seed(seed)
     build: Callable[..., nn.Module] = task.model
-    model = build(node) if _takes_node(build) else build()
+    return build(node) if _takes_node(build) else build()
+
+
+def check_model(model: object) -> None:
+    """Check the result of a task's ``model``.
+
+    Raises:
+        TaskError: the result is no module.
+    """
     if not hasattr(model, "state_dict"):
         raise TaskError(f"model returned {type(model).__name__}: return one torch.nn.Module")
-    return model
 
 
 def check_optimizer(task: Task, optimizer: object) -> None:
@@ -202,6 +209,7 @@ def job_layout_of(task_class: type[Task]) -> ParameterLayout | None:
 
 def unchecked_layout(task: Task, model: nn.Module) -> ParameterLayout:
     """Return a layout although a pattern matches nothing: a stored model must still load."""
+    check_model(model)
     for what, patterns in (("local", task.local), ("shared", task.shared)):
         if isinstance(patterns, str) and patterns != "*":
             check_patterns(what, patterns, ())

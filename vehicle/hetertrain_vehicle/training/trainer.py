@@ -60,7 +60,7 @@ from hetertrain.task.evaluating import not_finite
 from hetertrain.task.failures import code_of, message_of, summarise
 from hetertrain.task.private import private_sgd, with_frozen
 from hetertrain.task.proximal import ProximalTerm
-from hetertrain.task.tensors import check_optimizer
+from hetertrain.task.tensors import check_model, check_optimizer
 from hetertrain.text import without_middle
 from hetertrain.transport.pipe import (
     TrainerReady,
@@ -139,6 +139,7 @@ class Trainer:
         device = find_device(self.node.device)
         self.node = replace(self.node, parameters=self.task.parameters, device=device)
         self.model = build_model(self.task, self.node, self.model_seed)
+        check_model(self.model)
         if device_of(self.model).type == "cpu":
             self.model.to(device)  # Else the task has chosen one.
         torch.manual_seed(self.node.seed)
