@@ -282,4 +282,6 @@ class Collapsing(Level):
 
 @pytest.mark.slow
 def test_a_trial_warns_of_a_learning_rate_that_collapses_early(run):
-    assert "after 7 steps it was below 1 % of its peak" in str(run("Collapsing")["warnings"])
+    assert "after 7 steps it was below 1 % of its peak on the median one" in str(
+        run("Collapsing")["warnings"]
+    )

@@ -61,5 +61,5 @@ def train_order(
         covers=trainer.covers,
         moments=trainer.moment.pop_summary(),
         cpu_seconds=cpu_seconds,
-        rate_collapsed_after=trainer.progress.rate_collapsed_after,
+        rate_collapsed_after=trainer.rate_collapsed_after,
     )

@@ -219,6 +219,12 @@ class Trainer:
         self.declared.load(progress.declared)
 
     @property
+    def rate_collapsed_after(self) -> int:
+        """``progress.rate_collapsed_after``, without the cost of a snapshot of declared state."""
+        progress = self._before_extra or Progress(schedulers=self.schedules.state)
+        return progress.rate_collapsed_after
+
+    @property
     def has_hidden_scheduler(self) -> bool:
         """Whether the optimiser has a scheduler that cannot be found, and therefore restarts."""
         return self.schedules.has_hidden

@@ -24,9 +24,10 @@ def collapse_warnings(by_vehicle: Iterable[int]) -> list[str]:
     """Return the warning, if any, for a fleet with these results of ``collapsed_after``."""
     if not (steps := [each for each in by_vehicle if each]):
         return []
+    which = " on the median one" if len(steps) > 1 else ""
     return [
         f"the learning rate has collapsed on {many(len(steps), 'vehicle')}: after "
-        f"{many(median_low(steps), 'step')} it was below 1 % of its peak, and most steps came "
-        "later. If the schedule was written for epochs, step it once in each epoch. Otherwise "
+        f"{many(median_low(steps), 'step')} it was below 1 % of its peak{which}, and most steps "
+        "came later. If the schedule was written for epochs, step it once in each epoch. Otherwise "
         "lengthen it, or give it a minimum rate"
     ]

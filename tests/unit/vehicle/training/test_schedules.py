@@ -298,7 +298,8 @@ def test_a_task_may_carry_its_schedule_over_by_itself(kind, with_optimizer, tmp_
     for done in range(1, 11):
         trainer.step()
         # PyTorch 2.4's SequentialLR overwrites its base rate if that is a tensor, as the second is.
-        assert trainer.task.seen[:2] == pytest.approx(plain_loop(Carrying, done)[:2])
+        end = 2 if kind == "sequential" and torch.__version__ < "2.13" else None
+        assert trainer.task.seen[:end] == pytest.approx(plain_loop(Carrying, done)[:end])
         trainer = restart(trainer, tmp_path) if done == 6 else trainer
         if done % 2 == 0:
             trainer.reset_optimizer()
@@ -356,7 +357,7 @@ def test_a_rate_has_collapsed_if_most_steps_were_far_below_its_peak(task, after,
     for done in range(1, 41):
         trainer.step()
         trainer = trainer if done % 8 else restart(trainer, tmp_path)
-    assert trainer.progress.rate_collapsed_after == after
+    assert trainer.rate_collapsed_after == trainer.progress.rate_collapsed_after == after
 
 
 def test_a_rate_that_the_operator_has_lowered_has_not_collapsed():
