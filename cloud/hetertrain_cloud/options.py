@@ -199,6 +199,19 @@ class JobOptions(BaseModel):
         "(fedavgm); eta, beta_1, beta_2 and tau (fedadam, fedyogi); proximal_mu (all)",
         examples=[{"proximal_mu": 0.1}],
     )
+    fix_batch_norm: Literal["auto", "on", "off"] = option(
+        "auto",
+        Section.MORE,
+        jobs="plain",
+        description="fix BatchNorm's statistics after a short start: on, off, or auto (with sap, "
+        "if vehicles differ, and unless the job began before version 0.8.0)",
+    )
+    shared_moment: Literal["auto", "off"] = option(
+        "auto",
+        Section.MORE,
+        jobs="plain",
+        description="vehicles that train with Adam share its second moment: auto (with sap) or off",
+    )
     parameters: dict[str, bool | int | float | str] = option(
         {},
         Section.TASK,
@@ -312,6 +325,13 @@ class JobOptions(BaseModel):
             awaited = "every node" if policy.cut_fraction == 1 else "a version after every update"
             raise ValueError(f"{policy.name} waits for {awaited}, so nodes cannot take turns")
         return pacing
+
+    @field_validator("fix_batch_norm")
+    @classmethod
+    def _check_batch_norm(cls, mode: str, info: ValidationInfo) -> str:
+        if mode == "on" and (policy := info.data.get("policy", "sap")) != "sap":
+            raise ValueError(f"only the policy sap can fix statistics, and this job has {policy}")
+        return mode
 
     @field_validator("strategy")
     @classmethod

@@ -82,6 +82,21 @@ def test_the_only_car_in_the_frost_teaches_the_fleet_and_is_not_suspended():
     assert not cloud.evaluation.on_nodes.watch.suspended
 
 
+@pytest.mark.slow
+def test_the_fleet_goes_on_learning_after_its_loss_has_shrunk_a_thousandfold(monkeypatch):
+    def local_step(task, model, optimizer, batches, step):
+        (inputs, targets), is_late = next(batches), step.version > 10
+        loss = task.loss(model, (inputs, targets + is_late)) / 1000**is_late
+        loss.backward()
+        optimizer.step()
+        return loss.item()
+
+    monkeypatch.setattr(Consumption, "local_step", local_step)
+    assert trained({}, 40, pacing="fixed").machine.checkpoint.vector[-1] == pytest.approx(
+        1, abs=0.1
+    )
+
+
 @pytest.mark.parametrize(("steps", "factor"), [(100, 1), (10, 1), (5, 2**0.5), (0.1, 2)])
 def test_a_slow_car_takes_longer_steps_within_a_limit(steps, factor):
     gain = algorithm.step_gain(steps, RECIPE)

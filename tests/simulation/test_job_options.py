@@ -47,6 +47,8 @@ SIMULATED = {
     "server_rate": (0.3, {}, lambda driver: driver.machine.weights),
     "strategy": ("fedadam", {}, lambda driver: driver._strategy),
     "strategy_options": ({"proximal_mu": 0.1}, {}, lambda driver: driver._strategy),
+    "fix_batch_norm": ("off", {}, lambda driver: driver.machine.batch_norm.mode),
+    "shared_moment": ("off", {}, lambda driver: driver.machine.shares_moments),
     "keep_journal": (True, {}, lambda driver: driver._keep_journal),
     "max_versions": (3, {}, lambda driver: driver._max_versions),
     "evaluate_on_nodes": (True, {}, lambda driver: driver.evaluation is None),

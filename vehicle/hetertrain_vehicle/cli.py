@@ -370,6 +370,8 @@ def _show(report: dict[str, Any]) -> None:
     payload |= {"values_kept": f"{payload['values_kept']} of {payload.pop('values')}"}
     _print(f"The update, from {report['source']}", update | payload)
     _print("One batch's mean squared gradients", _moment_rows(report["moments"]))
+    if report["batch_norm"] is not None:
+        _print("The inputs of BatchNorm in two steps", _batch_norm_rows(report["batch_norm"]))
     _print("The update's frame (sent in chunks)", report["content"])
     if report["values"]:
         rows = {
@@ -406,6 +408,15 @@ def _moment_rows(moments: dict[str, Any] | None) -> dict[str, str]:
     for name, sent in (moments["tensors"] or {}).items():
         means = sent["rows"] + sent["columns"]
         rows[f"of {name}"] = f"{len(means):,} means, from {min(means):.2g} to {max(means):.2g}"
+    return rows
+
+
+def _batch_norm_rows(report: dict[str, Any]) -> dict[str, str]:
+    rows = {"bytes": f"{report['bytes']:,}"}
+    for name, sent in report["layers"].items():
+        means = sent["means"]
+        span = f"from {min(means):.2g} to {max(means):.2g}"
+        rows[f"of {name}"] = f"{len(means):,} means, {span}, and their variances"
     return rows
 
 

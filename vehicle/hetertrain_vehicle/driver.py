@@ -592,7 +592,8 @@ class VehicleDriver(Driver):
 
     def _step(self, event: Event, now: float) -> None:
         self.worker.tensors, self.worker.tier = self.uplink.tensors, self.uplink.measured_tier
-        self.worker.moments.fleet = self.uplink.moments
+        self.worker.moments.fleet, known = self.uplink.moments, self.uplink.evaluation
+        self.worker.job, self.worker.model_tensors = known.description, known.tensors
         self.worker.turn.cpu_seconds_left = self.circumstances.processor_seconds_left
         self._apply_worker(self.worker.handle(event, now), now)
 

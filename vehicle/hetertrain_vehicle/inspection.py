@@ -26,6 +26,8 @@ import torch
 
 from hetertrain import codec
 from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.batch_norm.layers import layers_of
+from hetertrain.core.batch_norm.reports import decode_report
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import header_of, pack, unpack, unpack_as
 from hetertrain.core.layout import ParameterLayout, Role
@@ -304,10 +306,14 @@ def describe(leaving: Leaving, *, num_values: int) -> dict[str, Any]:
     is_known = layout is not None and layout.digest == update.layout
     reason = leaving.reason or ("" if is_known else "the update is of another task's layout")
     local = [p.name for p in layout.places if p.role is Role.LOCAL] if layout is not None else None
+    decoded_below = "moments", "batch_norm"
     return {
         "source": leaving.source,
-        "update": {name: each for name, each in header_of(update).items() if name != "moments"},
+        "update": {
+            name: each for name, each in header_of(update).items() if name not in decoded_below
+        },
         "moments": _moments(update.moments, layout if is_known else None),
+        "batch_norm": _batch_norm(update.batch_norm, layout if is_known else None),
         "payload": {
             "values_kept": decoded.num_kept,
             "values": decoded.size,
@@ -341,6 +347,20 @@ def _moments(summary: bytes, layout: ParameterLayout | None) -> dict[str, Any] |
             if np.isfinite(own := values[place.start : place.end]).all()
         }
     return {"bytes": len(summary), "tensors": tensors} if summary else None
+
+
+def _batch_norm(content: bytes, layout: ParameterLayout | None) -> dict[str, Any] | None:
+    """Return an update's report on its batches, by layer if the layout is known."""
+    layers = {
+        name: {
+            "means": each.mean.tolist(),
+            "variances": each.variance.tolist(),
+            "noise": each.noise,
+        }
+        for name, each in decode_report(content, layers_of(layout.places if layout else ())).items()
+        if each is not None
+    }
+    return {"bytes": len(content), "layers": layers} if content else None
 
 
 def _evaluation(report: Trained) -> dict[str, Any]:

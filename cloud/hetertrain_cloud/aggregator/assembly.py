@@ -72,6 +72,8 @@ class Assembly:
             generation=options.generation,
             max_versions=options.max_versions,
             recipe=self.recipe,
+            fix_batch_norm=options.fix_batch_norm,
+            shares_moments=options.shared_moment != "off",
         )
         return build(**self.arguments(turns) | changes)
 

@@ -22,6 +22,7 @@ from pathlib import Path
 from hetertrain.core.aggregation.server_step import try_strategy
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator, Event, NewVersion, Ready
+from hetertrain.core.batch_norm.watch import Mode, Status
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import SkipRecord, SyncOrdered, Tick, Waiting
 from hetertrain.core.exclusions import Exclusions
@@ -51,6 +52,12 @@ from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.run_id import is_plausible, later_run_id
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
+from hetertrain_cloud.store.batch_norm_record import (
+    AUTO_NOTE,
+    STATUS_NOTE,
+    read_status,
+    write_status,
+)
 from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,
@@ -92,6 +99,8 @@ class JobDriver:
         weights: WeightPolicy,
         strategy: StrategyConfig = FEDAVG,
         recipe: Recipe = RECIPE,
+        fix_batch_norm: Mode = "auto",
+        shares_moments: bool = True,
         timings: frozenset[str] = frozenset(),
         run_id: str,
         directory: Path,
@@ -167,6 +176,7 @@ class JobDriver:
         """Those in effect: new ones only once a version has work that was done with them."""
         self._must_sync, self._stalled_at = False, inf
         self.machine = self._recover(initial, policy, weights)
+        self._apply_rules(fix_batch_norm, shares_moments=shares_moments)
         self.machine.adapts_pace = bool(self.turns.steps)
         noted, terms = self.store.noted(PROGRESS_NOTE), self.machine.model().config.terms_digest
         self.turns.progress = Progress.from_plain(json.loads(noted or "{}"), terms, recipe)
@@ -232,6 +242,46 @@ class JobDriver:
                 self._inbox.append([write_record(config)], machine.checkpoint.version)
         versions.end_recovery(machine.model())
         return machine
+
+    def _apply_rules(self, mode: Mode, *, shares_moments: bool) -> None:
+        """Apply the options ``fix_batch_norm`` and ``shared_moment``, and tell nodes of them."""
+        machine, watch, files = self.machine, self.machine.batch_norm, self.versions.files
+        machine.shares_moments = shares_moments
+        if not shares_moments:
+            machine.moments = machine.moments.withdrawn(machine.checkpoint.version + 1)
+        if not machine.checkpoint.version or mode == "on":
+            self.store.note(AUTO_NOTE, "yes")
+        if mode == "auto" and not self.store.noted(AUTO_NOTE):
+            watch.status = Status(
+                None, 'the job began before 0.8.0; fix_batch_norm = "on" fixes them'
+            )
+        elif machine.policy.awaits_merge:
+            watch.begin(mode, machine.checkpoint, read_status(self.store.noted(STATUS_NOTE)))
+        description = replace(
+            files.description,
+            keeps_own_moments=not shares_moments,
+            keeps_batch_norm=self.batch_norm is not None and watch.mode == "off",
+        )
+        self.versions.files = replace(files, description=description)
+        self._note_batch_norm()
+
+    @property
+    def batch_norm(self) -> Status | None:
+        """Whether BatchNorm's statistics are fixed; None without such layers, or without sap."""
+        watch = self.machine.batch_norm
+        return watch.status if watch.layers and self.machine.policy.awaits_merge else None
+
+    def _note_batch_norm(self) -> None:
+        if (text := write_status(self.batch_norm)) != (self.store.noted(STATUS_NOTE) or ""):
+            self.store.note(STATUS_NOTE, text)
+
+    def _follow_decision(self, now: float) -> None:
+        """Judge the job's progress anew, because its loss now has other statistics behind it."""
+        self._log.info("batch_norm_changed", status=self.machine.batch_norm.status.text)
+        was_settled, terms = self.turns.is_settled, self.turns.progress.terms
+        self.turns.progress = Progress.from_plain({}, terms, self._recipe)
+        if was_settled:
+            self.turns.renew(now)
 
     def _roll_back(self, machine: Aggregator, older: Checkpoint) -> None:
         """Give a new machine the optimiser state and the parameters of an ``older`` version."""
@@ -522,6 +572,9 @@ class JobDriver:
             for node in (each.node for each in new_version.contributions):
                 self.turns.worked((node,), now, is_relayed=node not in new_version.senders)
             self._note_fleet(now)
+            self._note_batch_norm()
+        if new_version.decision is not None:
+            self._follow_decision(now)
         save = self._take_snapshot(model, now)
         announce = partial(self.cell.announce, model)
 

@@ -16,6 +16,8 @@ from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.momentum import blocks_of
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator, NewVersion
+from hetertrain.core.batch_norm.layers import layers_of
+from hetertrain.core.batch_norm.watch import Watch
 from hetertrain.core.events import Attendance, ConfigRecord, CutRecord, Record, SkipRecord
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.layout import ParameterLayout
@@ -31,7 +33,7 @@ from hetertrain_cloud.store.checkpoints import Stored
 
 _CUT = b"cut "
 """How the mark of a cut begins. One seal follows, with the synchronisation that it ended, if any, a
-space, and JSON: the recipe's name beside the attendance's fields. Up to 0.5.0 it has no name."""
+space, and JSON: the attendance's fields, the recipe's name (after 0.5.0), and any decision."""
 _CONFIG = b"config "
 """How a new configuration begins; JSON follows, sealed."""
 _SKIP = b"skip "
@@ -41,8 +43,9 @@ _SKIP = b"skip "
 def write_record(record: Record) -> bytes | memoryview:
     """Write a record; an update as it came."""
     match record:
-        case CutRecord(_, sync, attendance, recipe):
+        case CutRecord(_, sync, attendance, recipe, decision):
             plain = {"recipe": recipe} | ({} if attendance is None else asdict(attendance))
+            plain |= {} if decision is None else {"batch_norm": decision}
             text = f"{'' if sync is None else sync} {json.dumps(plain)}"
             return _CUT + seal(text).encode()
         case ConfigRecord():
@@ -62,10 +65,10 @@ def read_record(content: bytes, version: int) -> Record:
     if content.startswith(_CUT):
         sync, _, text = _unsealed(content.removeprefix(_CUT)).partition(" ")
         plain = json.loads(text or "{}")
-        recipe = plain.pop("recipe", None)
+        recipe, decision = plain.pop("recipe", None), plain.pop("batch_norm", None)
         attendance = Attendance(**plain) if plain else None
         recipe = recipe or recipe_of_unnamed(attendance)
-        return CutRecord(version + 1, int(sync) if sync else None, attendance, recipe)
+        return CutRecord(version + 1, int(sync) if sync else None, attendance, recipe, decision)
     if content.startswith(_CONFIG):
         return ConfigRecord.from_plain(json.loads(_unsealed(content.removeprefix(_CONFIG))))
     if content.startswith(_SKIP):
@@ -119,6 +122,7 @@ def new_machine(
         recipe=recipe,
         recipes=RECIPES,
         moments=MomentPool(plan_summary(layout.places)),
+        batch_norm=Watch(layers_of(layout.places), recipe.batch_norm),
     )
     machine.optimizer.adopt(strategy)
     machine.optimizer.blocks = blocks_of(layout.places)

@@ -109,12 +109,14 @@ def _rank(model: ComparedShown) -> str:
 
 
 def job_notices(job: JobShown) -> list[Notice]:
-    """Return a job's warnings, and the nodes that lack a value."""
+    """Return a job's warnings, the nodes that lack a value, and the state of its BatchNorm."""
     found: list[Notice] = [("Warning", text, "warning") for text in job.warnings]
     for versions, text in figure_text.job_problems(job).items():
         found.append((f"Missing values in {versions}", text, "warning"))
     if text := figure_text.further_outliers(job):
         found.append(("Further outliers", text, "warning"))
+    if job.batch_norm is not None:
+        found.append(("Model", words.sentence(job.batch_norm.text), "quiet"))
     return found
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.batch_norm.layers import is_fixed
 from hetertrain.core.layout import ParameterLayout, Vector
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain.logging import get_logger
@@ -60,7 +61,7 @@ class Average:
 
     def __init__(self) -> None:
         self._vector: Vector | None = None
-        self._count = 0
+        self._count, self._is_fixed = 0, False
         self._nodes: set[str] = set()
         self._by_day: Counter[int] = Counter()
 
@@ -78,6 +79,8 @@ class Average:
         self._by_day[today] += 1
         for day in [day for day in self._by_day if day < today - MEMORY_DAYS]:
             del self._by_day[day]
+        if is_fixed(checkpoint.integers) != self._is_fixed:  # The weights suit other statistics.
+            self._vector, self._count, self._is_fixed = None, 0, not self._is_fixed
         before = len(self._nodes)
         self._nodes.update(nodes)
         if len(self._nodes).bit_length() > before.bit_length():

@@ -93,6 +93,7 @@ def _job_lines(job: JobShown) -> Iterator[Line]:
     yield "Replaced by", job.replaced_by or ""
     yield from _exclusions(job)
     yield "Parameters", _pairs(job.specification.parameters)
+    yield "Model", job.batch_norm.text if job.batch_norm else ""
     yield from _job_figures(job)
     if job.version or job.dropouts:
         yield "Coverage", coverage_text(job.coverage)

@@ -165,6 +165,13 @@ class ExcludedShown(Body):
     )
 
 
+class BatchNormShown(Body):
+    """Whether a job has fixed BatchNorm's statistics, and why."""
+
+    fixed_at: int | None = Field(description="the version since which they are fixed; null: none")
+    text: str = Field(description="the state and its reason, for people")
+
+
 class PartShown(Body):
     """A running job's part of the fleet."""
 
@@ -256,6 +263,9 @@ class JobShown(Body):
     best: int | None = Field(description="the best version so far; null: nothing was measured")
     code_since: int = Field(
         0, description="the first version of the job's current code; 0: the code has never changed"
+    )
+    batch_norm: BatchNormShown | None = Field(
+        None, description="null: the model has no BatchNorm, or the job is private or without sap"
     )
     headline: HeadlineShown | None = Field(description="null: not known before an evaluation")
     best_metrics: dict[str, float] = Field(description="of the best version")

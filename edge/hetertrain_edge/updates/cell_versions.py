@@ -137,7 +137,7 @@ class CellVersions:
         assert model is not None, "it was received or kept"
         if number % LOCAL_NOTED == 1:
             self._backlog.store.note("local", str(number))
-        made = merge.cut(model.checkpoint)
+        made = merge.cut(model.checkpoint, self._cell.downlink.broadcaster.tensors or ())
         if not np.isfinite(made.vector).all():
             self._log.error("local_version_not_finite", version=made.version, local=number)
             return

@@ -30,10 +30,11 @@ from hetertrain import codec
 from hetertrain.core.aggregation.partial_gate import sums_norm_max
 from hetertrain.core.aggregation.relay import bundle_of, group_payloads, sums_of
 from hetertrain.core.aggregation.update import Contribution, Group, Partial
+from hetertrain.core.batch_norm.reports import NO_NEWS
 from hetertrain.core.frames import Message, Payload, message, pack, unpack, unpack_as
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.layout import Vector
-from hetertrain.core.messages import CELL_NODES_MAX, Count, Digest, Outcome, PartialSums
+from hetertrain.core.messages import CELL_NODES_MAX, Count, Digest, Outcome, PartialSums, Update
 from hetertrain.core.policy import Statistics
 from hetertrain.core.queue import SUMS_BYTES_MAX
 from hetertrain.core.recipe import RECIPE, Recipe
@@ -80,6 +81,16 @@ class Passage:
     """By node, the entries of ``PartialSums.moments``: no more than the cloud's pool holds."""
     saved_on: list[tuple[str, int, int]] = field(default_factory=list)
     progress: list[tuple[str, int, float, int]] = field(default_factory=list)
+    batch_norm: list[tuple[str, int, bytes]] = field(default_factory=list)
+
+    def add_batch_norm(self, update: Update) -> None:
+        """Note an update's report, and keep no more reports than the cloud reads."""
+        rules, entries = self.recipe.batch_norm, self.batch_norm
+        entries.append((update.node, update.seq, update.batch_norm))
+        del entries[: -rules.fleet_nodes]
+        with_news = [index for index, entry in enumerate(entries) if len(entry[2]) > len(NO_NEWS)]
+        for index in with_news[: -rules.reports_max]:
+            entries[index] = *entries[index][:2], NO_NEWS
 
     @property
     def is_empty(self) -> bool:
@@ -138,6 +149,7 @@ class Forwarding:
                 passage.frames.append(bytes(update.frame))
             else:
                 machine.add_to(passage.partial, update)
+                passage.add_batch_norm(update)
                 if update.progress is not None:
                     passage.progress.append((update.node, update.seq, *update.progress))
                 if update.saved_on is not None:
@@ -172,6 +184,8 @@ class Forwarding:
             tuple(passage.progress[-CELL_NODES_MAX:]),
         )
         saved_on = tuple(passage.saved_on[-CELL_NODES_MAX:])
+        if any(report for _, _, report in passage.batch_norm):
+            sums = replace(sums, batch_norm=tuple(passage.batch_norm))
         return pack(replace(sums, moments=moments, progress=progress, saved_on=saved_on))
 
     def leaves_out(self, content: bytes) -> bool:

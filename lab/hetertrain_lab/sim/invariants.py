@@ -20,6 +20,7 @@ from hetertrain.core.aggregation.server_step import ServerOptimizer
 from hetertrain.core.aggregation.statistics import FleetStatistics
 from hetertrain.core.aggregation.update import Checkpoint, Partial, cut
 from hetertrain.core.aggregator import Aggregator
+from hetertrain.core.batch_norm.layers import Decision, Layer
 from hetertrain.core.events import Attendance
 from hetertrain.core.layout import VARIANCE, Marks
 from hetertrain.core.messages import Update
@@ -58,6 +59,8 @@ class Ledger:
     strategy: StrategyConfig = FEDAVG
     blocks: tuple[Block, ...] | None = None
     recipe: Recipe = RECIPE
+    layers: tuple[Layer, ...] = field(default=(), kw_only=True)
+    decisions: dict[int, Decision | None] = field(default_factory=dict, kw_only=True)
     optimizer: ServerOptimizer = field(init=False)
     stored: dict[Key, Update] = field(default_factory=dict)
     weights_of: dict[int, WeightPolicy] = field(default_factory=dict)
@@ -143,6 +146,8 @@ class Ledger:
             optimizer=self.optimizer,
             phase=terms.phase,
             recipe=self.recipe,
+            layers=self.layers,
+            decision=self.decisions.pop(version, None),
         )
         self.statistics[version] = self.fleet.learn(
             partial,

@@ -431,6 +431,7 @@ class SimulatedTrainer:
         if isinstance(learner, SyntheticLearner):
             return learner.train(command, vector, anchor)
         learner.moment.rules = self.recipe.second_moment
+        learner.batch_norms.rules = self.recipe.batch_norm
         return train_order(learner, command, vector, anchor, skips=False)
 
 

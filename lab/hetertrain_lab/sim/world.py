@@ -14,6 +14,7 @@ from typing import Any
 from hetertrain.core.aggregation.momentum import blocks_of
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator, NewVersion
+from hetertrain.core.batch_norm.layers import layers_of
 from hetertrain.core.frames import unpack, unpack_as
 from hetertrain.core.messages import Outcome, Update, Verdict
 from hetertrain.core.policy import JobConfig, Statistics
@@ -200,6 +201,7 @@ class PlainWorld(World):
             self.strategy,
             blocks_of(self.layout.places),
             self.recipe,
+            layers=layers_of(self.layout.places),
         )
         config = JobConfig(
             layout=self.layout.digest,

@@ -52,8 +52,8 @@ TEXTS = {
     BATCH_NORM: (
         "BatchNorm's statistics",
         "pooled, with batches of one vehicle",
-        "Each vehicle normalises by its own data, but the model keeps one set of statistics. Use "
-        "GroupNorm or LayerNorm, or leave a pretrained network's BatchNorm layers in eval mode.",
+        "Each vehicle normalises by its own data, but the model keeps one set of statistics. Try "
+        "--compare fix_batch_norm=off,on, or use GroupNorm or LayerNorm.",
     ),
     DATA: (
         "non-IID data",
@@ -171,6 +171,8 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
     norm = Cause(name=BATCH_NORM, reason=pool.obstacle or "the control did not finish")
     if not run.probe.has_batch_norm:
         norm = replace(norm, reason="the model has no BatchNorm")
+    elif run.batch_norm is not None and run.batch_norm.fixed_at is not None:
+        norm = replace(norm, reason="the fleet has fixed them")
     elif not pool.obstacle and (figure := pooled_figure(references, mixes=False)) is not None:
         norm = Cause(name=BATCH_NORM, figure=figure, share=1 - chain.closed(figure))
     steps = LENGTH_FACTOR * run.steps

@@ -8,6 +8,7 @@ from math import inf
 from time import process_time
 
 from hetertrain.cli.progress import track
+from hetertrain.core.batch_norm.watch import Status
 from hetertrain.core.messages import NodeState
 from hetertrain.core.results.collapse import collapse_warnings
 from hetertrain.core.results.evaluation import Headline
@@ -90,6 +91,8 @@ class FleetRun:
     """The best version's headline metric on each vehicle, by id."""
     rate_collapsed_after: tuple[int, ...] = ()
     """For each vehicle, the steps after which its learning rate collapsed early, or else 0."""
+    batch_norm: Status | None = None
+    """Whether the job has fixed BatchNorm's statistics; None if the rule does not concern it."""
 
     @property
     def figure(self) -> float:
@@ -192,6 +195,7 @@ def run_fleet(
         num_parameters=fleet.layout.size,
         planned_seconds=scenario.seconds,
         rate_collapsed_after=tuple(each.rate_collapsed_after for each in fleet.lesson.progress()),
+        batch_norm=fleet.cloud.driver.batch_norm,
         by_vehicle={n: each.value(result.headline.name) for n, each in fleet.best_results.items()},
     )
 

@@ -12,7 +12,16 @@ from hetertrain.task.failures import describe
 from hetertrain.text import printable, suggestion
 from hetertrain_cloud.options import PRESET_OPTIONS, JobOptions
 
-NAMES = ("policy", "strategy", "server_rate", "compression", "pacing", *PRESET_OPTIONS)
+NAMES = (
+    "policy",
+    "strategy",
+    "server_rate",
+    "compression",
+    "pacing",
+    "fix_batch_norm",
+    "shared_moment",
+    *PRESET_OPTIONS,
+)
 STRATEGY_OPTION = "strategy_options."
 """The prefix of a strategy's hyperparameter, as in ``strategy_options.proximal_mu``."""
 

@@ -12,7 +12,7 @@ import signal
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
@@ -216,6 +216,7 @@ def _conclude(
     console.print(f"report  {page.resolve()}", markup=False)
     return _figures(report) | {
         "is_behind": is_behind,
+        "batch_norm": run.batch_norm and asdict(run.batch_norm),
         "is_still_improving": run.scale.late_values is not None,
         "explanation": None if explanation is None else explanation.results(),
         "forecast": ahead.results(),
@@ -275,8 +276,10 @@ def _fleet_size(run: FleetRun, data: TrialData) -> int:
 
 
 def _advice(run: FleetRun, is_behind: bool | None) -> tuple[str, ...]:
-    """Say whether the run was long enough, and what follows from the gap to the pooled model."""
+    """Comment on BatchNorm, on the run's length, and on the gap to the pooled model."""
     settings, found = run.probe.settings, []
+    if run.batch_norm is not None:
+        found.append(f"{run.batch_norm.text}.")
     if (late := run.scale.late_values) is not None:
         longer = f"--steps {LENGTH_FACTOR * run.steps}" if settings.days is None else "more --days"
         found.append(

@@ -17,9 +17,11 @@ import numpy as np
 
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.moment_pool import MomentPool
-from hetertrain.core.aggregation.momentum import blocks_of, push_turns
+from hetertrain.core.aggregation.momentum import blocks_of, push_turns, unnormalised
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.batch_norm.layers import is_fixed, layers_of, settle
+from hetertrain.core.batch_norm.watch import Watch
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import TrainCommand
 from hetertrain.core.moments import plan_summary
@@ -61,6 +63,7 @@ class TurnLoop:
         self._progress: dict[int, Progress] = {}
         self._moments = MomentPool(plan_summary(self._lesson.layout.places))
         self._blocks, self._state = blocks_of(self._lesson.layout.places), State()
+        self._watch = Watch(layers_of(self._lesson.layout.places))
         self.num_steps = 0
 
     @property
@@ -94,6 +97,8 @@ class TurnLoop:
         began, curve, owed = process_time(), list[tuple[float, float]](), 0.0
         planned = min(work.vehicles * sum(day.turn_steps for day in days), steps_max) or 1
         averaged, queue = self._model, list[int]()
+        if work.options.sync_policy().awaits_merge:
+            self._watch.begin(work.options.fix_batch_norm, self._model)
 
         def measure(at: float) -> None:
             if (value := summarise(self._lesson.results(averaged)).metrics.get(metric)) is not None:
@@ -144,15 +149,17 @@ class TurnLoop:
             integers=plain_integers(model.integers),
             version=model.version,
             proximal_mu=work.options.strategy_config().proximal_mu,
+            reports_batch_norm=self._watch.mode != "off",
         )
-        if work.options.sync_policy().awaits_merge:
+        if work.options.sync_policy().awaits_merge and work.options.shared_moment != "off":
             first = replace(first, moments=self._moments.summary, moment_gain=rules.step_gain)
         extra = replace(first, steps=steps - short, is_fresh=False, has_start=False, is_extra=True)
         with attributed_to(self._probe.learning.names.get(trainer.node.id, trainer.node.id)):
             trainer.num_steps, trainer.progress = 0, self._progress.get(vehicle, Progress())
-            moments = train_order(trainer, first, trained, model.vector, skips=False).moments
+            trainer.batch_norms.restart()
+            report = train_order(trainer, first, trained, model.vector, skips=False)
             short_norm = _norm(trained - model.vector)
-            moments = train_order(trainer, extra, trained, skips=False).moments or moments
+            moments = train_order(trainer, extra, trained, skips=False).moments or report.moments
         self._progress[vehicle], delta = trainer.progress, trained - model.vector
         self.num_steps += steps
         self._moments.add(str(vehicle), model.version, moments, rules)
@@ -161,8 +168,12 @@ class TurnLoop:
         delta *= np.float32(share * self._weight(index, work))
         vector = model.vector + delta
         if work.options.strategy_config().name == AUTO:
-            self._state = push_turns(vector, delta, self._state, self._blocks, RECIPE.server_step)
-        self._model = Checkpoint(model.version + 1, vector, trainer.vector()[1])
+            blocks = unnormalised(self._blocks) if is_fixed(model.integers) else self._blocks
+            self._state = push_turns(vector, delta, self._state, blocks, RECIPE.server_step)
+        self._watch.add(str(vehicle), model.version, report.batch_norm, model)
+        integers, decision = trainer.vector()[1], self._watch.decide(model)
+        integers = settle(self._watch.layers, model.vector, vector, integers, decision)
+        self._model = Checkpoint(model.version + 1, vector, integers)
 
     def _weight(self, index: int, work: Workload) -> float:
         """Return a turn's examples as a share of the server step's divisor."""

@@ -44,6 +44,8 @@ from hetertrain.core.aggregation.update import (
     cut,
     slots_for,
 )
+from hetertrain.core.batch_norm.layers import Decision
+from hetertrain.core.batch_norm.watch import Watch
 from hetertrain.core.collector import Collector
 from hetertrain.core.events import (
     Attendance,
@@ -96,6 +98,8 @@ class NewVersion:
     attendance: Attendance | None = None
     senders: frozenset[str] = frozenset()
     """The vehicles and gateways that delivered the contributions to the cloud."""
+    decision: Decision | None = None
+    """As in ``CutRecord``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +137,8 @@ class Aggregator(Collector):
     """Marks what is no parameter; None: all are."""
     fleet: FleetStatistics = field(default_factory=FleetStatistics)
     moments: MomentPool = field(default_factory=MomentPool)
+    shares_moments: bool = True
+    batch_norm: Watch = field(default_factory=Watch)
     last_sync: int = 0
     adapts_pace: bool = False
     """Announce a slower pace to many nodes: those that take no turns obey nothing else."""
@@ -208,8 +214,8 @@ class Aggregator(Collector):
             self._newest_at = now
         if new_version is not None and new_version.contributions:
             model = new_version.model
-            attendance = new_version.attendance
-            persist.append(CutRecord(model.version, model.sync, attendance, self.recipe.name))
+            terms = new_version.attendance, self.recipe.name, new_version.decision
+            persist.append(CutRecord(model.version, model.sync, *terms))
             pulls = self.laggards(self.checkpoint.version)
         wake_at, evidence, self._evidence = self._wake_at(), tuple(self._evidence), []
         records, copied, self._copied = tuple(persist), tuple(self._copied), []
@@ -322,8 +328,8 @@ class Aggregator(Collector):
             case SkipRecord(version):
                 self._skip_to(version)
                 return None
-            case CutRecord(version, sync, attendance, recipe):
-                new_version = self._cut(sync, attendance, self._recipe_named(recipe))
+            case CutRecord(version, sync, attendance, recipe, decision):
+                new_version = self._cut(sync, attendance, self._recipe_named(recipe), decision)
                 assert self.checkpoint.version == version, "the journal repeats what happened"
                 self.last_sync = max(self.last_sync, sync or 0)
                 return new_version
@@ -405,6 +411,7 @@ class Aggregator(Collector):
         self.open.vacate((key,))
         self.open.add(update, delta, usual, self.recipe)
         self._pool(update, update.moments)
+        self.batch_norm.add(update.node, update.base_version, update.batch_norm, self.checkpoint)
         if update.progress is not None:
             self._evidence.append(
                 Evidence(update.node, update.steps, update.examples, *update.progress)
@@ -412,7 +419,8 @@ class Aggregator(Collector):
         return self.open.contributions[key]
 
     def _pool(self, work: Update | Contribution, summary: bytes) -> None:
-        self.moments.add(work.node, work.base_version, summary, self.recipe.second_moment)
+        if self.shares_moments:
+            self.moments.add(work.node, work.base_version, summary, self.recipe.second_moment)
 
     def _accept_update(self, update: Update) -> Verdict:
         delta = self.admit(update, self.checkpoint.version, self._seen_for(update.node, update))
@@ -551,6 +559,10 @@ class Aggregator(Collector):
         for node, seq, summary in sums.moments[-self.recipe.second_moment.pool_nodes :]:
             if (node, seq) in items:
                 self._pool(items[node, seq], summary)
+        reports = sums.batch_norm or [(*key, b"") for key in items]
+        for node, seq, report in reports[-self.recipe.batch_norm.fleet_nodes :]:
+            if (node, seq) in items:
+                self.batch_norm.add(node, items[node, seq].base_version, report, self.checkpoint)
         for node, seq, loss, news in sums.progress[: len(items)]:
             if (item := items.get((node, seq))) is not None:
                 self._evidence.append(Evidence(node, item.steps, item.examples, loss, news))
@@ -600,7 +612,8 @@ class Aggregator(Collector):
         self.period.advance(self.policy, self.gate.size, interval, self.recipe)
         if self._sync_due_at is not None:
             self._schedule_sync(self._synced_at)
-        return self._cut(sync, self._attendance(), self.recipe)
+        decision = self.batch_norm.decide(self.checkpoint, self.left_out)
+        return self._cut(sync, self._attendance(), self.recipe, decision)
 
     def _next_cut_at(self, now: float) -> float:
         """Return when the open version, which has updates, will be cut if no more come."""
@@ -623,7 +636,13 @@ class Aggregator(Collector):
         steps = self.fleet.median_steps(self.open)
         return Attendance(self.members.num_active, self.is_apart, bool(self.members.older), steps)
 
-    def _cut(self, sync: int | None, attendance: Attendance | None, recipe: Recipe) -> NewVersion:
+    def _cut(
+        self,
+        sync: int | None,
+        attendance: Attendance | None,
+        recipe: Recipe,
+        decision: Decision | None,
+    ) -> NewVersion:
         """Make the next version of all that is open; ``sync`` is the synchronisation that ends."""
         closed, version = self.open, self.checkpoint.version
         counted = contribution_weights(
@@ -648,6 +667,8 @@ class Aggregator(Collector):
             optimizer=self.optimizer,
             phase=terms.phase,
             recipe=recipe,
+            layers=self.batch_norm.layers,
+            decision=decision,
         )
         self.statistics[version + 1] = self.fleet.learn(
             closed, self.weights, usual, version, self.policy.max_lag, attendance, recipe
@@ -660,7 +681,7 @@ class Aggregator(Collector):
         senders, self._senders = frozenset(self._senders), set()
         self._cut_due_at = None
         contributions = tuple(closed.in_order())
-        return NewVersion(self.model(sync), contributions, counted, attendance, senders)
+        return NewVersion(self.model(sync), contributions, counted, attendance, senders, decision)
 
     def _wake_at(self) -> float | None:
         if self._sync_closes_at is not None:

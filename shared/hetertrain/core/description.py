@@ -28,6 +28,7 @@ TEXT_BYTES_MAX = 16 << 20
 SIZE_MAX = 1 << 30
 """As many floats as a version can have on its way."""
 _BLOCK = 1 << 14
+_FLAGS = "asks_agreement", "keeps_own_moments", "keeps_batch_norm"
 _MALFORMED = (
     *(zlib.error, AttributeError, LookupError, TypeError, ValueError),
     *(OverflowError, RecursionError),
@@ -97,7 +98,8 @@ class ModelDescription:
     Item 2, if present, is a map whose unknown keys are ignored. With ``proximal_mu``, a node adds
     FedProx's term of that weight to its loss. With ``asks_agreement`` true, it may add its
     agreement, from -1 to 1, to each ``Result`` as the metric ``~agreement``. ``torch_version``
-    is the version of PyTorch that built the frozen tensors.
+    is the version of PyTorch that built the frozen tensors. With ``keeps_own_moments`` or
+    ``keeps_batch_norm`` true, the job ignores ``Update.moments`` or ``Update.batch_norm``.
     """
 
     layout: ParameterLayout
@@ -108,6 +110,10 @@ class ModelDescription:
     """Nodes are to report an agreement with each evaluation (``core.results.outliers``)."""
     torch_version: str = ""
     """The version of PyTorch that built the frozen tensors; empty: it is not known."""
+    keeps_own_moments: bool = False
+    """The job has turned off Adam's shared second moment."""
+    keeps_batch_norm: bool = False
+    """The job never fixes BatchNorm's statistics."""
 
     def to_bytes(self) -> bytes:
         """Return it as compressed JSON, without the values of constants."""
@@ -116,6 +122,8 @@ class ModelDescription:
             "proximal_mu": self.proximal_mu,
             "asks_agreement": self.asks_agreement,
             "torch_version": self.frozen and self.torch_version,
+            "keeps_own_moments": self.keeps_own_moments,
+            "keeps_batch_norm": self.keeps_batch_norm,
         }
         if any(more.values()):
             parts.append({name: value for name, value in more.items() if value})
@@ -132,7 +140,7 @@ class ModelDescription:
             text = zlib.decompressobj().decompress(content, TEXT_BYTES_MAX)
             places, frozen, *more = json.loads(text)
             mu = float(more[0].get("proximal_mu", 0.0)) if more else 0.0
-            asks_agreement = bool(more) and more[0].get("asks_agreement") is True
+            flags = {name: bool(more) and more[0].get(name) is True for name in _FLAGS}
             torch_version = str(more[0].get("torch_version", ""))[:64] if more else ""
             prints = {name: (float(a), float(b), float(c)) for name, (a, b, c) in frozen.items()}
             blanks = {place[0]: np.empty(0) for place in _places().validate_python(places)}
@@ -143,7 +151,7 @@ class ModelDescription:
         layout = ParameterLayout.from_plain(places, blanks)
         if layout.size > SIZE_MAX:
             raise LayoutError(f"invalid model description: it has over {SIZE_MAX} values")
-        return cls(replace(layout, constants={}), prints, mu, asks_agreement, torch_version)
+        return cls(replace(layout, constants={}), prints, mu, torch_version=torch_version, **flags)
 
     def mismatch(self, own: ParameterLayout, *, adapts: bool) -> str:
         """Name the first tensor in which a node's layout is not the job's; empty: it fits.

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from hetertrain.core.batch_norm.layers import Decision
 from hetertrain.core.messages import Content
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import RECIPE
@@ -72,6 +73,8 @@ class CutRecord:
     """None: the step does not depend on it, as in other schemes than ``sap``."""
     recipe: str = RECIPE.name
     """The name of the recipe that made the step."""
+    decision: Decision | None = None
+    """What this version changed about BatchNorm's fixed statistics, if anything."""
 
 
 @dataclass(frozen=True, slots=True)

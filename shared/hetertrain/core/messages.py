@@ -76,6 +76,8 @@ EncodedStatistics = Annotated[dict[MetricName, bytes], Field(max_length=METRICS_
 """By metric, a ``pooling.Statistic``."""
 Summary = Annotated[bytes, Field(max_length=1 << 15)]
 """Mean squared gradients, as ``moments.encode_summary`` writes them."""
+BatchReport = Annotated[bytes, Field(max_length=1 << 17)]
+"""Statistics of a node's batches, as ``batch_norm.reports.encode_report`` writes them."""
 LOSS_MAX = 1e9
 Loss = Annotated[float, Field(ge=-LOSS_MAX, le=LOSS_MAX, allow_inf_nan=False)]
 TENSORS_NAMED_MAX = 4
@@ -595,7 +597,7 @@ class FleetMoments(Message):
     terms: Digest
     """BLAKE2b-64 of the run's name, a space, and the task's ``parameters``."""
     summary: Summary
-    """A summary of second moments."""
+    """A summary of second moments. It is empty once the job has stopped sharing them."""
     signature: Signature = b""
     certificate: Certificate = b""
 
@@ -697,6 +699,8 @@ class Update(Content):
     saved_on: Count | None = field(default=None, metadata=SPARSE)
     """The base version of any work in it that the node found on its disk at its start. It stands
     for ``base_version`` if ``seq`` is taken, since a copy of that disk may have sent the work."""
+    batch_norm: BatchReport = field(default=b"", metadata=SPARSE)
+    """A report on the node's batches. If it is empty, the node ignores fixed statistics."""
 
 
 @message(17)
@@ -720,6 +724,9 @@ class PartialSums(Content):
     """The node, ``seq`` and ``Update.progress`` of the contributions that have one."""
     saved_on: tuple[tuple[Name, Count, Count], ...] = field(default=(), metadata=SPARSE)
     """The node, ``seq`` and ``Update.saved_on`` of the contributions that have one."""
+    batch_norm: tuple[tuple[Name, Count, BatchReport], ...] = field(default=(), metadata=SPARSE)
+    """The node, ``seq`` and ``Update.batch_norm`` of the newest contributions, even if that is
+    empty. Beyond 16 reports, only the first byte is kept. Without entries, all count as empty."""
 
 
 @message(19)
@@ -802,6 +809,8 @@ class TrainCommand(Message):
     """The factor on steps with the fleet's second moment; 0: the job shares none."""
     moments: Summary = b""
     """The fleet's summary; empty: the optimiser keeps its own second moment."""
+    reports_batch_norm: bool = field(default=False, metadata=SPARSE)
+    """Whether the job wants ``Trained.batch_norm``."""
 
 
 @message(51)
@@ -840,4 +849,6 @@ class Trained(Message):
     """What was wrong with the latest of them."""
     rate_collapsed_after: Count = field(default=0, metadata=SPARSE)
     """As in ``NodeState``."""
+    batch_norm: BatchReport = field(default=b"", metadata=SPARSE)
+    """As in ``Update``."""
     payload: Payload = b""

@@ -254,10 +254,11 @@ class SecondMoment:
     """A node raises a tensor's moment until its first step is at most this many learning rates, as
     a root mean square."""
     own_scale_factor: float = 1e5
-    """A tensor keeps its own scale if its squared gradients differ from the fleet's by this factor,
-    as with a sensor in the wrong unit. The first car in the frost must stay below it."""
+    """A tensor keeps its own scale if its squared gradients exceed the fleet's by this factor, as
+    with a sensor in the wrong unit. The first car in the frost must stay below it."""
     outlier_factor: float = 1000.0
-    """The fleet's mean leaves out a tensor that exceeds the median by this factor."""
+    """The fleet's mean leaves out a tensor that exceeds the median by this factor. It starts again
+    if most nodes' gradients fall that far at once."""
     pool_nodes: int = 16
     """The fleet's moment is a mean over this many nodes, which have reported last."""
     node_medians: float = 2.0
@@ -265,8 +266,56 @@ class SecondMoment:
     smoothing: float = 0.9
     """The running mean keeps this share of its value at each version with new summaries. A scale
     that followed the gradients at once would make a high learning rate oscillate."""
+    peak_share: float = 0.01
+    """The running mean has a floor at this share of its peak. Adam, too, remembers its early
+    gradients, so that its steps shrink once the data is fitted."""
+    peak_memory: float = 0.99
+    """That floor keeps this share of its value at each version with new summaries."""
+    steady_factor: float = 16.0
+    """Squared gradients within this factor of each other are at the same level."""
+    fitted_factor: float = 1000.0
+    """A node has fitted its data once its squared gradients are this far below its second moment.
+    From then on, seeding only raises that moment: summaries are too rare to catch the few large
+    gradients that are left."""
     drift_octaves: float = 0.5
     """The cloud publishes the mean when its values have moved this far on average."""
+
+
+@dataclass(frozen=True, slots=True)
+class BatchNorm:
+    """When a job fixes BatchNorm's statistics (``batch_norm``). A *ratio* is a squared distance
+    between means, in units of the variance within a node, and averaged over a layer's channels.
+    """
+
+    usual_ratio: float = 0.03
+    """A node that is closer than this to the running means only says so, and sends no values."""
+    unlike_ratio: float = 0.06
+    """A report is unlike the others if the variance between nodes exceeds this ratio."""
+    young_versions: int = 32
+    """Before this many versions, that threshold is higher in inverse proportion. The weights still
+    change so quickly that equal nodes would seem to differ."""
+    unlike_reports: int = 3
+    """A decision needs this many unlike reports, beside those of the node that has most."""
+    reports_min: int = 12
+    """A decision waits for this many reports."""
+    reports_max: int = 16
+    """Only this many of the newest reports count."""
+    node_reports: int = 4
+    """At most this many of them are from one node."""
+    outlier_factor: float = 100.0
+    """A channel's fixed statistics leave out a node whose squares exceed this many medians."""
+    fleet_nodes: int = 64
+    """The share of nodes that cannot obey a decision is taken of this many, heard last."""
+    older_share: float = 0.25
+    """Statistics are fixed only if that share is at most this."""
+    older_share_max: float = 0.5
+    """They are unfixed if it rises above this."""
+    step_share: float = 0.01
+    """With fixed statistics, one gradient of SGD moves the weights by at most this share of their
+    norm, including what momentum adds later."""
+    offset_ratio: float = 2.0
+    """If the first layer's median channel is further than this from zero, the inputs are not
+    centred, and the steps of the weights before it shrink in proportion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,6 +336,7 @@ class Recipe:
     second_moment: SecondMoment = SecondMoment()
     old_turn_step: Callable[..., Any] | None = None
     """In a recipe for old journals, it replaces the whole step of a fleet that takes turns."""
+    batch_norm: BatchNorm = BatchNorm()
 
     def vary(self, **parts: dict[str, float]) -> Recipe:
         """Return a recipe with other numbers, as in ``vary(schedule={"turn_steps": 32})``.

@@ -15,9 +15,10 @@ control database   0006         0001         0012     0017     0021     0023    
 
 Raise a folder's format whenever a file without a number of its own changes in a way that the
 version before would take for damage. A job's format 4 has the attendance in its journal's cuts,
-format 5 has the median steps in that attendance, and format 7, which this version writes, names the
-recipe of each cut. From 5 on, a folder may hold payloads of codec 3. A vehicle's folder stays at 3,
-so that its software can be rolled back. The next folder format is 8, and the next codec 4.
+format 5 has the median steps in that attendance, and format 7 names the recipe of each cut. Format
+8, which this version writes, has decisions on BatchNorm's statistics. From 5 on, a folder may hold
+payloads of codec 3. A vehicle's folder stays at 3, so that its software can be rolled back. The
+next folder format is 9, and the next codec 4.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ from hetertrain.storage.files import write_whole
 from hetertrain.storage.notes import seal, unseal
 
 FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-3"
-JOB_FOLDER_FORMAT = "hetertrain-state-7"
+JOB_FOLDER_FORMAT = "hetertrain-state-8"
 GATEWAY_FOLDER_FORMAT = "hetertrain-state-6"
-FOLDER_FORMATS = tuple(f"hetertrain-state-{number}" for number in range(3, 8))
+FOLDER_FORMATS = tuple(f"hetertrain-state-{number}" for number in range(3, 9))
 MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"
 MODEL_FORMATS = ("hetertrain-1", OLD_MODEL_FORMAT, MODEL_FORMAT)
 OLD_INBOX, OLD_OUTBOX, OLD_CODEC = "inbox.db", "outbox.db", 2

@@ -24,6 +24,13 @@ MORE_SEEDS = {"404 kB": range(1, 21)}
 TURNS = replace(FLEETS["turns_10"], seconds=DAY_SECONDS)
 WIDE = {"learning": {"task": TASKS["404kb"], "averages": True}}
 """The varied tasks are so small that the codec leaves out little of them. This one has 404 kB."""
+
+
+def ordinary(task):
+    learning = {"task": f"tests.support.tasks.ordinary_models:{task}", "averages": True}
+    return {"learning": learning, "pacing": "fixed"}
+
+
 CASES = {
     "deep": (FLEETS["short"], "deep", {}),
     "attention": (FLEETS["short"], "attention", {}),
@@ -38,6 +45,8 @@ CASES = {
     "deep, turns": (TURNS, "deep", {}),
     "404 kB": (Fleet(5, (0.1, 0.1), 12), "", WIDE),
     "404 kB, turns": (TURNS, "", WIDE),
+    "BatchNorm, unlike cars": (Fleet(4, (0.1, 0.1), 40), "", ordinary("Loads")),
+    "few examples": (Fleet(4, (0.1, 0.1), 60), "", ordinary("FewExamples")),
 }
 """Each is a fleet, one of the varied tasks, and changes to the scenario."""
 
@@ -49,7 +58,7 @@ def measure(name, recipe=RECIPE):
         run_one(fleet.scenario(task, seed, changes), seed, early_versions=0, recipe=recipe)
         for seed in MORE_SEEDS.get(name, SEEDS)
     ]
-    errors = [run.final if task else 1 - run.final for run in runs]  # The wide task has an R².
+    errors = [1 - run.final if changes is WIDE else run.final for run in runs]  # It has an R².
     figures = {"error": errors, "megabytes": [run.megabytes for run in runs]}
     return {key: float(f"{geometric_mean(each):.4g}") for key, each in figures.items()}
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import numpy as np
 
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain_vehicle.training.batch_norm.holding import holding
 from hetertrain_vehicle.training.trainer import Trainer
 
 
@@ -44,10 +46,13 @@ def train_order(
         trainer.pull_towards(anchor, command.proximal_mu)
     trainer.follow(command)
     started, cpu_started = time.monotonic(), time.process_time()
-    loss, done = 0.0, 0
-    while done < command.steps and not is_interrupted():
-        loss += trainer.step_skipping() if skips else trainer.step_strictly()
-        done += 1
+    loss, done, norms = 0.0, 0, trainer.batch_norms
+    plain = trainer.step_skipping if skips else trainer.step_strictly
+    held = holding(trainer.model, list(norms.modules.values()), plain, norms.rules)
+    with held if norms.are_fixed else nullcontext(plain) as step:
+        while done < command.steps and not is_interrupted():
+            loss += norms.observe(step)
+            done += 1
     seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
     integers = trainer.write(vector)
     skipped, cause = trainer.pop_skipped()
@@ -60,6 +65,7 @@ def train_order(
         integers=plain_integers(integers),
         covers=trainer.covers,
         moments=trainer.moment.pop_summary(),
+        batch_norm=norms.report,
         cpu_seconds=cpu_seconds,
         rate_collapsed_after=trainer.rate_collapsed_after,
     )

@@ -30,6 +30,7 @@ from hetertrain.core.moments import (
 )
 from hetertrain.core.recipe import RECIPE, SecondMoment
 from hetertrain.task import COMPILED
+from hetertrain_vehicle.training.step_hooks import with_gradients
 
 OPTIMIZERS = (optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam)
 """RMSprop is not among them: a fresh one begins with long steps, on which some tasks depend."""
@@ -57,12 +58,16 @@ class SharedMoment:
         self._is_compiled = False
         self._young: dict[Tensor, int] = {}
         """The number of gradients in each seeded first moment that still has a bias."""
+        self._marks: dict[Tensor, tuple[int, float]] = {}
+        """Each state's step count and mean ``exp_avg_sq`` when its tensor was last measured."""
+        self._has_fitted = False
+        """Whether most tensors' gradients have ever been far below their second moments."""
         self.rules = RECIPE.second_moment
         self.restart()
 
     def restart(self) -> None:
         """Measure each tensor's next gradient, and seed its state again."""
-        self._pending, self._steps = set(self._factors), 0
+        self._pending, self._steps, self._num_fitted = set(self._factors), 0, 0
         self._optimizers: dict[Tensor, Optimizer] = {}
         self._settled: set[Optimizer] = set()
         """Optimisers whose steps need nothing more until the next restart."""
@@ -102,14 +107,7 @@ class SharedMoment:
             self._is_compiled = True
         if self._is_compiled or optimizer in self._settled or not _is_supported(optimizer):
             return None
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if closure is None:
-            self._prepare(optimizer)
-            return None
-        with torch.enable_grad():  # The step would call it once, and before anything else.
-            loss = closure()
-        self._prepare(optimizer)
-        return args[:1], {"closure": lambda: loss}
+        return with_gradients(lambda: self._prepare(optimizer), args, kwargs)
 
     def _prepare(self, optimizer: Optimizer) -> None:
         if getattr(optimizer, "found_inf", False):  # A GradScaler has a fused step skipped.
@@ -142,22 +140,50 @@ class SharedMoment:
         if not 0 < (level := _level(own, factors)) < inf:  # One of LoRA's factors begins at zero.
             return
         self._pending.remove(parameter)
-        self._own[factors.start : factors.end], self._has_news = own, True
+        state, beta = optimizer.state.get(parameter, {}), float(group["betas"][1])
+        recent, remembered = self._recall(parameter, state, beta)
+        self._num_fitted += (is_fitted := remembered > rules.fitted_factor * level)
+        self._has_fitted |= 2 * self._num_fitted > len(self._marks)
+        reported = own
+        if recent > rules.steady_factor * level:  # Near a fit, a few batches set the mean.
+            reported = _means(state["exp_avg_sq"].float(), factors)
+            reported *= recent / _level(reported, factors)
+        self._own[factors.start : factors.end], self._has_news = reported, True
         if self._fleet is None:
             return
         fleet = self._fleet[factors.start : factors.end]
         if isnan(usual := _level(fleet, factors)):
             return
-        if max(level, usual) > rules.own_scale_factor * min(level, usual):
+        if level > rules.own_scale_factor * usual:
             moment = _product(own, factors, parameter)
         else:
             moment = _product(fleet / self._gain**2, factors, parameter)
             if not isfinite(mean := float(moment.mean())):
                 return
             moment += max(0.0, level / rules.step_rates_max**2 - mean)
+        # A fleet that is further below has started again, because its loss has changed.
+        if (is_fitted or self._has_fitted) and 0 < remembered < rules.outlier_factor * usual:
+            moment = moment.maximum(state["exp_avg_sq"] / (1 - beta ** int(state["step"])))
         steps = _seed(optimizer, group, parameter, moment, rules)
+        filled = 1 - beta**rules.prior_steps
+        self._marks[parameter] = rules.prior_steps, filled * float(moment.mean())
         if steps < rules.prior_steps and not isinstance(optimizer, optim.NAdam):
             self._young[parameter] = steps
+
+    def _recall(self, parameter: Tensor, state: Entries, beta: float) -> tuple[float, float]:
+        """Read two mean squared gradients from a tensor's ``state``: that of the steps since its
+        last measurement, and its whole second moment. Either is 0 if it is not known.
+        """
+        count = int(state.get("step", 0))
+        total = float(state["exp_avg_sq"].mean()) if count else 0.0
+        marked, before = self._marks.get(parameter, (0, 0.0))
+        self._marks[parameter] = count, total
+        if count <= marked:
+            return 0.0, 0.0
+        kept, rounding = beta ** (count - marked), torch.finfo(parameter.dtype).eps * total
+        added = total - kept * before
+        recent = added / (1 - kept) if added > (count - marked) * rounding else 0.0
+        return recent, total / (1 - beta**count)
 
     def _correct_bias(self, optimizer: Optimizer, group: Entries, trained: list[Tensor]) -> None:
         """Scale young first moments so that they have only the bias of ``rules.warm_up``.

@@ -68,6 +68,7 @@ from hetertrain.transport.pipe import (
 from hetertrain_vehicle.training.accelerate_state import AccelerateState
 from hetertrain_vehicle.training.agreement import probe
 from hetertrain_vehicle.training.bad_batches.skipping import Skipping
+from hetertrain_vehicle.training.batch_norm.measuring import BatchNorms
 from hetertrain_vehicle.training.batches import Batches, Position
 from hetertrain_vehicle.training.changes import Changes
 from hetertrain_vehicle.training.declared_state import DeclaredState
@@ -110,6 +111,7 @@ class Trainer:
     """With the job's shapes for ``local`` tensors; the node's own never leave the trainer."""
     frozen: Mapping[str, Fingerprint] = field(init=False)
     moment: SharedMoment = field(init=False)
+    batch_norms: BatchNorms = field(init=False)
     schedules: Schedules = field(init=False, default_factory=Schedules)
     declared: DeclaredState = field(init=False)
     _built: ParameterLayout = field(init=False)
@@ -148,6 +150,7 @@ class Trainer:
         self.frozen = frozen_of(self.task, self.model)
         fixed, self._frozen_names = freeze(self.task, self.model)
         self.moment = SharedMoment(self.model, self.layout)
+        self.batch_norms = BatchNorms(self.model, self.layout)
         data = self.batches
         try:
             self._build_optimizer()
@@ -238,6 +241,7 @@ class Trainer:
         """
         is_new = command.version != self.version
         self.moment.follow(command.moments, command.moment_gain, is_new=is_new)
+        self.batch_norms.follow(command)
         if self._before_extra is not None and not command.is_extra:
             self.progress = self._before_extra
         version, is_other_run = max(command.version, 0), command.run_id != self._run_id

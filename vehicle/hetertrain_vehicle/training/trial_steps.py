@@ -43,8 +43,14 @@ def load(reference: str, node: Node) -> Trainer:
 def train(trainer: Trainer, steps: int) -> Trained:
     """Make steps as a vehicle does; the report's payload is the model after them."""
     vector, integers = trainer.vector()
-    trainer.load(vector, integers)
-    command = TrainCommand(steps=steps, is_fresh=False, moment_gain=1.0)
+    command = TrainCommand(
+        steps=steps,
+        is_fresh=False,
+        has_start=True,
+        integers=plain_integers(integers),
+        moment_gain=1.0,
+        reports_batch_norm=True,
+    )
     report = train_order(trainer, command, vector, skips=True)
     return replace(report, payload=vector.data.cast("B"))
 

@@ -42,6 +42,7 @@ from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.record_options import season_warnings
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.jobs import (
+    BatchNormShown,
     ExcludedShown,
     JobLive,
     JobPage,
@@ -51,6 +52,7 @@ from hetertrain_cloud.schemas.jobs import (
     PrivacyShown,
     WaitingFor,
 )
+from hetertrain_cloud.store.batch_norm_record import STATUS_NOTE, read_status
 from hetertrain_cloud.store.code_record import code_at, model_start
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory
@@ -118,6 +120,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
         included=job.included or [],
         privacy=None if cost is None else PrivacyShown.of(cost),
         best=top,
+        batch_norm=_batch_norm(history),
         code_since=code_at(history).first_version,
         released=list(dict.fromkeys(each.version for each in used if each.state != Phase.SHADOW)),
         releases_in_use=[each.name for each in used],
@@ -173,6 +176,11 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
         ],
         live=None if status is None else JobLive.of(status),
     )
+
+
+def _batch_norm(history: JobHistory) -> BatchNormShown | None:
+    status = read_status(history.notes([STATUS_NOTE]).get(STATUS_NOTE))
+    return None if status is None else BatchNormShown(fixed_at=status.fixed_at, text=status.text)
 
 
 def _in_use(plane: ControlPlane, job: Job) -> list[Release]:

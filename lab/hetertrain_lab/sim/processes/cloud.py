@@ -69,6 +69,7 @@ class WatchedJobDriver(JobDriver):
             version, config = new_version.model.version, new_version.model.config
             self.ledger.weights_of[version] = config.weights
             self.ledger.attendance_of[version] = new_version.attendance
+            self.ledger.decisions[version] = new_version.decision
             self.ledger.announced[version] = config.statistics[version]
         super()._release_version(new_version, now)
 
@@ -123,7 +124,9 @@ class CloudProcess(Cloud):
         fleet, task = self.fleet, self.fleet.lesson.task
         if task is None or not fleet.scenario.learning.evaluates_in_cloud:
             # An evaluation also sends vehicles the job's description, which only these jobs need.
-            return setup if fleet.options.evaluate_on_nodes or fleet.strategy.proximal_mu else None
+            job = fleet.options
+            is_off = "off" in (job.fix_batch_norm, job.shared_moment)
+            return setup if job.evaluate_on_nodes or fleet.strategy.proximal_mu or is_off else None
         if self._evaluator is not None:
             self._evaluator.stop()
         self._evaluator = SimulatedEvaluator(fleet, lambda it: self.act(lambda: self._take(it)))

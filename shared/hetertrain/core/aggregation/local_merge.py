@@ -7,7 +7,7 @@ cloud.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -23,6 +23,7 @@ from hetertrain.core.aggregation.update import (
     blocks,
     slots_for,
 )
+from hetertrain.core.batch_norm.layers import is_fixed, merge_integers, statistics_spans
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, WeightPolicy
 from hetertrain.core.recipe import RECIPE, Recipe
@@ -70,14 +71,14 @@ class LocalMerge:
         for item in partial.contributions.values():
             self._mass.count(item.node, item.mass, item.covers)
 
-    def cut(self, checkpoint: Checkpoint) -> Checkpoint:
+    def cut(self, checkpoint: Checkpoint, tensors: Iterable[codec.Tensor] = ()) -> Checkpoint:
         """Return the cloud's newest checkpoint with all the work in it, as a cut would merge it; a
         fresh update counts in full.
 
         Each node's mass counts once, so the sum of all rounds' means comes out. The number stays
         the checkpoint's: what starts from this model is to the cloud as what starts from that one,
         since deltas add. A gateway knows no layout, so a variance may come out negative: nodes
-        clamp it in ``ParameterLayout.unflatten``.
+        clamp it in ``ParameterLayout.unflatten``. Fixed statistics among the ``tensors`` are kept.
 
         No server optimiser takes part: its state is in the cloud, which applies it to this work.
         """
@@ -87,5 +88,7 @@ class LocalMerge:
         vector = server_step(checkpoint.vector, mean, self.weights.server_rate)
         integers = checkpoint.integers
         if self._integers is not None and self._integers.size:
-            integers = np.maximum(integers, self._integers)
+            integers = merge_integers(integers, self._integers)
+        for span in statistics_spans(tensors) if is_fixed(integers) else ():
+            vector[span] = checkpoint.vector[span]
         return Checkpoint(checkpoint.version, vector, integers)

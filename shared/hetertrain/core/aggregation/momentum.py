@@ -17,7 +17,7 @@ numbers are those of ``recipe.ServerStep``.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise, product
 from math import ceil, fsum, sqrt
 
@@ -87,6 +87,11 @@ def blocks_of(places: Iterable[TensorPlace]) -> tuple[Block, ...]:
             parts = product(_split(rows, ROWS_MAX), _split(columns, width))
             blocks += [Block(place, first, *part, normalised_values) for part in parts]
     return tuple(blocks)
+
+
+def unnormalised(blocks: Iterable[Block]) -> tuple[Block, ...]:
+    """Return the blocks for a model whose BatchNorm has fixed statistics, and so is only affine."""
+    return tuple(replace(each, normalised_values=0) for each in blocks)
 
 
 def _split(length: int, most: int) -> Iterator[slice]:

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.core.aggregation.fleet_step import Phase, fleet_step, without_momentum
-from hetertrain.core.aggregation.momentum import Block, blocks_of
+from hetertrain.core.aggregation.momentum import Block, blocks_of, unnormalised
 from hetertrain.core.layout import Marks, Role, TensorPlace, Vector
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.strategies import AUTO, FEDAVG, State, StrategyConfig
@@ -31,6 +31,8 @@ class ServerOptimizer:
     """Replaced by each step and never written to, so another thread may save it."""
     blocks: tuple[Block, ...] | None = None
     """The parameters as ``auto`` pushes them; None: the model is one vector."""
+    has_fixed_statistics: bool = False
+    """Whether the model is pushed like one without BatchNorm; each cut sets it."""
 
     def adopt(self, config: StrategyConfig) -> None:
         """Change the strategy; the state is kept if only options change."""
@@ -84,7 +86,8 @@ class ServerOptimizer:
         into[buffers] = delta[buffers] = 0
         if self.blocks is None:
             self.blocks = blocks_of([TensorPlace("", before.shape, Role.PARAMETER, 0)])
-        self.state = fleet_step(into, delta, self.state, phase, self.blocks, recipe)
+        blocks = unnormalised(self.blocks) if self.has_fixed_statistics else self.blocks
+        self.state = fleet_step(into, delta, self.state, phase, blocks, recipe)
         into[buffers] = moved
 
 

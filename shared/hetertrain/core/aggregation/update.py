@@ -27,6 +27,7 @@ from hetertrain import codec
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.fleet_step import Phase
 from hetertrain.core.aggregation.server_step import MeanDelta, ServerOptimizer, server_step
+from hetertrain.core.batch_norm.layers import Decision, Layer, is_fixed, merge_integers, settle
 from hetertrain.core.layout import WHOLE, Integers, Range, Vector
 from hetertrain.core.messages import FleetMoments, Update
 from hetertrain.core.policy import JobConfig, Statistics, WeightPolicy
@@ -305,6 +306,8 @@ def cut(
     optimizer: ServerOptimizer | None = None,
     phase: Phase = None,
     recipe: Recipe = RECIPE,
+    layers: Iterable[Layer] = (),
+    decision: Decision | None = None,
 ) -> Checkpoint:
     """Merge ``partial`` into the next version: ``checkpoint + η · Σ w·delta / Σ mass``.
 
@@ -320,6 +323,7 @@ def cut(
 
     ``variances`` are the places of values that are never below zero. Nodes that lower one without
     knowing of each other would take it there, and a model that divides by its root says NaN.
+    The fixed statistics of BatchNorm ``layers`` stay as they are, unless there is a ``decision``.
 
     Raises:
         StrategyError: the ``optimizer`` failed, and is as it was.
@@ -342,6 +346,8 @@ def cut(
                 step += sums[run] * (factor / divisor)
             yield run, step
 
+    if optimizer is not None:
+        optimizer.has_fixed_statistics = is_fixed(checkpoint.integers)
     vector = server_step(
         checkpoint.vector,
         mean(),
@@ -353,7 +359,8 @@ def cut(
     )
     integers = checkpoint.integers
     if partial.integers is not None and partial.integers.size:
-        integers = np.maximum(integers, partial.integers)
+        integers = merge_integers(integers, partial.integers)
+    integers = settle(layers, checkpoint.vector, vector, integers, decision)
     return Checkpoint(checkpoint.version + 1, vector, integers)
 
 

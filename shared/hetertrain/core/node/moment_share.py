@@ -12,6 +12,9 @@ BYTES_SHARE = 0.05
 """After its first, a node's summaries take at most this share of its updates' bytes."""
 UPDATE_OVERHEAD_BYTES = 1000
 """An update's headers, announcement and acknowledgements take about this much."""
+COSTLY_UPDATES = 4
+"""A summary that takes this many updates' shares is not sent for the gradients of version 0. It
+would last for long, and those can be a hundred times too small, as LoRA's are."""
 EXPIRY_AGES = 4
 """The fleet's summary expires after this many of the ages at which the cloud renews it. A node
 behind an older gateway, for example, gets no newer one."""
@@ -33,6 +36,8 @@ class MomentShare:
     """The newest that the node has received; the driver keeps it current."""
     own: bytes = b""
     """The trainer's newest summary, until an update takes it."""
+    is_initial: bool = False
+    """Whether ``own`` was measured on version 0."""
     _terms: str = ""
     """Those of the version in training; empty if its policy shares no moments."""
     _owed_bytes: float = 0.0
@@ -55,8 +60,9 @@ class MomentShare:
 
     def pop_own(self, payload_bytes: int) -> bytes:
         """Return the summary for an update of this size, or nothing. Each is sent at most once."""
-        self._owed_bytes -= BYTES_SHARE * (payload_bytes + UPDATE_OVERHEAD_BYTES)
-        if self._owed_bytes > 0:
+        earned = BYTES_SHARE * (payload_bytes + UPDATE_OVERHEAD_BYTES)
+        self._owed_bytes -= earned
+        if self._owed_bytes > 0 or (self.is_initial and len(self.own) > COSTLY_UPDATES * earned):
             return b""
         own, self.own, self._owed_bytes = self.own, b"", len(self.own)
         return own

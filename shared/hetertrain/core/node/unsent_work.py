@@ -12,6 +12,7 @@ import numpy as np
 
 from hetertrain import codec
 from hetertrain.core.aggregation.update import Model
+from hetertrain.core.batch_norm.layers import merge_integers
 from hetertrain.core.layout import Integers, Range, Vector
 from hetertrain.core.messages import Trained, Update
 from hetertrain.core.node.local_model import LocalModel
@@ -90,7 +91,7 @@ class UnsentWork:
         self._weights, max_lag = model.config.weights, model.config.policy.max_lag
         integers = model.checkpoint.integers
         is_first = self.integers.shape != integers.shape
-        self.integers = integers if is_first else np.maximum(integers, self.integers)
+        self.integers = integers if is_first else merge_integers(integers, self.integers)
         if not self.steps:
             return 1.0
         before = self._discount(self._learnt_on, version, max_lag)

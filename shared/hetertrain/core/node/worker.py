@@ -22,6 +22,9 @@ from hetertrain import codec
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Model
+from hetertrain.core.batch_norm.layers import is_fixed, statistics_spans
+from hetertrain.core.batch_norm.reports import NO_NEWS
+from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import Tick, Waiting
 from hetertrain.core.messages import (
     Outcome,
@@ -130,6 +133,12 @@ class Worker:
     cadence: Cadence = field(init=False)
     turn: Turn = field(init=False)
     moments: MomentShare = field(init=False)
+    job: ModelDescription | None = field(default=None, kw_only=True)
+    """The job's description, once it has arrived."""
+    model_tensors: tuple[codec.Tensor, ...] = field(default=(), kw_only=True)
+    """Like ``tensors``, but whatever the aggregator reads."""
+    _batch_norm: bytes = field(default=b"", init=False)
+    """``Update.batch_norm`` of the next update."""
     _large: LargeValues = field(default_factory=LargeValues)
     _pending: Model | None = None
     """The newest version, until the rebase onto it at the next step boundary."""
@@ -296,10 +305,13 @@ class Worker:
         self.work.add(report, self.version)
         self.num_steps += report.steps
         self.examples = report.examples or self.examples
+        if report.batch_norm != NO_NEWS or not self._batch_norm:
+            self._batch_norm = report.batch_norm
         if not report.steps:
             return
         self._large.on_loss(report.loss)
-        self.moments.own = report.moments or self.moments.own
+        if report.moments:
+            self.moments.own, self.moments.is_initial = report.moments, not self.version
         self._is_untried = False
         self.cadence.step_seconds = report.seconds / report.steps
         self.turn.add(report)
@@ -464,6 +476,7 @@ class Worker:
             covers=self.work.covers,
             moments=self.moments.pop_own(len(encoded.payload)),
             saved_on=self._saved_on,
+            batch_norm=self._batch_norm,
             payload=encoded.payload,
         )
         if self.policy.awaits_merge:
@@ -476,6 +489,7 @@ class Worker:
         self.num_updates += 1
         self.num_clamped += self.local.was_clamped
         self.in_flight, self._saved_on = update, None
+        self._batch_norm = self._batch_norm and NO_NEWS
         self.work.clear()
         self.cadence.on_update(now)
         return update
@@ -500,6 +514,11 @@ class Worker:
         if self.duty is Duty.TURN:
             self.turn.go_on(awaits_verdict=self.in_flight is not None)
         steps, steps_max = self._slice(now)
+        if self._must_restart and is_fixed(self.work.integers):
+            # Work from before they were fixed could take a variance to zero.
+            for span in statistics_spans(self.model_tensors):
+                self.local.vector[span] = self.local.model[span]
+        is_watched = self.job is None or not self.job.keeps_batch_norm
         command = TrainCommand(
             steps=steps,
             steps_max=steps_max,
@@ -512,6 +531,7 @@ class Worker:
             is_extra=self.turn.is_extra,
             moment_gain=self._moment_gain(),
             moments=self.moments.summary_for(self.version),
+            reports_batch_norm=self.policy.awaits_merge and is_watched,
         )
         self._must_restart = self._is_fresh = False
         self.slot.open_order()
@@ -519,6 +539,8 @@ class Worker:
 
     def _moment_gain(self) -> float:
         if not self.policy.awaits_merge:  # The other schemes stay as they were published.
+            return 0.0
+        if self.job is not None and self.job.keeps_own_moments:
             return 0.0
         if self.duty is not Duty.PACED:
             return self.recipe.second_moment.step_gain

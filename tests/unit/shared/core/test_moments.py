@@ -152,6 +152,33 @@ def test_the_scale_follows_a_loss_that_changes_on_all_cars(level, versions):
     assert (found[-1] == level).all()
 
 
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_the_scale_keeps_a_floor_when_cars_fit_their_data_by_degrees(has_restarted):
+    pool = MomentPool(PLAN)
+    for version in range(1, 100):
+        found = published([max(20.0 ** (1 - version), 1e-20)] * 3, pool, version)
+        if has_restarted and version == 50:
+            plain, pool = json.loads(json.dumps(pool.to_plain())), MomentPool(PLAN)
+            pool.restore(plain)
+    assert (found > 1e-3).all()
+
+
+def test_gradients_that_vanish_at_once_but_unevenly_do_not_restart_the_scale():
+    published([1] * 4, pool := MomentPool(PLAN))
+    assert (published([1e-4, 1e-6, 1e-8, 1e-10], pool, 2) == 1).all()
+
+
+def test_the_scale_starts_again_if_most_of_the_first_cars_were_faulty():
+    published([1, 1e9, 1e9], pool := MomentPool(PLAN))
+    assert (published([1, 1e9, 1e9, 2, 0.5], pool, 2) == 1).all()
+
+
+@pytest.mark.parametrize(("size", "is_sent"), [(100, True), (6000, False)])
+def test_a_summary_of_version_0_is_sent_only_if_it_can_be_replaced_soon(share, size, is_sent):
+    share.own, share.is_initial = bytes(size), True
+    assert bool(share.pop_own(10_000)) is is_sent
+
+
 def test_a_steady_scale_is_published_again_only_when_it_gets_old():
     pool, versions = MomentPool(PLAN), set()
     for version in range(1, AGE_VERSIONS + 9):

@@ -402,3 +402,26 @@ def test_a_row_that_the_fleet_never_trains_takes_bounded_steps_also_after_a_rese
     trainer = start(fleet, kind=kind, gradients=gradients)
     assert moves(trainer, RULES.seed_steps).abs().max() < RATES_MAX
     assert moves(follow(trainer, fleet)).abs().max() < 3
+
+
+def test_a_tiny_gradient_makes_a_tiny_step():
+    assert moves(start(gradients=1e-4 * GRADIENTS)).abs().max() < 1e-3
+
+
+def fitted(fleet):
+    """Return a trainer with 16 large gradients behind it, and a new version of a fleet's moment."""
+    trainer = start(b"", kind=partial(Adam, betas=(0.0, 0.999)), gradients=VANISHING)
+    moves(trainer, RULES.seed_steps)
+    return follow(trainer, fleet)
+
+
+VANISHING = torch.tensor([4.0] * RULES.seed_steps + [2.0**-10] * 4)[:, None, None].expand(-1, 4, 3)
+
+
+def test_a_node_that_has_fitted_its_data_keeps_and_reports_its_larger_gradients():
+    assert moves(trainer := fitted(0.25), 1).mean() == pytest.approx(2.0**-10 / 4, rel=0.01)
+    assert (reported(trainer)["a"] == 16).all()
+
+
+def test_it_forgets_them_when_the_fleets_moment_has_started_again():
+    assert moves(fitted(2.0**-20), 1).mean() == pytest.approx(GAIN, rel=0.01)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from math import prod
@@ -37,6 +37,8 @@ STUCK_SHARE = 1 / 4
 NAMES_SHOWN = 4
 BROADCAST = r"Using a target size \((.*?)\) that is different to the input size \((.*?)\)\."
 """How PyTorch's losses warn of unequal shapes."""
+OWN_SCALE = (torch.optim.RMSprop, torch.optim.Adagrad, torch.optim.Adadelta, torch.optim.Adamax)
+"""These divide gradients by their own size, and share no second moment."""
 _OPEN = ""
 """A suspicion that only further steps can decide, and that is never reported."""
 
@@ -77,7 +79,7 @@ def inspect_optimizer(task: Task, model: nn.Module) -> list[str]:
     except TaskError as error:  # With a vehicle's data, it may return something else.
         return [str(error)]
     if type(task).local_step is not Task.local_step:
-        return []
+        return _own_scales([type(optimizer)])
 
     def step(_: Watch) -> float:
         model.zero_grad()
@@ -110,9 +112,20 @@ def _inspect(
             watch.end_step(step(watch))
             suspicions = list(_judge(watch, is_private=is_private))
             found = list(filter(None, suspicions)) if number >= EVIDENCE_STEPS else []
+            found += () if is_private else _own_scales(watch.optimizers)
             if (number >= STEPS_MIN and not suspicions) or monotonic() > give_up_at:
                 break
     return found
+
+
+def _own_scales(kinds: Collection[type]) -> list[str]:
+    """Warn of each kind of optimiser with which a fleet learns its median vehicle."""
+    return [
+        f"{known.__name__} scales steps by each vehicle's own gradients, so the fleet loses much "
+        "accuracy if vehicles' data differ. Use Adam or AdamW, whose scale the fleet shares, or SGD"
+        for known in OWN_SCALE
+        if any(issubclass(kind, known) for kind in kinds)
+    ]
 
 
 def _judge(watch: Watch, *, is_private: bool) -> Iterator[str]:

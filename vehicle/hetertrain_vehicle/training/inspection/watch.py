@@ -103,6 +103,8 @@ class Watch:
         self.has_loss = self.has_updated = self.has_overflowed = self._carries = False
         self.foreign_values = 0
         """How many values outside the model an optimiser has trained, as master weights are."""
+        self.optimizers: set[type[Optimizer]] = set()
+        """The classes of those that have made a step."""
         self._peaks: dict[Watched, float] = {}
         self._is_stepped = self._is_fed = False
         """With ``_peaks``, the largest gradients, these are of the present step."""
@@ -146,6 +148,7 @@ class Watch:
         has_closure = any(map(callable, (*args[1:], *kwargs.values())))
         is_stock, foreign = type(optimizer).__module__.startswith("torch.optim."), 0
         self._is_stepped = True
+        self.optimizers.add(type(optimizer))
         for group in optimizer.param_groups:
             rate = self._skip_warm_up(group)
             for each in group["params"]:

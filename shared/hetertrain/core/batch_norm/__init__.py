@@ -1,0 +1,6 @@
+"""Fixes BatchNorm's statistics where vehicles differ, as in FixBN (Zhong et al., arXiv 2303.06530).
+
+A batch holds one vehicle's data, so BatchNorm subtracts what distinguishes that vehicle. Nodes
+measure their batches (``reports``), the cloud compares them (``watch``), and its decision becomes a
+part of the model (``layers``).
+"""

@@ -1,0 +1,63 @@
+"""Real processes take a job with BatchNorm through a gateway and a killed cloud to a release."""
+
+import json
+import os
+import signal
+
+import numpy as np
+import onnxruntime
+import pytest
+import torch
+
+from hetertrain.ota.released import find_release
+from hetertrain.ota.sandbox import weaknesses
+from tests.support.processes.private_fleet import fleet as fleet
+from tests.support.tasks import ordinary_models
+from tests.support.waiting import WAIT_SECONDS, wait_until
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.broker,
+    pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support"),
+]
+ERROR_MAX = 0.16
+"""The noise is 0.1, and the error stays above 0.2 with batch statistics."""
+
+
+def test_statistics_stay_fixed_through_a_kill_and_the_release_is_accurate(fleet):
+    def status():
+        return fleet.json("job", "status", "loads")
+
+    folder = fleet.directory
+    (folder / "job.toml").write_text('pacing = "fixed"\npace_steps = 10\nevaluation_seconds = 3\n')
+    fleet.run("publisher", "create", "anna")
+    task = ("--task", f"{ordinary_models.__file__}:Loads")
+    fleet.run("job", "create", "loads", str(folder / "job.toml"), *task, "--start")
+    fleet.spawn("stop", "edge", "--config", str(fleet.enrol("stop", "edge")), "--job", "loads")
+    secret = fleet.run("claim", "create", "--uses", "3").strip()
+    for index, cell in enumerate(("cloud", "stop", "stop")):
+        own = ("--config", str(fleet.join(f"car-{index}", secret)), "--labels", f"index={index}")
+        fleet.spawn(f"car-{index}", "vehicle", *own, "--cell", cell, "--step-seconds-min", "0.03")
+    wait_until(lambda: "batch_norm_changed" in fleet.logs("cloud"), "the decision")
+    wait_until(lambda: status()["batch_norm"]["fixed_at"], "the decision in the job's status")
+    before = status()
+
+    started = [json.loads(line) for line in fleet.logs("cloud").splitlines() if "job loads" in line]
+    os.kill(next(each["pid"] for each in reversed(started) if "pid" in each), signal.SIGKILL)
+    fleet.processes["cloud"].kill()
+    fleet.processes["cloud"].wait(WAIT_SECONDS)
+    killed_at = fleet.history("loads").newest()
+    fleet.spawn("cloud", "cloud", "--log-json")
+    wait_until(lambda: fleet.history("loads").newest() > killed_at + 10, "versions after the kill")
+    wait_until(lambda: status()["best_metrics"].get("error", 1) < ERROR_MAX, "an accurate version")
+
+    assert status()["batch_norm"] == before["batch_norm"]
+    assert "because vehicles differ" in " ".join(fleet.run("job", "status", "loads").split())
+    assert "journal_mismatch" not in fleet.logs("cloud")
+    fleet.run("release", "create", "loads")
+    releases = folder / "car-1" / "state" / "car-1" / "releases" / "loads"
+    wait_until(lambda: find_release(releases), "the release behind the gateway")
+    model = onnxruntime.InferenceSession(next((releases / "current").glob("*.onnx")))
+    inputs, targets = ordinary_models.Loads().rows(torch.linspace(-1.5, 1.5, 128), 1000)
+    [outputs] = model.run(None, {model.get_inputs()[0].name: inputs.numpy()})
+    assert np.sqrt(np.mean((outputs - targets.numpy()) ** 2)) < ERROR_MAX

@@ -1,0 +1,152 @@
+"""Fleets with BatchNorm in virtual time. The ledger repeats each version from its updates."""
+
+import sqlite3
+from contextlib import closing
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+
+from hetertrain.core.batch_norm.layers import is_fixed
+from hetertrain_cloud.control.training.models import order_rollback
+from hetertrain_cloud.store.batch_norm_record import AUTO_NOTE
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
+from tests.support.simulation.trips import run
+from tests.support.tasks.ordinary_models import Loads
+
+pytestmark = pytest.mark.slow
+RESTARTS = {"restart_seconds": (1, 1)}
+
+
+class Constant(Loads):
+    """BatchNorm scales raw inputs, of which one is constant in each car."""
+
+    spread, scale, offset = 0.0, 300.0, 5.0
+
+    def model(self, node):
+        return nn.Sequential(self.norm(4), *super().model(node))
+
+
+class Tiny(Constant):
+    """The running variances are still far too large when the fleet's replace them."""
+
+    scale, norm = 0.02, partial(nn.BatchNorm1d, momentum=0.01)
+
+
+class Sgd(Loads):
+    def optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+
+
+@pytest.fixture
+def make():
+    def fleet(task="Loads", seconds=18, cars=4, unlike_from=0, **more):
+        labels = {"unlike_from": str(unlike_from)}
+        plain = {
+            "name": "loads",
+            "pacing": "fixed",
+            "cloud": RESTARTS,
+            "vehicles": [{"count": cars, "step_seconds": (0.1, 0.1)}],
+            "learning": {"task": f"{__name__}:{task}", "labels": labels, "averages": True},
+        }
+        (own := directory / str(len(list(directory.iterdir())))).mkdir()
+        made = SimulatedFleet(parse_scenario(plain | more), 1, own)
+        for process in (made.cloud, *made.gateways, *made.vehicles[:4]):
+            process.start()
+        run(made, seconds)
+        return made
+
+    with memory_directory() as directory:
+        yield fleet
+
+
+def newest(fleet):
+    return fleet.cloud.driver.machine.checkpoint
+
+
+def error(fleet):
+    return fleet.lesson.measure(fleet._newest)["error"]
+
+
+def held(fleet):
+    """Return whether the cloud, its status and all cars have fixed statistics; they must agree."""
+    cars = (car.trainer.learner.batch_norms.are_fixed for car in fleet.vehicles if car.is_up)
+    is_said = fleet.cloud.driver.batch_norm.fixed_at is not None
+    [found] = {is_fixed(newest(fleet).integers), is_said, *cars}
+    return found
+
+
+def restart(fleet, seconds=13, **options):
+    fleet.cloud.crash()
+    fleet.options = fleet.options.model_copy(update=options)
+    run(fleet, seconds)
+
+
+@pytest.mark.parametrize("task", ["Loads", "Constant", "Tiny", "Sgd"])
+def test_unlike_cars_learn_what_distinguishes_them(make, task):
+    fleet, off = make(task, 30), make(task, 30, job={"fix_batch_norm": "off"})
+    assert (held(fleet), held(off)) == (True, False)
+    assert error(fleet) < min(0.16, 0.7 * error(off))
+    assert not fleet.cloud.driver.cell.refused
+
+
+def test_equal_cars_keep_batch_statistics_until_unlike_ones_join(make):
+    fleet = make(cars=8, unlike_from=4, seconds=25)
+    assert not held(fleet)
+    for car in fleet.vehicles[4:]:
+        car.start()
+    run(fleet, 12)
+    assert held(fleet)
+
+
+@pytest.mark.parametrize("form", ["exact", "encoded", "bundle"])
+def test_reports_and_the_decision_pass_a_gateway(make, form):
+    assert held(make(gateways={"count": 1, "forward": form}))
+
+
+def test_a_restart_replays_the_decision_and_a_rollback_has_that_of_its_version(make):
+    fleet = make(seconds=0)
+    while fleet.cloud.driver.batch_norm.fixed_at is None and fleet.clock.now < 60:
+        run(fleet, 0.5)
+    run(fleet, 0.5)
+    status, run_id = fleet.cloud.driver.batch_norm, fleet.cloud.driver.machine.gate.run_id
+    assert fleet.cloud.driver._saved_version < status.fixed_at
+
+    restart(fleet)
+    assert held(fleet)
+    assert (fleet.cloud.driver.batch_norm, fleet.cloud.driver.newest[0]) == (status, run_id)
+
+    order_rollback(fleet.cloud.directory, 0)
+    restart(fleet, 5)
+    assert not held(fleet)
+
+
+def test_turning_both_rules_off_takes_effect_in_a_running_job(make):
+    restart(fleet := make(), fix_batch_norm="off", shared_moment="off")
+
+    assert not held(fleet)
+    for car in fleet.vehicles:
+        trainer = car.trainer.learner
+        assert (trainer.batch_norms.report, trainer.moment._gain) == (b"", 0)
+        assert car.driver.uplink.moments.summary == b""  # An agent of 0.7.0 stops by this.
+
+
+def test_a_job_from_an_earlier_release_stays_as_it_is_until_it_is_told_otherwise(make):
+    (fleet := make(seconds=4)).cloud.crash()
+    with closing(sqlite3.connect(next(fleet.cloud.directory.glob("*.db")))) as store, store:
+        assert store.execute("DELETE FROM notes WHERE name = ?", [AUTO_NOTE]).rowcount
+    run(fleet, 18)
+    assert not held(fleet)
+    assert "began before 0.8.0" in fleet.cloud.driver.batch_norm.text
+
+    restart(fleet, 35, fix_batch_norm="on")
+    assert held(fleet)
+
+
+def test_a_baseline_policy_neither_reports_nor_fixes(make):
+    fleet = make(policy="fedavg")
+    assert fleet.cloud.driver.batch_norm is None
+    assert not is_fixed(newest(fleet).integers)
+    assert not any(car.trainer.learner.batch_norms.report for car in fleet.vehicles)

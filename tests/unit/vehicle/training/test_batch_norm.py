@@ -1,0 +1,186 @@
+"""A trainer measures its batches and holds fixed statistics, however its model is written."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from hetertrain import Node, Task
+from hetertrain.core.batch_norm.layers import FIXED, layers_of
+from hetertrain.core.batch_norm.reports import NO_NEWS, decode_report
+from hetertrain.core.messages import TrainCommand
+from hetertrain.core.recipe import RECIPE
+from hetertrain_vehicle.training.inspection import inspect_optimizer, inspect_steps
+from hetertrain_vehicle.training.orders import train_order
+from hetertrain_vehicle.training.trainer import Trainer
+from tests.support.tasks.ordinary_models import Loads
+
+BATCH = Loads().rows(3.0, 0)
+
+
+class Scaled(Loads):
+    def model(self, _node):
+        return nn.Sequential(type(self).norm(4), nn.Linear(4, 1))
+
+    def train_batches(self, _node):
+        return [BATCH]
+
+
+class ChannelsLast(nn.BatchNorm1d):
+    def __init__(self, channels):
+        super().__init__(channels)
+        self.drop = nn.Dropout(0.0)
+
+    def forward(self, rows):
+        assert self.drop.training
+        return self.drop(super().forward(rows.T[None]))[0].T
+
+
+def pretrained(channels, **options):
+    layer = nn.BatchNorm1d(channels, **options)
+    layer.num_batches_tracked.fill_(375_272)
+    return layer
+
+
+def switching(task, model, *more):
+    model.eval().train()
+    return Task.local_step(task, model, *more)
+
+
+def twice(task, *given):
+    return sum(Task.local_step(task, *given) for _ in range(2))
+
+
+def compiled(task, node):
+    return torch.compile(Scaled.model(task, node), backend="eager")
+
+
+def start(**members):
+    return Trainer(type("Mine", (Scaled,), members)(), Node(id="car"))
+
+
+def train(trainer, steps=2, counter=None, *, reports=True):
+    vector, integers = trainer.vector()
+    before, counters = vector.copy(), tuple(int(counter or each) for each in integers)
+    command = TrainCommand(
+        steps=steps, is_fresh=False, has_start=True, integers=counters, reports_batch_norm=reports
+    )
+    return train_order(trainer, command, vector, skips=True), vector - before
+
+
+def measured(trainer, steps=2):
+    return decode_report(train(trainer, steps)[0].batch_norm, layers_of(trainer.layout.places))
+
+
+HABITS = {
+    "plain": {},
+    "pretrained": {"norm": pretrained},
+    "cumulative": {"norm": partial(nn.BatchNorm1d, momentum=None)},
+    "pretrained, cumulative": {"norm": partial(pretrained, momentum=None)},
+    "slow": {"norm": partial(nn.BatchNorm1d, momentum=0.01)},
+    "not affine": {"norm": partial(nn.BatchNorm1d, affine=False)},
+    "synchronised": {"norm": nn.SyncBatchNorm},
+    "subclass": {"norm": ChannelsLast, "local_step": switching},
+    "calls train": {"local_step": switching},
+    "two batches": {"local_step": twice},
+    "local weights": {"local": ("0.weight", "0.bias")},
+    "compiled": pytest.param({"model": compiled, "local_step": switching}, marks=pytest.mark.slow),
+}
+habits = pytest.mark.parametrize("members", HABITS.values(), ids=list(HABITS))
+
+
+@habits
+def test_a_report_has_the_batches_statistics_and_changes_no_step(members):
+    found = measured(trainer := start(**members))["0"]
+    train(silent := start(**members), reports=False)
+
+    assert found.mean == pytest.approx(BATCH[0].mean(0).numpy(), abs=1e-3)
+    assert found.variance == pytest.approx(BATCH[0].var(0).numpy(), abs=0.05)
+    assert np.array_equal(trainer.vector()[0], silent.vector()[0])
+
+
+@habits
+def test_fixed_statistics_are_used_and_kept_until_a_version_unfixes_them(members):
+    train(trainer := start(**members))
+    is_statistic = trainer.layout.buffers() > 0
+
+    report, delta = train(trainer, counter=FIXED)
+
+    assert (report.integers, report.batch_norm) == ((FIXED,), NO_NEWS)
+    assert not delta[is_statistic].any()
+    assert delta[~is_statistic].all()
+    assert train(trainer, counter=1)[0].integers[0] > 1
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"local": ("0.*",)},
+        {"shared": ("1.*",)},
+        {"norm": lambda channels: nn.BatchNorm1d(channels).eval()},
+        {"norm": lambda channels: nn.BatchNorm1d(channels).requires_grad_(False)},
+        {"norm": partial(nn.BatchNorm1d, track_running_stats=False)},
+        {"norm": partial(nn.BatchNorm1d, momentum=0.0)},
+    ],
+)
+def test_nothing_is_reported_of_a_layer_whose_statistics_the_fleet_does_not_train(members):
+    assert measured(start(**members)) == {}
+
+
+def test_a_local_layer_goes_on_beside_a_fixed_one():
+    def model(*_):
+        return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1), nn.BatchNorm1d(1))
+
+    train(trainer := start(model=model, local=("0.*",)), counter=FIXED)
+    assert [each.num_batches_tracked for each in trainer.model[::2]] == [2, FIXED]
+
+
+def test_reports_are_rare_and_have_no_values_once_the_running_means_fit():
+    trainer = start()
+    assert [len(measured(trainer, steps)) for steps in (1, 1, 60)] == [0, 1, 0]
+    assert measured(trainer) == {"0": None}
+
+
+def with_closure(task, model, optimizer, batches, _step):
+    return optimizer.step(lambda: task.loss(model, next(batches)).backward() or 1.0)
+
+
+def with_scaler(task, model, optimizer, batches, _step):
+    scaler = torch.amp.GradScaler("cpu")
+    scaler.scale(task.loss(model, next(batches))).backward()
+    scaler.step(optimizer)
+    return 1.0
+
+
+@pytest.mark.parametrize("step", [Task.local_step, with_closure, with_scaler])
+@pytest.mark.parametrize(("momentum", "fused"), [(0.0, True), (0.9, False)])
+def test_a_gradient_of_sgd_moves_fixed_weights_by_a_bounded_share(step, momentum, fused):
+    def optimizer(_task, model):
+        return torch.optim.SGD(model.parameters(), 10.0, momentum, fused=fused)
+
+    trainer = start(optimizer=optimizer, local_step=step)
+    norm = nn.utils.parameters_to_vector(trainer.model.parameters()).norm().item()
+    moved = np.linalg.norm(train(trainer, 1, FIXED)[1]) / (1 - momentum)
+    assert moved == pytest.approx(RECIPE.batch_norm.step_share * norm, rel=0.01)
+    assert np.linalg.norm(train(trainer, 1, 1)[1]) > norm
+
+
+@pytest.mark.parametrize(("mean", "share"), [(-1, 1), (-10, 0.02)])
+def test_weights_on_inputs_with_an_offset_take_shorter_steps(mean, share):
+    trainer = start(model=Loads.model)
+    trainer.model[1].running_mean.fill_(mean)
+    steps = np.abs(train(trainer, 1, FIXED)[1]) / 5e-3
+    assert [steps[:64].max(), steps[-1]] == pytest.approx([share, 1], rel=0.05)
+
+
+@pytest.mark.parametrize("name", ["RMSprop", "Adagrad", "Adadelta", "Adamax", "Adam", "SGD"])
+@pytest.mark.parametrize("step", [Task.local_step, switching])
+def test_the_dry_run_warns_of_optimisers_that_keep_each_vehicles_scale(name, step):
+    kind = type("Renamed", (getattr(torch.optim, name),), {})
+    trainer = start(optimizer=lambda _, model: kind(model.parameters(), 0.01), local_step=step)
+    for found in (inspect_steps(trainer), inspect_optimizer(trainer.task, trainer.model)):
+        assert [text.split()[0] for text in found] == [name] * (name not in ("Adam", "SGD"))
+        assert all("Use Adam" in text and "or SGD" in text for text in found)
+    assert not inspect_steps(trainer, is_private=True)

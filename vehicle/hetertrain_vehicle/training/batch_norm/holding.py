@@ -1,0 +1,116 @@
+"""Trains a model with BatchNorm's statistics held fixed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import takewhile
+from math import inf, sqrt
+from typing import Any
+
+import torch
+from torch import Tensor, nn, optim
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+
+from hetertrain.core.recipe import BatchNorm
+from hetertrain_vehicle.training.step_hooks import with_gradients
+
+Step = Callable[[], float]
+
+
+@contextmanager
+def holding(
+    model: nn.Module, layers: Sequence[Any], step: Step, rules: BatchNorm
+) -> Iterator[Step]:
+    """Let ``layers`` normalise by their running statistics, even if the task calls ``train()``.
+
+    Batch statistics also keep training stable at high rates of SGD, and with inputs that are far
+    from zero. The ``rules`` bound the steps in their place.
+
+    Yields:
+        The function to call in place of ``step``, which makes one step and returns its loss.
+    """
+    with ExitStack() as stack:
+        for layer in layers:
+            stack.enter_context(_held(layer))
+        stack.enter_context(register_optimizer_step_pre_hook(_Bound(rules.step_share).before_step))
+        yield _damped(model, layers[0], step, rules.offset_ratio)
+
+
+def _damped(model: nn.Module, first: Any, step: Step, ratio_max: float) -> Step:
+    """Shorten the steps of the weights that feed the ``first`` layer, if its means are large.
+
+    Those weights multiply the inputs' offset, so a usual step would shift a channel by several of
+    its standard deviations, and nothing would subtract that any more.
+    """
+    ratio = float((first.running_mean.square() / (first.running_var + first.eps)).median())
+    if not ratio > ratio_max:
+        return step
+    earlier = takewhile(lambda module: module is not first, model.modules())
+    weights = (each for module in earlier for each in module.parameters(recurse=False))
+    weight = next((w for w in weights if w.ndim > 1 and len(w) == first.num_features), None)
+    if weight is None:  # The layer itself scales the inputs.
+        return step
+
+    def shortened() -> float:
+        before, loss = weight.detach().clone(), step()
+        weight.detach().lerp_(before, 1 - ratio_max / ratio)
+        return loss
+
+    return shortened
+
+
+@contextmanager
+def _held(layer: nn.Module) -> Iterator[None]:
+    attributes = vars(layer)
+    before: dict[str, Any] = {
+        name: attributes[name] for name in ("train", "training") if name in attributes
+    }
+    attributes.update(train=partial(_train, layer, layer.train), training=False)
+    try:
+        yield
+    finally:
+        attributes.pop("train", None)
+        attributes.update(before)
+
+
+def _train(layer: nn.Module, train: Callable[[bool], object], mode: bool = True) -> nn.Module:
+    train(mode)  # A subclass may contain a dropout.
+    layer.training = False
+    return layer
+
+
+class _Bound:
+    """Clips the gradients of each SGD optimiser during one order."""
+
+    def __init__(self, share: float) -> None:
+        self._share = share
+        self._limits: dict[Optimizer, float] = {}
+
+    def before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        if not isinstance(optimizer, optim.SGD):
+            return None
+        return with_gradients(partial(self._clip, optimizer), args, kwargs)
+
+    @torch.no_grad()
+    def _clip(self, optimizer: Optimizer) -> None:
+        groups, gradients, squares = optimizer.param_groups, [], 0.0
+        if not self._limits.get(optimizer):
+            weights = [each for group in groups for each in group["params"]]
+            self._limits[optimizer] = self._share * _norm(weights)
+        for group in groups:
+            own = [g for p in group["params"] if (g := p.grad) is not None and not g.is_sparse]
+            rate = float(group["lr"]) * (1 - group["dampening"]) / max(1 - group["momentum"], 0.01)
+            squares += (rate * _norm(own)) ** 2
+            gradients += own
+        # Under a GradScaler, a fused optimiser gets gradients that are still scaled.
+        step = sqrt(squares) / float(getattr(optimizer, "grad_scale", None) or 1)
+        if 0 < (limit := self._limits[optimizer]) < step < inf:
+            torch._foreach_mul_(gradients, limit / step)
+
+
+def _norm(tensors: list[Tensor]) -> float:
+    return sqrt(sum(each.item() ** 2 for each in torch._foreach_norm(tensors))) if tensors else 0.0
