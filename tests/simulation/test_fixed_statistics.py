@@ -35,6 +35,12 @@ class Tiny(Constant):
     scale, norm = 0.02, partial(nn.BatchNorm1d, momentum=0.01)
 
 
+class Wide(Loads):
+    def model(self, _node):
+        layers = nn.Linear(4, 1024), nn.BatchNorm1d(1024, momentum=0.001), nn.Linear(1024, 1)
+        return nn.Sequential(*layers)
+
+
 class Sgd(Loads):
     def optimizer(self, model):
         return torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
@@ -104,6 +110,15 @@ def test_equal_cars_keep_batch_statistics_until_unlike_ones_join(make):
 @pytest.mark.parametrize("form", ["exact", "encoded", "bundle"])
 def test_reports_and_the_decision_pass_a_gateway(make, form):
     assert held(make(gateways={"count": 1, "forward": form}))
+
+
+def test_the_fixed_statistics_arrive_with_their_mark_beyond_a_versions_usual_budget(make):
+    fleet = make("Wide", 1)
+    worker, spans = fleet.vehicles[0].driver.worker, fleet.layout.buffers() > 0
+    while not is_fixed(worker.work.integers) and fleet.clock.now < 60:
+        run(fleet, 0.2)
+    assert is_fixed(worker.work.integers)
+    assert worker.local.vector[:][spans] == pytest.approx(newest(fleet).vector[spans], abs=0.01)
 
 
 def test_a_restart_replays_the_decision_and_a_rollback_has_that_of_its_version(make):

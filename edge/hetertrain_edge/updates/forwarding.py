@@ -34,7 +34,15 @@ from hetertrain.core.batch_norm.reports import NO_NEWS
 from hetertrain.core.frames import Message, Payload, message, pack, unpack, unpack_as
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.layout import Vector
-from hetertrain.core.messages import CELL_NODES_MAX, Count, Digest, Outcome, PartialSums, Update
+from hetertrain.core.messages import (
+    BATCH_REPORT_BYTES_MAX,
+    CELL_NODES_MAX,
+    Count,
+    Digest,
+    Outcome,
+    PartialSums,
+    Update,
+)
 from hetertrain.core.policy import Statistics
 from hetertrain.core.queue import SUMS_BYTES_MAX
 from hetertrain.core.recipe import RECIPE, Recipe
@@ -84,13 +92,13 @@ class Passage:
     batch_norm: list[tuple[str, int, bytes]] = field(default_factory=list)
 
     def add_batch_norm(self, update: Update) -> None:
-        """Note an update's report, and keep no more reports than the cloud reads."""
-        rules, entries = self.recipe.batch_norm, self.batch_norm
+        """Note an update's report, and shorten the oldest ones to what a header has room for."""
+        entries, room = self.batch_norm, BATCH_REPORT_BYTES_MAX
         entries.append((update.node, update.seq, update.batch_norm))
-        del entries[: -rules.fleet_nodes]
-        with_news = [index for index, entry in enumerate(entries) if len(entry[2]) > len(NO_NEWS)]
-        for index in with_news[: -rules.reports_max]:
-            entries[index] = *entries[index][:2], NO_NEWS
+        del entries[: -self.recipe.batch_norm.fleet_nodes]
+        for index, (node, seq, report) in reversed(list(enumerate(entries))):
+            if report and (room := room - len(report)) < 0:
+                entries[index] = node, seq, NO_NEWS
 
     @property
     def is_empty(self) -> bool:

@@ -133,6 +133,12 @@ class Balanced:
         return replace(scales, grids=np.where(has_grid, grids, NO_GRID).astype(np.int8))
 
 
+def statistics_budget(tensors: Sequence[Tensor]) -> int:
+    """Return the smallest budget, in bytes, with which all running statistics are literals."""
+    literals = LITERAL_BYTES * sum(each.size for each in tensors if each.is_statistic)
+    return int(max(literals, TENSOR_BYTES * len(tensors)) / SECTION_SHARE)
+
+
 def balance(
     delta: Floats, tensors: Sequence[Tensor], budget_bytes: int, *, is_forced: bool
 ) -> Balanced | None:

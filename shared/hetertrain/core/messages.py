@@ -76,7 +76,8 @@ EncodedStatistics = Annotated[dict[MetricName, bytes], Field(max_length=METRICS_
 """By metric, a ``pooling.Statistic``."""
 Summary = Annotated[bytes, Field(max_length=1 << 15)]
 """Mean squared gradients, as ``moments.encode_summary`` writes them."""
-BatchReport = Annotated[bytes, Field(max_length=1 << 17)]
+BATCH_REPORT_BYTES_MAX = 1 << 19
+BatchReport = Annotated[bytes, Field(max_length=BATCH_REPORT_BYTES_MAX)]
 """Statistics of a node's batches, as ``batch_norm.reports.encode_report`` writes them."""
 LOSS_MAX = 1e9
 Loss = Annotated[float, Field(ge=-LOSS_MAX, le=LOSS_MAX, allow_inf_nan=False)]
@@ -726,7 +727,7 @@ class PartialSums(Content):
     """The node, ``seq`` and ``Update.saved_on`` of the contributions that have one."""
     batch_norm: tuple[tuple[Name, Count, BatchReport], ...] = field(default=(), metadata=SPARSE)
     """The node, ``seq`` and ``Update.batch_norm`` of the newest contributions, even if that is
-    empty. Beyond 16 reports, only the first byte is kept. Without entries, all count as empty."""
+    empty. Beyond 512 KiB, only the first byte is kept. Without entries, all count as empty."""
 
 
 @message(19)

@@ -273,7 +273,7 @@ class SecondMoment:
     """That floor keeps this share of its value at each version with new summaries."""
     steady_factor: float = 16.0
     """Squared gradients within this factor of each other are at the same level."""
-    fitted_factor: float = 1000.0
+    fitted_factor: float = 100.0
     """A node has fitted its data once its squared gradients are this far below its second moment.
     From then on, seeding only raises that moment: summaries are too rare to catch the few large
     gradients that are left."""
@@ -294,8 +294,8 @@ class BatchNorm:
     young_versions: int = 32
     """Before this many versions, that threshold is higher in inverse proportion. The weights still
     change so quickly that equal nodes would seem to differ."""
-    unlike_reports: int = 3
-    """A decision needs this many unlike reports, beside those of the node that has most."""
+    unlike_reports: int = 4
+    """A decision needs this many unlike reports, of which one node supplies at most half."""
     reports_min: int = 12
     """A decision waits for this many reports."""
     reports_max: int = 16
@@ -303,7 +303,8 @@ class BatchNorm:
     node_reports: int = 4
     """At most this many of them are from one node."""
     outlier_factor: float = 100.0
-    """A channel's fixed statistics leave out a node whose squares exceed this many medians."""
+    """A channel's fixed statistics leave out a node whose squares are this many times the fleet's
+    upper quartile."""
     fleet_nodes: int = 64
     """The share of nodes that cannot obey a decision is taken of this many, heard last."""
     older_share: float = 0.25

@@ -154,15 +154,17 @@ class SharedMoment:
         fleet = self._fleet[factors.start : factors.end]
         if isnan(usual := _level(fleet, factors)):
             return
+        # A fleet that is further below has started again, because its loss has changed.
+        is_current = 0 < remembered < rules.outlier_factor * usual
+        keeps_own = is_current and (self._has_fitted or (is_fitted and parameter.numel() > 1))
         if level > rules.own_scale_factor * usual:
             moment = _product(own, factors, parameter)
         else:
-            moment = _product(fleet / self._gain**2, factors, parameter)
+            moment = _product(fleet / (1.0 if keeps_own else self._gain**2), factors, parameter)
             if not isfinite(mean := float(moment.mean())):
                 return
             moment += max(0.0, level / rules.step_rates_max**2 - mean)
-        # A fleet that is further below has started again, because its loss has changed.
-        if (is_fitted or self._has_fitted) and 0 < remembered < rules.outlier_factor * usual:
+        if keeps_own:
             moment = moment.maximum(state["exp_avg_sq"] / (1 - beta ** int(state["step"])))
         steps = _seed(optimizer, group, parameter, moment, rules)
         filled = 1 - beta**rules.prior_steps

@@ -51,8 +51,8 @@ class MomentPool:
     """Nodes whose summaries could not be read, until the driver has reported them."""
     _samples: dict[str, _Sample] = field(default_factory=dict)
     """Each node's newest summary, in the order of arrival."""
-    _dropped: set[str] = field(default_factory=set)
-    """Nodes whose gradients have fallen by ``outlier_factor`` at once, and have stayed there."""
+    _dropped: dict[str, float] = field(default_factory=dict)
+    """How far nodes' gradients have fallen at once, if beyond ``outlier_factor`` and for good."""
     _mean: Vector | None = None
     _peaks: NDArray[np.floating] | float = 0.0
     """The highest level that each tensor has had in ``_mean``, slowly forgotten."""
@@ -71,13 +71,13 @@ class MomentPool:
         falls = sorted(_ratio(each.levels, levels) for each in known)
         fall = falls[-2:][0] if falls else 1.0
         if fall > rules.outlier_factor and node not in self._dropped:
-            self._dropped.add(node)
+            self._dropped[node] = fall
         elif not 1 / rules.steady_factor <= fall <= rules.steady_factor:
-            self._dropped.discard(node)
+            self._dropped.pop(node, None)
         self._samples[node], self._has_news = _Sample(base_version, values, levels), True
         if len(self._samples) > rules.pool_nodes:
-            del self._samples[next(iter(self._samples))]
-            self._dropped &= self._samples.keys()
+            del self._samples[oldest := next(iter(self._samples))]
+            self._dropped.pop(oldest, None)
 
     def publish(self, version: int, left_out: Collection[str], rules: SecondMoment) -> None:
         """Update the mean for a new version, and publish it if it has drifted or is getting old."""
@@ -87,7 +87,7 @@ class MomentPool:
             return
         mean = robust_mean(np.stack([each.values for each in samples.values()]), self.plan, rules)
         if self._mean is None or self._has_other_scale(self._mean, samples, rules):
-            self._peaks, self._dropped = 0.0, set(self._far_below(mean, samples, rules))
+            self._peaks, self._dropped = 0.0, self._far_below(mean, samples, rules)
         else:
             mean = self._smoothed(self._mean, mean, rules)
         self._mean, self._has_news = mean, False
@@ -109,11 +109,11 @@ class MomentPool:
     ) -> bool:
         """Tell whether the loss was scaled down, or the nodes that set ``mean`` were faulty.
 
-        Most nodes then drop to a common level at once. Nodes that fit their data get there by
+        Most nodes then drop at once, by one factor. Nodes that fit their data get there by
         degrees, and their gradients differ by orders of magnitude.
         """
         dropped = {node: each for node, each in samples.items() if node in self._dropped}
-        falls = np.array(list(self._far_below(mean, dropped, rules).values()))
+        falls = np.array([self._dropped[node] for node in self._far_below(mean, dropped, rules)])
         alike = (np.sum((falls >= each) & (falls <= rules.steady_factor * each)) for each in falls)
         return 2 * max(alike, default=0) > len(samples)
 

@@ -16,6 +16,8 @@ from hetertrain.core.batch_norm.reports import EPSILON, Batches, Values, mean_ra
 from hetertrain.core.recipe import BatchNorm
 
 NEIGHBOURS = 3
+NODES_MIN = 3
+"""Of two nodes that differ, either could be faulty."""
 VARIANCE_MAX = 1e30
 
 
@@ -32,12 +34,13 @@ class Sample:
 def unlike_ratio(samples: Sequence[Sample], rules: BatchNorm) -> float:
     """Return the variance between nodes over that within one, as a median of the unlike samples.
 
-    The result is 0 if they are too few without the node that has most of them.
+    The result is 0 if they are too few, or come from one node.
     """
     ratios = ((s, _ratio(samples, i)) for i, s in enumerate(samples) if s.threshold < np.inf)
     unlike = [(sample.node, ratio) for sample, ratio in ratios if ratio > sample.threshold]
-    counts = sorted(Counter(node for node, _ in unlike).values())
-    return median(ratio for _, ratio in unlike) if sum(counts[:-1]) >= rules.unlike_reports else 0.0
+    counts = Counter(node for node, _ in unlike).values()
+    total = sum(min(each, rules.unlike_reports // 2) for each in counts)
+    return median(ratio for _, ratio in unlike) if total >= rules.unlike_reports else 0.0
 
 
 def _ratio(samples: Sequence[Sample], index: int) -> float:
@@ -51,7 +54,7 @@ def _ratio(samples: Sequence[Sample], index: int) -> float:
         - (own.noise + other.noise)
         for other in list(nearest.values())[1 : 1 + NEIGHBOURS]
     ]
-    return median_low(ratios) if len(ratios) > 1 else 0.0
+    return median_low(ratios) if len(nearest) >= NODES_MIN else 0.0
 
 
 def fleet_statistics(samples: Sequence[Sample], rules: BatchNorm) -> tuple[Values, Values]:
@@ -63,11 +66,12 @@ def fleet_statistics(samples: Sequence[Sample], rules: BatchNorm) -> tuple[Value
     newest = {each.node: each.batches for each in samples}.values()
     means, variances = np.stack([(each.mean, each.variance) for each in newest], axis=1)
     spreads = variances + (means - np.median(means, axis=0)) ** 2
-    is_usual = spreads <= rules.outlier_factor * np.median(spreads, axis=0)
+    ranked = np.sort(spreads, axis=0)
+    is_usual = spreads <= rules.outlier_factor * ranked[-max(2, len(ranked) // 4) :][0]
     mean = np.mean(means, axis=0, where=is_usual)
     variance = np.mean(variances + (means - mean) ** 2, axis=0, where=is_usual)
     # A channel that is constant in most nodes may still vary in a few, or in another season.
     is_constant = variance < EPSILON * (0.01 + EPSILON * mean**2)
-    second_widest = np.sort(spreads, axis=0)[-2:][0]
+    second_widest = ranked[-2:][0]
     variance[is_constant] = np.maximum(1 + mean**2, second_widest)[is_constant]
     return mean, np.minimum(variance, VARIANCE_MAX)

@@ -16,7 +16,7 @@ from hetertrain.core.batch_norm.layers import Layer
 
 NO_NEWS = b"\x01"
 """Every report begins with this byte. Alone, it only says that the node obeys fixed statistics."""
-CHANNELS_MAX = 12_000
+CHANNELS_MAX = 80_000
 """A report covers at most this many channels."""
 EPSILON = 1e-5
 """BatchNorm adds this to a variance by default."""

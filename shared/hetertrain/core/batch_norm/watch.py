@@ -12,7 +12,7 @@ from math import inf
 from typing import Literal
 
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.batch_norm.evidence import Sample, fleet_statistics, unlike_ratio
+from hetertrain.core.batch_norm.evidence import NODES_MIN, Sample, fleet_statistics, unlike_ratio
 from hetertrain.core.batch_norm.layers import Decision, Layer, is_fixed
 from hetertrain.core.batch_norm.reports import Batches, decode_report
 from hetertrain.core.recipe import RECIPE, BatchNorm
@@ -20,7 +20,7 @@ from hetertrain.core.recipe import RECIPE, BatchNorm
 Mode = Literal["auto", "on", "off"]
 _OLDER = (
     "{} of the last {} vehicles cannot train with fixed statistics: they or their gateways are "
-    "older than 0.8.0, or they run a loop of their own"
+    "older than 0.8.0, they run a loop of their own, or the layers are not PyTorch's BatchNorm"
 )
 
 
@@ -30,7 +30,7 @@ class Status:
 
     fixed_at: int | None = None
     """The version since which they are fixed; None if they are not."""
-    reason: str = "vehicles have not been found to differ"
+    reason: str = "too few batches have been measured"
 
     @property
     def text(self) -> str:
@@ -61,7 +61,7 @@ class Watch:
         if mode == "off":
             self.status = Status(None, "fix_batch_norm is off")
         elif not is_fixed(model.integers):
-            self.status = Status() if mode == "auto" else Status(None, "too few batches are known")
+            self.status = Status()
         elif before is None or before.fixed_at is None:
             self.status = Status(model.version, "the job took them over with its model")
         else:
@@ -105,17 +105,28 @@ class Watch:
                 self.status = Status(None, _OLDER.format(older, len(obeys)))
                 return {}
             return {} if self.mode == "off" else None
+        if self.mode == "off" or not obeys:
+            return None
+        if older > rules.older_share * len(obeys):
+            self.status = Status(None, _OLDER.format(older, len(obeys)))
+            return None
+        self.status = Status(None, self._waiting(obeys.count(True)))
         if not self._has_news or self._num_reports < rules.reports_min:
             return None
         self._has_news, samples = False, self._samples(left_out)
         if not samples or not (reason := self._reason(samples)):
             return None
-        if older > rules.older_share * len(obeys):
-            self.status = Status(None, _OLDER.format(older, len(obeys)))
-            return None
         found = {name: fleet_statistics(each, rules) for name, each in samples.items()}
         self.status, self._reports, self._num_reports = Status(newest.version + 1, reason), [], 0
         return {name: [each.tolist() for each in both] for name, both in found.items()}
+
+    def _waiting(self, num_nodes: int) -> str:
+        """Say why the statistics are not fixed yet, although this many nodes would obey."""
+        if self._num_reports < self.rules.reports_min:
+            return Status().reason
+        if num_nodes < NODES_MIN:
+            return 'a comparison needs three vehicles; fix_batch_norm = "on" does without one'
+        return "vehicles have not been found to differ"
 
     def _samples(self, left_out: Collection[str]) -> dict[str, list[Sample]]:
         """Return the samples of each layer that at least half of the reports have."""

@@ -16,9 +16,11 @@ from itertools import islice
 from math import inf
 
 from hetertrain import codec
+from hetertrain.codec.balance import statistics_budget
 from hetertrain.codec.payload import head as payload_head
 from hetertrain.codec.planes import MODEL_VALUES_MIN, near
 from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
+from hetertrain.core.batch_norm.layers import is_fixed
 from hetertrain.core.frames import Message, pack_head
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import (
@@ -564,6 +566,9 @@ class Broadcaster:
         is_scaled = feed.readers.are_current and policy.name != PRIVATE
         gridded = self.tensors if self._has_planes else ()
         tolerance = policy.tolerance(now - feed.sent_at, is_version=True, recipe=self.recipe)
+        if budget and is_fixed(self.model.checkpoint.integers) and not is_fixed(feed.held.integers):
+            # Nodes now divide by these variances, which a coarse step could take to zero.
+            budget, tolerance = budget + statistics_budget(self.tensors), 0.0
         encoded = codec.encode(
             feed.settled.difference(self.model.checkpoint.vector, feed.held.vector, gridded),
             budget,

@@ -130,6 +130,25 @@ def test_constant_inputs_are_not_divided_by_zero():
     assert cloud.model.vector[2:].tolist() == [1500, 0, 300**2, 1]
 
 
+def test_a_quarter_of_the_cars_counts_in_the_statistics_however_far_off_it_is():
+    assert (cloud := Cloud()).hear([report(1000), *[report(0)] * 3] * 2)
+    assert cloud.model.vector[2] == 250
+
+
+@pytest.mark.parametrize(
+    ("reports", "reason"),
+    [
+        (UNLIKE[:2], "needs three"),
+        ([b""] * 3, "3 of the last 3"),
+        ([NO_NEWS] * 3, "too few"),
+        ([USUAL] * 3, "not been found"),
+    ],
+)
+def test_the_status_says_why_nothing_is_decided(reports, reason):
+    assert not (cloud := Cloud()).hear(reports)
+    assert reason in cloud.watch.status.text
+
+
 def test_older_agents_delay_the_decision_and_a_majority_of_them_reverses_it():
     cloud = Cloud()
     assert not cloud.hear([*UNLIKE, b"", b""])

@@ -168,6 +168,12 @@ def test_gradients_that_vanish_at_once_but_unevenly_do_not_restart_the_scale():
     assert (published([1e-4, 1e-6, 1e-8, 1e-10], pool, 2) == 1).all()
 
 
+def test_the_scale_follows_a_changed_loss_on_cars_with_unlike_gradients():
+    levels = np.array([1, 1, 64, 64])
+    before = published(levels, pool := MomentPool(PLAN))
+    assert (published(levels / 2**20, pool, 2) == before / 2**20).all()
+
+
 def test_the_scale_starts_again_if_most_of_the_first_cars_were_faulty():
     published([1, 1e9, 1e9], pool := MomentPool(PLAN))
     assert (published([1, 1e9, 1e9, 2, 0.5], pool, 2) == 1).all()

@@ -1,5 +1,6 @@
 """A trainer measures its batches and holds fixed statistics, however its model is written."""
 
+from copy import deepcopy
 from functools import partial
 
 import numpy as np
@@ -135,6 +136,37 @@ def test_a_local_layer_goes_on_beside_a_fixed_one():
 
     train(trainer := start(model=model, local=("0.*",)), counter=FIXED)
     assert [each.num_batches_tracked for each in trainer.model[::2]] == [2, FIXED]
+
+
+def test_statistics_stay_fixed_when_new_data_arrives_during_a_turn():
+    train(trainer := start(), counter=FIXED)
+    command, vector = TrainCommand(steps=2, is_fresh=False), trainer.vector()[0]
+    assert train_order(trainer.with_new_data(), command, vector, skips=True).integers == (FIXED,)
+
+
+def test_statistics_stay_fixed_when_a_bad_batch_is_rolled_back():
+    batches = [BATCH] * 3 + [(BATCH[0] * torch.nan, BATCH[1])] + [BATCH] * 9
+    report, _ = train(start(train_batches=lambda *_: batches, local_step=switching), 6, FIXED)
+    assert (report.integers, report.skipped_batches) == ((FIXED,), 1)
+
+
+def test_neither_a_model_from_eval_mode_nor_a_copy_stays_held():
+    def step(task, model, *more):
+        copies.append(deepcopy(model))
+        return Task.local_step(task, model, *more)
+
+    copies, trainer = [], start(model=lambda *given: Scaled.model(*given).eval(), local_step=step)
+    train(trainer, counter=FIXED)
+    assert trainer.model[0].training
+    assert copies[0].train()[0].training
+
+
+def test_a_variance_that_rounding_hides_is_not_reported_too_small():
+    small = [(0.1 * BATCH[0].bfloat16(), BATCH[1].bfloat16())]
+    trainer = start(
+        model=lambda *given: Scaled.model(*given).bfloat16(), train_batches=lambda *_: small
+    )
+    assert (measured(trainer)["0"].variance > 0.01).all()
 
 
 def test_reports_are_rare_and_have_no_values_once_the_running_means_fit():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from copy import deepcopy
 from functools import partial
 from itertools import takewhile
 from math import inf, sqrt
@@ -33,8 +34,10 @@ def holding(
     """
     with ExitStack() as stack:
         for layer in layers:
-            stack.enter_context(_held(layer))
-        stack.enter_context(register_optimizer_step_pre_hook(_Bound(rules.step_share).before_step))
+            stack.callback(_Hold(layer).release)
+        stack.enter_context(
+            register_optimizer_step_pre_hook(_Bound(model, rules.step_share).before_step)
+        )
         yield _damped(model, layers[0], step, rules.offset_ratio)
 
 
@@ -61,32 +64,34 @@ def _damped(model: nn.Module, first: Any, step: Step, ratio_max: float) -> Step:
     return shortened
 
 
-@contextmanager
-def _held(layer: nn.Module) -> Iterator[None]:
-    attributes = vars(layer)
-    before: dict[str, Any] = {
-        name: attributes[name] for name in ("train", "training") if name in attributes
-    }
-    attributes.update(train=partial(_train, layer, layer.train), training=False)
-    try:
-        yield
-    finally:
-        attributes.pop("train", None)
-        attributes.update(before)
+class _Hold:
+    """Stands in for a layer's ``train`` method, and postpones what that would do to the layer."""
 
+    def __init__(self, layer: nn.Module) -> None:
+        self._layer, self._train, self._mode = layer, layer.train, layer.training
+        self._has_own_train = "train" in vars(layer)
+        vars(layer).update(train=self, training=False)
 
-def _train(layer: nn.Module, train: Callable[[bool], object], mode: bool = True) -> nn.Module:
-    train(mode)  # A subclass may contain a dropout.
-    layer.training = False
-    return layer
+    def __call__(self, mode: bool = True) -> nn.Module:
+        self._train(mode)  # A subclass may contain a dropout.
+        self._mode, self._layer.training = self._layer.training, False
+        return self._layer
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> object:
+        """Leave a copy of the layer free, because nothing would release it."""
+        return deepcopy(self._train, memo)
+
+    def release(self) -> None:
+        vars(self._layer).update(train=self._train, training=self._mode)
+        if not self._has_own_train:
+            del vars(self._layer)["train"]
 
 
 class _Bound:
     """Clips the gradients of each SGD optimiser during one order."""
 
-    def __init__(self, share: float) -> None:
-        self._share = share
-        self._limits: dict[Optimizer, float] = {}
+    def __init__(self, model: nn.Module, share: float) -> None:
+        self._model, self._share, self._limit = model, share, 0.0
 
     def before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -98,9 +103,9 @@ class _Bound:
     @torch.no_grad()
     def _clip(self, optimizer: Optimizer) -> None:
         groups, gradients, squares = optimizer.param_groups, [], 0.0
-        if not self._limits.get(optimizer):
-            weights = [each for group in groups for each in group["params"]]
-            self._limits[optimizer] = self._share * _norm(weights)
+        self._limit = self._limit or self._share * _norm(
+            [each for each in self._model.parameters() if each.is_floating_point()]
+        )
         for group in groups:
             own = [g for p in group["params"] if (g := p.grad) is not None and not g.is_sparse]
             rate = float(group["lr"]) * (1 - group["dampening"]) / max(1 - group["momentum"], 0.01)
@@ -108,8 +113,8 @@ class _Bound:
             gradients += own
         # Under a GradScaler, a fused optimiser gets gradients that are still scaled.
         step = sqrt(squares) / float(getattr(optimizer, "grad_scale", None) or 1)
-        if 0 < (limit := self._limits[optimizer]) < step < inf:
-            torch._foreach_mul_(gradients, limit / step)
+        if 0 < self._limit < step < inf:
+            torch._foreach_mul_(gradients, self._limit / step)
 
 
 def _norm(tensors: list[Tensor]) -> float:

@@ -17,7 +17,9 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from hetertrain.core.batch_norm.layers import FIXED, layers_of
 from hetertrain.core.batch_norm.reports import (
     CHANNELS_MAX,
+    EPSILON,
     NO_NEWS,
+    RATIO_MAX,
     Batches,
     Values,
     encode_report,
@@ -48,15 +50,15 @@ class BatchNorms:
         self._steps = self._due_at = 0
         self._measured: list[dict[str, Values]] | None = None
         """The steps of an open measurement, as ``_batch`` returns them for each layer."""
-        self._report = b""
+        self.report = b""
+        """The ``Update.batch_norm`` for the steps since ``follow``."""
 
     def follow(self, command: TrainCommand) -> None:
         """Prepare for an order, whose model is loaded already."""
-        if command.has_start:
-            counters = (each.num_batches_tracked for each in self.modules.values())
-            self.are_fixed = any(each is not None and int(each) == FIXED for each in counters)
-        self._report = NO_NEWS if command.reports_batch_norm and self.modules else b""
-        if self.are_fixed or not self._report:
+        counters = (each.num_batches_tracked for each in self.modules.values())
+        self.are_fixed = any(each is not None and int(each) == FIXED for each in counters)
+        self.report = NO_NEWS if command.reports_batch_norm and self.modules else b""
+        if self.are_fixed or not self.report:
             self._measured = None
         elif command.has_start and self._measured is None and self._steps >= self._due_at:
             self._measured = []
@@ -64,11 +66,6 @@ class BatchNorms:
     def restart(self) -> None:
         """Measure on the next version, as after the start of a vehicle."""
         self._steps = self._due_at = 0
-
-    @property
-    def report(self) -> bytes:
-        """The ``Update.batch_norm`` for the steps since ``follow``."""
-        return self._report
 
     def observe(self, step: Callable[[], float]) -> float:
         """Make a ``step``, measure it if that is due, and return its loss."""
@@ -81,18 +78,19 @@ class BatchNorms:
         batches = {name: _batch(each, *before[name]) for name, each in tracking.items()}
         self._measured.append({name: each for name, each in batches.items() if each is not None})
         if len(self._measured) == 2:
-            self._report, self._measured = self._summarise(*self._measured), None
+            self.report, self._measured = self._summarise(*self._measured), None
             pause = min(max(PAUSE_SHARE * self._steps, PAUSE_STEPS_MIN), PAUSE_STEPS_MAX)
             self._due_at = self._steps + int(pause) - 2
         return loss
 
     def _summarise(self, first: dict[str, Values], second: dict[str, Values]) -> bytes:
         report, offset, room = {}, 0.0, CHANNELS_MAX
-        for name in (each for each in first if each in second):
-            mean, variance, _ = (first[name] + second[name]) / 2
+        for name, one in (second | first).items():
+            other = second.get(name, one)  # Steps may alternate between branches.
+            mean, variance, _ = (one + other) / 2
             if mean.size <= room:
-                noise = mean_ratio((first[name][0] - mean) ** 2, variance)
-                offset = max(offset, mean_ratio((first[name][2] - mean) ** 2, variance) - noise)
+                noise = RATIO_MAX if other is one else mean_ratio((one[0] - mean) ** 2, variance)
+                offset = max(offset, mean_ratio((one[2] - mean) ** 2, variance) - noise)
                 report[name], room = Batches(mean, variance, noise), room - mean.size
         is_usual = offset < self.rules.usual_ratio
         return encode_report(dict.fromkeys(report) if is_usual else report, self._layers)
@@ -123,5 +121,7 @@ def _batch(layer: Any, before: Values, count: int) -> Values | None:
     if share <= (rounding := torch.finfo(layer.running_var.dtype).eps):
         return None
     mean, variance = before + (after - before) / share
-    variance[variance < before[1] * rounding / share] = 0
+    # Too small a variance would magnify the channel, so only a negligible one counts as zero.
+    least = before[1] * rounding / share
+    variance = np.where(variance < least, least * (least > 2 * EPSILON), variance)
     return np.stack((mean, variance, before[0]))
