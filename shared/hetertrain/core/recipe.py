@@ -275,8 +275,8 @@ class SecondMoment:
     """Squared gradients within this factor of each other are at the same level."""
     fitted_factor: float = 100.0
     """A node has fitted its data once its squared gradients are this far below its second moment.
-    From then on, seeding only raises that moment: summaries are too rare to catch the few large
-    gradients that are left."""
+    From then on, seeding has no gain and only raises that moment: summaries are too rare to catch
+    the few large gradients that are left."""
     drift_octaves: float = 0.5
     """The cloud publishes the mean when its values have moved this far on average."""
 
@@ -307,10 +307,10 @@ class BatchNorm:
     upper quartile."""
     fleet_nodes: int = 64
     """The share of nodes that cannot obey a decision is taken of this many, heard last."""
-    older_share: float = 0.25
+    older_share: float = 0.1
     """Statistics are fixed only if that share is at most this."""
-    older_share_max: float = 0.5
-    """They are unfixed if it rises above this."""
+    older_share_max: float = 0.15
+    """They are unfixed if it rises above this. Over weeks, such a mixed fleet learns less."""
     step_share: float = 0.01
     """With fixed statistics, one gradient of SGD moves the weights by at most this share of their
     norm, including what momentum adds later."""

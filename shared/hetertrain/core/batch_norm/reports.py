@@ -43,7 +43,7 @@ Report = Mapping[str, Batches | None]
 
 def mean_ratio(squares: Values, variance: Values) -> float:
     """Return the mean over a layer's channels of ``squares`` in units of ``variance``."""
-    return float(np.minimum(squares / (variance + EPSILON), RATIO_MAX).mean())
+    return float(np.minimum(squares / (variance + EPSILON), RATIO_MAX).sum()) / squares.size
 
 
 def encode_report(report: Report, layers: Sequence[Layer]) -> bytes:

@@ -54,6 +54,8 @@ class Watch:
     _num_reports: int = 0
     _num_versions: int = 0
     _has_news: bool = False
+    _was_unfixed: bool = False
+    """All nodes must then obey, or a fleet near the limit would change back and forth."""
 
     def begin(self, mode: Mode, model: Checkpoint, before: Status | None = None) -> None:
         """Follow a job's option from this ``model`` on; ``before`` is the status last noted."""
@@ -103,11 +105,12 @@ class Watch:
             is_known = self._num_versions >= rules.young_versions
             if is_known and older > max(1, rules.older_share_max * len(obeys)):
                 self.status = Status(None, _OLDER.format(older, len(obeys)))
+                self._was_unfixed = True
                 return {}
             return {} if self.mode == "off" else None
         if self.mode == "off" or not obeys:
             return None
-        if older > rules.older_share * len(obeys):
+        if older > (0 if self._was_unfixed else rules.older_share * len(obeys)):
             self.status = Status(None, _OLDER.format(older, len(obeys)))
             return None
         self.status = Status(None, self._waiting(obeys.count(True)))

@@ -149,14 +149,20 @@ def test_the_status_says_why_nothing_is_decided(reports, reason):
     assert reason in cloud.watch.status.text
 
 
-def test_older_agents_delay_the_decision_and_a_majority_of_them_reverses_it():
+def test_older_agents_delay_the_decision_and_more_of_them_reverse_it():
+    def with_older(count):
+        return cloud.hear([b""] * count + (UNLIKE * 5)[count:], 3)
+
     cloud = Cloud()
-    assert not cloud.hear([*UNLIKE, b"", b""])
-    assert "2 of the last 6 vehicles cannot" in cloud.watch.status.text
-    assert cloud.hear([*UNLIKE, NO_NEWS, b""])
-    assert cloud.hear([*UNLIKE, b"", b""])
-    assert not cloud.hear([*UNLIKE, *[b""] * 5])
+    assert not with_older(3)
+    assert "3 of the last 20 vehicles cannot" in cloud.watch.status.text
+    assert [with_older(count) for count in (2, 3, 4, 1)] == [True, True, False, False]
     assert cloud.model.integers == 0
+    assert with_older(0)
+
+
+def test_one_older_agent_does_not_reverse_the_decision():
+    assert Cloud(model=MARKED).hear([NO_NEWS, NO_NEWS, b""])
 
 
 def test_a_warm_start_stays_fixed_unless_the_rule_is_off():

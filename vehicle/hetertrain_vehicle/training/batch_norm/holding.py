@@ -114,7 +114,7 @@ class _Bound:
         # Under a GradScaler, a fused optimiser gets gradients that are still scaled.
         step = sqrt(squares) / float(getattr(optimizer, "grad_scale", None) or 1)
         if 0 < self._limit < step < inf:
-            torch._foreach_mul_(gradients, self._limit / step)
+            torch._foreach_mul_(gradients, torch.tensor(self._limit / step))
 
 
 def _norm(tensors: list[Tensor]) -> float:

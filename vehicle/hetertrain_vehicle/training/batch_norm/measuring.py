@@ -7,7 +7,7 @@ in compiled models, and in subclasses that reshape their input.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -49,7 +49,7 @@ class BatchNorms:
         self.are_fixed = False
         self._steps = self._due_at = 0
         self._measured: list[dict[str, Values]] | None = None
-        """The steps of an open measurement, as ``_batch`` returns them for each layer."""
+        """The steps of an open measurement, as ``_batches`` returns them."""
         self.report = b""
         """The ``Update.batch_norm`` for the steps since ``follow``."""
 
@@ -72,11 +72,8 @@ class BatchNorms:
         self._steps += 1
         if self._measured is None:
             return step()
-        tracking = {name: each for name, each in self.modules.items() if _has_buffers(each)}
-        before = {name: _buffers(each) for name, each in tracking.items()}
-        loss = step()
-        batches = {name: _batch(each, *before[name]) for name, each in tracking.items()}
-        self._measured.append({name: each for name, each in batches.items() if each is not None})
+        before, loss = _Buffers.of(self.modules), step()
+        self._measured.append(_batches(self.modules, before, _Buffers.of(self.modules)))
         if len(self._measured) == 2:
             self.report, self._measured = self._summarise(*self._measured), None
             pause = min(max(PAUSE_SHARE * self._steps, PAUSE_STEPS_MIN), PAUSE_STEPS_MAX)
@@ -96,32 +93,46 @@ class BatchNorms:
         return encode_report(dict.fromkeys(report) if is_usual else report, self._layers)
 
 
-def _has_buffers(layer: Any) -> bool:
-    buffers = layer.running_mean, layer.running_var, layer.num_batches_tracked
-    return all(each is not None for each in buffers)
+class _Buffers(NamedTuple):
+    """A copy of all layers' buffers. Single operations on each would slow a small model down."""
+
+    values: Values
+    """The running means and variances, shape ``(2, channels of all layers)``."""
+    layers: dict[str, tuple[int, int, float]]
+    """Each layer's channels, its counter, and the precision of its dtype."""
+
+    @classmethod
+    def of(cls, modules: dict[str, Any]) -> _Buffers:
+        means, variances, layers = [torch.empty(0)], [], {}
+        for name, each in modules.items():
+            mean, variance, count = each.running_mean, each.running_var, each.num_batches_tracked
+            if mean is not None and variance is not None and count is not None and mean.ndim == 1:
+                means.append(mean.cpu())
+                variances.append(variance.cpu())
+                layers[name] = mean.numel(), count.item(), torch.finfo(variance.dtype).eps
+        values = torch.cat(means + variances).detach().numpy().astype(float)
+        return cls(values.reshape(2, values.size // 2), layers)
 
 
-def _buffers(layer: Any) -> tuple[Values, int]:
-    """Copy a layer's running mean and variance, shape ``(2, channels)``, and its counter."""
-    both = torch.stack((layer.running_mean, layer.running_var)).detach().cpu()
-    return both.double().numpy().reshape(2, -1), int(layer.num_batches_tracked)
+def _batches(modules: dict[str, Any], before: _Buffers, after: _Buffers) -> dict[str, Values]:
+    """Return a step's batch mean and variance, and the running mean from before it, as rows.
 
-
-def _batch(layer: Any, before: Values, count: int) -> Values | None:
-    """Return a step's batch mean and variance, and the running mean from ``before`` it, as rows.
-
-    The result is None if the layer has not used batch statistics, or if rounding hides them.
+    A layer is missing if it has not used batch statistics, or if rounding hides them.
     """
-    if not layer.training or not _has_buffers(layer):
-        return None
-    after, total = _buffers(layer)
-    if (calls := total - count) <= 0 or not total or not np.isfinite(after).all():
-        return None
-    share = calls / total if layer.momentum is None else 1 - (1 - float(layer.momentum)) ** calls
-    if share <= (rounding := torch.finfo(layer.running_var.dtype).eps):
-        return None
-    mean, variance = before + (after - before) / share
+    if before.layers.keys() != after.layers.keys() or not np.isfinite(after.values).all():
+        return {}
+    (shares, roundings), spans, end = np.ones_like(after.values), {}, 0
+    for name, (channels, total, rounding) in after.layers.items():
+        layer, calls, end = modules[name], total - before.layers[name][1], end + channels
+        if layer.training and calls > 0 and total:
+            momentum = layer.momentum
+            share = calls / total if momentum is None else 1 - (1 - float(momentum)) ** calls
+            if share > rounding:
+                spans[name] = span = slice(end - channels, end)
+                shares[span], roundings[span] = share, rounding
+    mean, variance = before.values + (after.values - before.values) / shares
     # Too small a variance would magnify the channel, so only a negligible one counts as zero.
-    least = before[1] * rounding / share
+    least = before.values[1] * roundings / shares
     variance = np.where(variance < least, least * (least > 2 * EPSILON), variance)
-    return np.stack((mean, variance, before[0]))
+    rows = np.array((mean, variance, before.values[0]))
+    return {name: rows[:, span] for name, span in spans.items()}
