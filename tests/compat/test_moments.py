@@ -1,9 +1,7 @@
 """The fleet's second moment in real processes, beside an agent that knows nothing of it."""
 
-import json
 import os
 import signal
-from contextlib import suppress
 
 import pytest
 
@@ -55,16 +53,6 @@ def hear(fleet, node, topic, is_wanted, *said):
     return found[0]
 
 
-def kill_cloud(fleet):
-    lines = [line for line in fleet.logs("cloud").splitlines() if f"job {JOB}" in line]
-    aggregator = [each["pid"] for each in map(json.loads, lines) if "pid" in each][-1]
-    os.kill(aggregator, signal.SIGSTOP)  # It must not notice the end of its parent, and save.
-    fleet.processes["cloud"].kill()
-    with suppress(ProcessLookupError):
-        os.kill(aggregator, signal.SIGKILL)
-    fleet.processes["cloud"].wait(WAIT_SECONDS)
-
-
 def test_moments_pass_a_gateway_and_survive_a_killed_cloud_beside_an_agent_of_0_6(fleet, processes):
     fleet.run("publisher", "create", "anna")
     write_data(fleet.directory / "sample")
@@ -85,7 +73,7 @@ def test_moments_pass_a_gateway_and_survive_a_killed_cloud_beside_an_agent_of_0_
     for node in ("edge-1", "direct", *BEHIND):  # Nobody is left who could report a summary.
         assert "frame_refused" not in processes.log(node)
         os.killpg(processes.started[node].pid, signal.SIGKILL)
-    kill_cloud(fleet)
+    fleet.kill_cloud(JOB)
     killed_at = history.newest()
 
     fleet.spawn("cloud", "cloud", "--log-json")

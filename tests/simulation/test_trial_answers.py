@@ -110,7 +110,11 @@ def run(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("flags", "cause", "remedy"),
     [
-        ("--steps 80 --step-seconds 0.1 --set batch_norm=true", "batch_norm", "GroupNorm"),
+        (
+            "--steps 80 --step-seconds 0.1 --set batch_norm=true --option fix_batch_norm=off",
+            "batch_norm",
+            "GroupNorm",
+        ),
         (f"{SHORT} --set rate=0.005", "short_run", "--steps 160"),
     ],
 )
@@ -122,6 +126,13 @@ def test_the_planted_cause_ranks_first_and_has_a_remedy(run, flags, cause, remed
     assert remedy in first["remedy"]
     shares = [each["share"] for each in found["causes"] if not each["not_tested"]]
     assert sum(shares) + found["unexplained"] == pytest.approx(1)
+
+
+def test_a_comparison_of_fixed_statistics_says_when_they_were_fixed_and_why(run):
+    flags = "--steps 200 --step-seconds 0.1 --set batch_norm=true --compare fix_batch_norm=off,auto"
+    found = run(f"{flags} --json")
+    said = f"fixed since version {found['batch_norm']['fixed_at']}, because vehicles differ"
+    assert said in found["advice"][0]
 
 
 def test_a_short_run_is_told_so_and_shows_each_vehicle_beside_itself_alone(run):

@@ -183,6 +183,7 @@ def test_what_inspect_shows_of_the_pending_update_is_what_the_aggregator_receive
     assert shown["content"]["sha256"] == hashlib.sha256(received).hexdigest()
     header = header_of(head)
     assert (header.pop("moments"), shown["moments"]) == (b"", None)
+    assert len(header.pop("batch_norm")) == shown["batch_norm"]["bytes"]
     assert shown["update"] == json.loads(json.dumps(header))
     assert (shown["update"]["seq"], shown["update"]["integers"]) == (seq, [head.integers[0]])
     values = np.array([row["value"] for row in shown["values"]], np.float32)
@@ -239,6 +240,7 @@ def test_a_dry_run_shows_what_would_leave_and_leaves_no_trace(run: Run, tmp_path
 
     assert shown["source"] == "a dry run of 3 steps"
     assert shown["moments"] is None
+    assert set(shown["batch_norm"]["layers"]["norm"]) == {"means", "variances", "noise"}
     assert shown["update"]["progress"] == [1, 2]
     assert (shown["update"]["steps"], shown["update"]["examples"]) == (3, 100 * len(CANARY))
     assert (shown["heartbeat"]["steps"], shown["heartbeat"]["label"]) == (3, "marked")
@@ -266,6 +268,7 @@ def test_a_dry_run_with_adam_shows_the_summary_that_leaves_and_no_local_tensor_i
     assert decode_summary(sent, len(means)).tolist() == means
     assert "of shared.weight" in text
     assert "65 means" in text
+    assert "and their variances" in text
     assert "of personal" not in text
 
 

@@ -7,9 +7,11 @@ from __future__ import annotations
 import json
 import os
 import queue
+import signal
 import socket
 import subprocess
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
@@ -193,6 +195,16 @@ class Production:
             self.processes[name] = start(
                 command, env=self.environment, stdout=log, stderr=log, pass_fds=pass_fds
             )
+
+    def kill_cloud(self, job: str) -> None:
+        """Kill the cloud together with a job's aggregator."""
+        lines = [line for line in self.logs("cloud").splitlines() if f"job {job}" in line]
+        aggregator = [each["pid"] for each in map(json.loads, lines) if "pid" in each][-1]
+        os.kill(aggregator, signal.SIGSTOP)  # It must not notice the end of its parent, and save.
+        self.processes["cloud"].kill()
+        with suppress(ProcessLookupError):
+            os.kill(aggregator, signal.SIGKILL)
+        self.processes["cloud"].wait(WAIT_SECONDS)
 
     def enrol(self, node: str, role: str = "vehicle", *claim: str) -> Path:
         """Enrol a node; return its settings file."""

@@ -51,8 +51,8 @@ class Loads(Task):
         held_out = self.rows(torch.linspace(-1.5, 1.5, ROWS), 1000)
         return {"error": self.loss(model, held_out).sqrt().item(), "examples": ROWS}
 
-    def example_input(self):
-        return self.rows(0.0, 0)[0][:1]
+    def inputs(self):
+        return self.rows(1, 0)[0][:1]
 
 
 class FewExamples(Loads):

@@ -21,13 +21,16 @@ THIN_LINKS = {"step_seconds": 0.02, "options": {"pace_seconds": 0.1}, "steps": 2
 """Steps and updates are so frequent that a link carries only a few bytes for each."""
 SMALL_STEPS = {"steps": 1500}
 """At a low learning rate, a vehicle's update grows with its speed. Such a run needs more steps."""
+UNFIXED = {"options": {"fix_batch_norm": "off"}}
+"""By default, the job would remove that cause by itself."""
 PLANTS: dict[tuple[str, str], dict[str, Any]] = {
     ("Clusters", causes.LENGTH): {"steps": 60, "parameters": {"rate": 1e-3}},
     ("Surface", causes.LENGTH): {"steps": 60, "parameters": {"rate": 1e-3}},
     ("Clusters", causes.DATA): {"parameters": {"own_share": 1, "rate": 0.02}},
     ("Surface", causes.DATA): {"parameters": {"own_share": 0.9, "offset": 1, "rate": 0.01}},
-    ("Clusters", causes.BATCH_NORM): {"parameters": {"own_share": 1, "batch_norm": True}},
-    ("Surface", causes.BATCH_NORM): {"parameters": {"own_share": 0.8, "batch_norm": True}},
+    ("Clusters", causes.BATCH_NORM): UNFIXED | {"parameters": {"own_share": 1, "batch_norm": True}},
+    ("Surface", causes.BATCH_NORM): UNFIXED
+    | {"parameters": {"own_share": 0.8, "batch_norm": True}},
     ("Clusters", causes.HARDWARE): SMALL_STEPS | {"parameters": {"own_share": 0.95, "rate": 2e-4}},
     ("Surface", causes.HARDWARE): SMALL_STEPS | {"parameters": {"offset": 2, "rate": 2e-4}},
     ("Clusters", causes.COMPRESSION): THIN_LINKS | {"parameters": {"width": 600, "rate": 3e-4}},

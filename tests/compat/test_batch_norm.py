@@ -1,9 +1,5 @@
 """Real processes take a job with BatchNorm through a gateway and a killed cloud to a release."""
 
-import json
-import os
-import signal
-
 import numpy as np
 import onnxruntime
 import pytest
@@ -11,20 +7,25 @@ import torch
 
 from hetertrain.ota.released import find_release
 from hetertrain.ota.sandbox import weaknesses
-from tests.support.processes.private_fleet import fleet as fleet
+from tests.support.compat.old_nodes import TODAY, fleet, processes
+from tests.support.compat.releases import extract
+from tests.support.processes.over_the_air import fleet_of
 from tests.support.tasks import ordinary_models
 from tests.support.waiting import WAIT_SECONDS, wait_until
+
+__all__ = ["fleet", "processes"]
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.broker,
     pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support"),
 ]
+FLAGS = "--step-seconds-min", "0.03", "--cell-patience-seconds", str(WAIT_SECONDS)
 ERROR_MAX = 0.16
 """The noise is 0.1, and the error stays above 0.2 with batch statistics."""
 
 
-def test_statistics_stay_fixed_through_a_kill_and_the_release_is_accurate(fleet):
+def test_statistics_stay_fixed_through_a_kill_and_the_release_is_accurate(fleet, processes):
     def status():
         return fleet.json("job", "status", "loads")
 
@@ -33,19 +34,15 @@ def test_statistics_stay_fixed_through_a_kill_and_the_release_is_accurate(fleet)
     fleet.run("publisher", "create", "anna")
     task = ("--task", f"{ordinary_models.__file__}:Loads")
     fleet.run("job", "create", "loads", str(folder / "job.toml"), *task, "--start")
-    fleet.spawn("stop", "edge", "--config", str(fleet.enrol("stop", "edge")), "--job", "loads")
-    secret = fleet.run("claim", "create", "--uses", "3").strip()
+    processes.enrolled(fleet, TODAY, "edge", "stop")
     for index, cell in enumerate(("cloud", "stop", "stop")):
-        own = ("--config", str(fleet.join(f"car-{index}", secret)), "--labels", f"index={index}")
-        fleet.spawn(f"car-{index}", "vehicle", *own, "--cell", cell, "--step-seconds-min", "0.03")
+        own = "--labels", f"index={index}", "--cell", cell
+        processes.enrolled(fleet, TODAY, "vehicle", f"car-{index}", *own, *FLAGS)
     wait_until(lambda: "batch_norm_changed" in fleet.logs("cloud"), "the decision")
     wait_until(lambda: status()["batch_norm"]["fixed_at"], "the decision in the job's status")
     before = status()
 
-    started = [json.loads(line) for line in fleet.logs("cloud").splitlines() if "job loads" in line]
-    os.kill(next(each["pid"] for each in reversed(started) if "pid" in each), signal.SIGKILL)
-    fleet.processes["cloud"].kill()
-    fleet.processes["cloud"].wait(WAIT_SECONDS)
+    fleet.kill_cloud("loads")
     killed_at = fleet.history("loads").newest()
     fleet.spawn("cloud", "cloud", "--log-json")
     wait_until(lambda: fleet.history("loads").newest() > killed_at + 10, "versions after the kill")
@@ -61,3 +58,7 @@ def test_statistics_stay_fixed_through_a_kill_and_the_release_is_accurate(fleet)
     inputs, targets = ordinary_models.Loads().rows(torch.linspace(-1.5, 1.5, 128), 1000)
     [outputs] = model.run(None, {model.get_inputs()[0].name: inputs.numpy()})
     assert np.sqrt(np.mean((outputs - targets.numpy()) ** 2)) < ERROR_MAX
+
+    processes.enrolled(fleet, extract("33e40674"), "vehicle", "old", *FLAGS)
+    wait_until(lambda: "old" in fleet_of(fleet, "loads"), "an older agent's update")
+    assert status()["batch_norm"] == before["batch_norm"]
