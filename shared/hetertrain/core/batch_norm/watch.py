@@ -18,6 +18,11 @@ from hetertrain.core.batch_norm.reports import Batches, decode_report
 from hetertrain.core.recipe import RECIPE, BatchNorm
 
 Mode = Literal["auto", "on", "off"]
+MEMORY_VERSIONS = 256
+"""A node is forgotten after this many versions, so that a retired one prevents no decision."""
+LAG_FACTOR = 4
+"""A stale report, as from an offline gateway, was measured with other weights. It counts as young
+until this many times its lag."""
 _OLDER = (
     "{} of the last {} vehicles cannot train with fixed statistics: they or their gateways are "
     "older than 0.8.0, they run a loop of their own, or the layers are not PyTorch's BatchNorm"
@@ -49,8 +54,8 @@ class Watch:
     status: Status = field(default_factory=Status)
     _reports: list[tuple[str, dict[str, Sample]]] = field(default_factory=list)
     """Each has a node, and its samples by layer."""
-    _obeys: dict[str, bool] = field(default_factory=dict)
-    """The nodes that were heard last, and whether they can train with fixed statistics."""
+    _obeys: dict[str, tuple[int, bool]] = field(default_factory=dict)
+    """The nodes that were heard last: at which version, and whether they obey fixed statistics."""
     _num_reports: int = 0
     _num_versions: int = 0
     _has_news: bool = False
@@ -75,12 +80,13 @@ class Watch:
             return
         rules, vector, lag = self.rules, newest.vector, newest.version - base_version
         self._obeys.pop(node, None)
-        self._obeys[node] = bool(content)
+        self._obeys[node] = newest.version, bool(content)
         if len(self._obeys) > rules.fleet_nodes:
             del self._obeys[next(iter(self._obeys))]
         if is_fixed(newest.integers) or not (report := decode_report(content, self.layers)):
             return
-        youth, samples = rules.young_versions / max(1, self._num_versions - lag), {}
+        age = max(1, self._num_versions - lag)
+        youth, samples = max(rules.young_versions, LAG_FACTOR * lag) / age, {}
         for layer in (each for each in self.layers if each.name in report):
             if batches := report[layer.name]:
                 samples[layer.name] = Sample(node, batches, rules.unlike_ratio * max(1, youth))
@@ -98,7 +104,8 @@ class Watch:
         each version. Nodes that are ``left_out`` do not count.
         """
         self._num_versions += 1
-        obeys = [each for node, each in self._obeys.items() if node not in left_out]
+        oldest, heard = newest.version - MEMORY_VERSIONS, self._obeys.items()
+        obeys = [does for node, (at, does) in heard if at >= oldest and node not in left_out]
         older, rules = obeys.count(False), self.rules
         if is_fixed(newest.integers):
             # Just after a restart, few nodes are known.

@@ -15,6 +15,8 @@ UPDATE_OVERHEAD_BYTES = 1000
 COSTLY_UPDATES = 4
 """A summary that takes this many updates' shares is not sent for the gradients of version 0. It
 would last for long, and those can be a hundred times too small, as LoRA's are."""
+USUAL_VALUE_BYTES = 0.05
+"""Later updates have at least this many bytes for each value, however short the first ones are."""
 EXPIRY_AGES = 4
 """The fleet's summary expires after this many of the ages at which the cloud renews it. A node
 behind an older gateway, for example, gets no newer one."""
@@ -40,6 +42,7 @@ class MomentShare:
     """Whether ``own`` was measured on version 0."""
     _terms: str = ""
     """Those of the version in training; empty if its policy shares no moments."""
+    _usual_bytes: float = 0.0
     _owed_bytes: float = 0.0
     """The part of the last summary for which later updates have not yet earned the share."""
 
@@ -48,6 +51,7 @@ class MomentShare:
         say nothing about it.
         """
         terms = model.config.terms_digest if model.config.policy.awaits_merge else ""
+        self._usual_bytes = USUAL_VALUE_BYTES * model.checkpoint.vector.size
         if terms != self._terms:
             self._terms, self.own = terms, b""
 
@@ -62,7 +66,8 @@ class MomentShare:
         """Return the summary for an update of this size, or nothing. Each is sent at most once."""
         earned = BYTES_SHARE * (payload_bytes + UPDATE_OVERHEAD_BYTES)
         self._owed_bytes -= earned
-        if self._owed_bytes > 0 or (self.is_initial and len(self.own) > COSTLY_UPDATES * earned):
+        is_costly = len(self.own) > COSTLY_UPDATES * max(earned, BYTES_SHARE * self._usual_bytes)
+        if self._owed_bytes > 0 or (self.is_initial and is_costly):
             return b""
         own, self.own, self._owed_bytes = self.own, b"", len(self.own)
         return own

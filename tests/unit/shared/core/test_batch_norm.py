@@ -161,6 +161,19 @@ def test_older_agents_delay_the_decision_and_more_of_them_reverse_it():
     assert with_older(0)
 
 
+def test_an_older_agent_that_has_left_is_forgotten():
+    assert not (cloud := Cloud()).hear([*UNLIKE, b""])
+    assert cloud.hear(UNLIKE, 70)
+
+
+@pytest.mark.parametrize(("mean", "differs"), [(0.6, False), (2, True)])
+def test_a_depots_stale_reports_must_differ_by_more_than_the_weights_have_moved(mean, differs):
+    (cloud := Cloud()).hear([USUAL] * 10)
+    for car in range(16):
+        cloud.watch.add(f"depot-{car}", 100, USUAL if car % 3 else report(mean), cloud.model)
+    assert cloud.hear([NO_NEWS], 1) is differs
+
+
 def test_one_older_agent_does_not_reverse_the_decision():
     assert Cloud(model=MARKED).hear([NO_NEWS, NO_NEWS, b""])
 

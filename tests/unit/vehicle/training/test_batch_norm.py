@@ -193,6 +193,7 @@ def test_a_gradient_of_sgd_moves_fixed_weights_by_a_bounded_share(step, momentum
         return torch.optim.SGD(model.parameters(), 10.0, momentum, fused=fused)
 
     trainer = start(optimizer=optimizer, local_step=step)
+    trainer.model[0].weight.data.fill_(5.0)
     norm = nn.utils.parameters_to_vector(trainer.model.parameters()).norm().item()
     moved = np.linalg.norm(train(trainer, 1, FIXED)[1]) / (1 - momentum)
     assert moved == pytest.approx(RECIPE.batch_norm.step_share * norm, rel=0.01)

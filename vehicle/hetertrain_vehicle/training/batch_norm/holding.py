@@ -17,6 +17,9 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from hetertrain.core.recipe import BatchNorm
 from hetertrain_vehicle.training.step_hooks import with_gradients
 
+NORM_MIN = 6.0
+"""The weights' norm counts as at least this. A tiny model's gradients would always be clipped, and
+the fastest vehicle would decide what it learns."""
 Step = Callable[[], float]
 
 
@@ -103,9 +106,9 @@ class _Bound:
     @torch.no_grad()
     def _clip(self, optimizer: Optimizer) -> None:
         groups, gradients, squares = optimizer.param_groups, [], 0.0
-        self._limit = self._limit or self._share * _norm(
-            [each for each in self._model.parameters() if each.is_floating_point()]
-        )
+        if not self._limit:
+            weights = [each for each in self._model.parameters() if each.is_floating_point()]
+            self._limit = self._share * max(_norm(weights), NORM_MIN)
         for group in groups:
             own = [g for p in group["params"] if (g := p.grad) is not None and not g.is_sparse]
             rate = float(group["lr"]) * (1 - group["dampening"]) / max(1 - group["momentum"], 0.01)
