@@ -129,8 +129,8 @@ def test_the_planted_cause_ranks_first_and_has_a_remedy(run, flags, cause, remed
 
 
 def test_a_comparison_of_fixed_statistics_says_when_they_were_fixed_and_why(run):
-    flags = "--steps 200 --step-seconds 0.1 --set batch_norm=true --compare fix_batch_norm=off,auto"
-    found = run(f"{flags} --json")
+    flags = "--steps 200 --step-seconds 0.1 --equal-hardware --set batch_norm=true"
+    found = run(f"{flags} --compare fix_batch_norm=off,auto --json")
     said = f"fixed since version {found['batch_norm']['fixed_at']}, because vehicles differ"
     assert said in found["advice"][0]
 
