@@ -42,7 +42,7 @@ class Loads(Task):
         return len(self.own_rows(node)[1])
 
     def loss(self, model, batch):
-        return nn.functional.mse_loss(model(batch[0]), batch[1])
+        return nn.functional.mse_loss(model(batch[0]).float(), batch[1])
 
     def optimizer(self, model):
         return torch.optim.AdamW(model.parameters(), 5e-3, fused=True)

@@ -162,7 +162,7 @@ def test_neither_a_model_from_eval_mode_nor_a_copy_stays_held():
 
 
 def test_a_variance_that_rounding_hides_is_not_reported_too_small():
-    small = [(0.1 * BATCH[0].bfloat16(), BATCH[1].bfloat16())]
+    small = [(0.1 * BATCH[0].bfloat16(), BATCH[1])]
     trainer = start(
         model=lambda *given: Scaled.model(*given).bfloat16(), train_batches=lambda *_: small
     )
