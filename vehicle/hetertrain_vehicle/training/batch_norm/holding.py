@@ -107,7 +107,7 @@ class _Bound:
     def _clip(self, optimizer: Optimizer) -> None:
         groups, gradients, squares = optimizer.param_groups, [], 0.0
         if not self._limit:
-            weights = [each for each in self._model.parameters() if each.is_floating_point()]
+            weights: list[Tensor] = [p for p in self._model.parameters() if p.is_floating_point()]
             self._limit = self._share * max(_norm(weights), NORM_MIN)
         for group in groups:
             own = [g for p in group["params"] if (g := p.grad) is not None and not g.is_sparse]
