@@ -276,7 +276,7 @@ class JobDriver:
             self.store.note(STATUS_NOTE, text)
 
     def _follow_decision(self, now: float) -> None:
-        """Judge the job's progress anew, because its loss now has other statistics behind it."""
+        """Reset plateau detection, because losses before and after a decision do not compare."""
         self._log.info("batch_norm_changed", status=self.machine.batch_norm.status.text)
         was_settled, terms = self.turns.is_settled, self.turns.progress.terms
         self.turns.progress = Progress.from_plain({}, terms, self._recipe)

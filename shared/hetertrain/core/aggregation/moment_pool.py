@@ -52,7 +52,7 @@ class MomentPool:
     _samples: dict[str, _Sample] = field(default_factory=dict)
     """Each node's newest summary, in the order of arrival."""
     _dropped: dict[str, float] = field(default_factory=dict)
-    """How far nodes' gradients have fallen at once, if beyond ``outlier_factor`` and for good."""
+    """By node, the factor of a sudden and lasting fall in its gradients."""
     _mean: Vector | None = None
     _peaks: NDArray[np.floating] | float = 0.0
     """The highest level that each tensor has had in ``_mean``, slowly forgotten."""

@@ -21,8 +21,8 @@ Mode = Literal["auto", "on", "off"]
 MEMORY_VERSIONS = 256
 """A node is forgotten after this many versions, so that a retired one prevents no decision."""
 LAG_FACTOR = 4
-"""A stale report, as from an offline gateway, was measured with other weights. It counts as young
-until this many times its lag."""
+"""A stale report, as from an offline gateway, was measured with other weights. Its threshold is
+raised while the job has fewer versions than this many times its lag."""
 _OLDER = (
     "{} of the last {} vehicles cannot train with fixed statistics: they or their gateways are "
     "older than 0.8.0, they run a loop of their own, or the layers are not PyTorch's BatchNorm"
@@ -70,7 +70,9 @@ class Watch:
         elif not is_fixed(model.integers):
             self.status = Status()
         elif before is None or before.fixed_at is None:
-            self.status = Status(model.version, "the job took them over with its model")
+            self.status = Status(
+                model.version, "the job started from a model with fixed statistics"
+            )
         else:
             self.status = before
 
