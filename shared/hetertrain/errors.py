@@ -6,7 +6,7 @@ A message says what was expected, what was found and what to do.
 from __future__ import annotations
 
 import sys
-from typing import ClassVar
+from typing import ClassVar, Self
 
 
 def shell_word(text: str) -> str:
@@ -61,6 +61,18 @@ class HetertrainError(Exception):
     """The error's stable identifier for programs and logs, such as ``"task_invalid"``."""
     exit_code: ClassVar[int] = 1
     """The exit code of a command that fails with this error."""
+    _data_free_text = ""
+
+    def data_free(self, text: str = "") -> Self:
+        """Declare that the message quotes none of a node's data, and return this error.
+
+        A vehicle then reports the message even if its owner has not set ``share_log``.
+
+        Args:
+            text: what to report instead, if the message itself may quote data.
+        """
+        self._data_free_text = text or str(self)
+        return self
 
 
 class SettingsError(HetertrainError):

@@ -102,7 +102,7 @@ class VehicleDriver(Driver):
         self._label = uplink.state.label
         self._has_code = True
         self._train_failures = 0
-        self._failure = ""
+        self._redacted_failure = self._unredacted_failure = ""
         self._skipped_batches, self._skip_cause = 0, ""
         self._rate_collapsed_after = 0
         self._silence = ""
@@ -324,9 +324,10 @@ class VehicleDriver(Driver):
         elif trainer.adapts:
             raise LayoutError(f"the arrays do not fit the job's layout: {self.uplink.mismatch}")
 
-    def trainer_failed(self, reason: str, now: float) -> None:
+    def trainer_failed(self, reason: str, now: float, *, unredacted: str = "") -> None:
         """There is no trainer for a while; the aggregator is told why at once."""
-        self._failure = without_middle(reason, FAILURE_CHARACTERS_MAX)
+        self._redacted_failure = without_middle(reason, FAILURE_CHARACTERS_MAX)
+        self._unredacted_failure = without_middle(unredacted or reason, FAILURE_CHARACTERS_MAX)
         if self.slot.activity is Activity.EVALUATING:  # Else it would end the next trainer too.
             self._evaluations.end(Trained(steps=0, seconds=0.0, failure=self._failure))
         self.slot.on_failure()
@@ -335,8 +336,15 @@ class VehicleDriver(Driver):
         while (fetch := self.uplink.baseless) is not None:
             fetch.awaits_base = False
         self._train_failures += 1
-        self._log.error("train_failed", reason=reason)
+        self._log.error("train_failed", reason=unredacted or reason)
         self.beat(None, now)
+
+    @property
+    def _failure(self) -> str:
+        """The last failure, with as much of an exception's message as may leave the vehicle."""
+        share = self.uplink.log_share
+        is_shared = share.read is not None and share.is_plain
+        return self._unredacted_failure if is_shared else self._redacted_failure
 
     def trainer_released(self) -> None:
         """An idle trainer is ending; the next order waits for another one."""
@@ -432,11 +440,11 @@ class VehicleDriver(Driver):
     def report(self, doing: str | None = None) -> None:
         """Bring the figures of the next heartbeat up to date."""
         worker, own = self.worker, self.circumstances
-        (doing_now, waiting_for), misfit = self._activity(), self._misfit()
         latitude, longitude = own.position or (None, None)
         # A label is data, and the job may yet turn out to be private.
         is_plain = worker.version != -1 or self.uplink.invitation is not None
         self.uplink.log_share.is_plain = is_plain or self._code is not None
+        (doing_now, waiting_for), misfit = self._activity(), self._misfit()
         self.uplink.report(
             replace(
                 self.uplink.state,

@@ -243,12 +243,13 @@ def _try(settings: VehicleSettings, choice: Choice | None, steps: int) -> TaskTr
     try:
         trainer = trial_steps.load(settings.task, node_of(settings))
         ready, initial = trainer.ready(), trial_steps.train(trainer, 0)
-        trained = trial_steps.train(trainer, steps)
+        trained = trial_steps.train(trainer, steps, share_log=settings.share_log)
     except HetertrainError:
         raise
     except Exception as error:  # the user's code may raise anything
         raise TaskError(f"{settings.task}: {summarise(error, code_of(settings.task))}") from error
-    return TaskTrial(ready, initial, trained, trial_steps.evaluate(trainer))
+    evaluation = trial_steps.evaluate(trainer, share_log=settings.share_log)
+    return TaskTrial(ready, initial, trained, evaluation)
 
 
 def _encode(driver: VehicleDriver, trial: TaskTrial) -> None:

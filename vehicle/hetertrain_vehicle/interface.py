@@ -158,8 +158,10 @@ class Driver(ABC):
         """A trainer is ready for orders."""
 
     @abstractmethod
-    def trainer_failed(self, reason: str, now: float) -> None:
-        """There is no trainer for a while."""
+    def trainer_failed(self, reason: str, now: float, *, unredacted: str = "") -> None:
+        """There is no trainer for a while. ``reason`` quotes no data. ``unredacted`` is the same
+        with an exception's whole message, which leaves the vehicle only with ``share_log``.
+        """
 
     @abstractmethod
     def trainer_released(self) -> None:

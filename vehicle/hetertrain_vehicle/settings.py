@@ -232,7 +232,8 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     share_log: bool = Field(
         False,
         description="let operators fetch the last lines of this agent's log and of its task's "
-        "output, which may reveal the driver's behaviour and data; never in a private job",
+        "output, and send the messages of the task's exceptions. Both may reveal the driver's "
+        "behaviour and data; never in a private job",
     )
     statistics_files: tuple[Annotated[str, AfterValidator(_check_listed)], ...] = Field(
         (),

@@ -71,6 +71,8 @@ def try_on_vehicle(
             "cache_bytes": cache_of(settings)[1],
             "steps": steps,
             "is_brief": is_brief,
+            # The doctor's trial is for the owner. The other one shows what would leave.
+            "share_log": is_brief or settings.share_log,
         }
         confined = sandbox if settings.needs_sandbox else None
         outcome = stages.run(confined, PROGRAM, question, seconds=seconds)

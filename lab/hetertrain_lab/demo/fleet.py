@@ -106,6 +106,7 @@ class FleetPlan:
             seed=self.seed * 1000 + index,
             step_seconds_min=self.step_seconds * SLOWDOWN_MAX ** min(place, 1.0),
             follow_link=False,
+            share_log=True,  # Whoever runs the demo has the data, and needs the full errors.
             state_directory=self.directory,
             broker_host=self.host,
             broker_port=self.port,

@@ -109,7 +109,9 @@ class CameraFiles:
             yield
         except ImportError as error:
             extra = "camera" if error.name in ("av", "PIL") else "camera,logs"
-            raise SettingsError(f"{path} needs {error.name}: {install_advice(extra)}") from error
+            raise SettingsError(f"{path} needs {error.name}: {install_advice(extra)}").data_free(
+                f"a camera file needs {error.name}: {install_advice(extra)}"
+            ) from error
         except Exception as error:  # The libraries raise all kinds for a damaged file.
             self._skip(path, cause_of(error), num_images)
 

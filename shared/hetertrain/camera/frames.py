@@ -178,7 +178,9 @@ class Frames:
         for _, item in self._decode(runs):
             yield item
         if item is None and not self.is_held_out and np.diff(runs).sum() == len(self) > 0:
-            raise NoDataError(f"none of the frames is readable; {self._loss()}")
+            raise NoDataError(f"none of the frames is readable; {self._loss()}").data_free(
+                "none of the frames is readable"
+            )
 
     def _decode(self, runs: Iterable[NDArray[np.intp]]) -> Iterator[tuple[int, Item]]:
         for first, end in runs:

@@ -88,7 +88,7 @@ def read_frames(
         where += f" that matches camera={camera!r}" * bool(camera)
         raise NoDataError(
             f"there is no usable frame {where}: {why_none(files, trips, offset_seconds)}"
-        )
+        ).data_free("there is no usable frame")
     num_unlabelled = sum(len(clip.times) for clip in files.clips) - len(index)
     keys, size = [trip.key for trip in trips or ()], (int(size[0]), int(size[1]))
     return Frames(
@@ -98,13 +98,17 @@ def read_frames(
 
 def _check(trips: object, size: object, camera: object) -> None:
     if not isinstance(trips, Trips | None):
-        raise SettingsError(f"trips is the result of read_trips, not a {type(trips).__name__}")
+        raise SettingsError(
+            f"trips is the result of read_trips, not a {type(trips).__name__}"
+        ).data_free()
     if not isinstance(camera, str):
         raise SettingsError(f"camera is a part of a path or topic, not {camera!r}")
     sides = list(size) if isinstance(size, Sequence) else []
     is_valid = len(sides) == 2 and all(isinstance(n, Integral) and int(n) > 0 for n in sides)
     if not is_valid or math.prod(sides) > PIXELS_MAX:
-        raise SettingsError(f"size is (height, width), up to {PIXELS_MAX:,} pixels, not {size!r}")
+        raise SettingsError(
+            f"size is (height, width), up to {PIXELS_MAX:,} pixels, not {size!r}"
+        ).data_free()
 
 
 def labelled_index(

@@ -37,6 +37,8 @@ from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.core.results.metrics import check_metrics, pooled_examples, statistics_of
 from hetertrain.errors import AgentError, TrainError
 from hetertrain.systems import MACOS, require_linux
+from hetertrain.task.failures import message_of, summarise
+from hetertrain.task.redaction import redacted_message
 from hetertrain.transport.pipe import TrainerEnd, TrainerReady, TrainFailed
 
 INTERRUPTED_SECONDS = 5.0
@@ -219,7 +221,10 @@ class Session:
         units_per_mib = 1 << 20 if sys.platform == "darwin" else 1 << 10
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // units_per_mib
         failed = TrainFailed(
-            error=type(error).__name__[:500], message=str(error)[:500], peak_mib=peak
+            error=type(error).__name__[:500],
+            message=summarise(error, None, text=message_of(error) or "no message"),
+            redacted=summarise(error, None, text=redacted_message(error)),
+            peak_mib=peak,
         )
         with suppress(OSError):
             pipe.fail(failed)
@@ -330,11 +335,15 @@ class Session:
         if examples < 1 or steps < 0:
             raise TrainError(
                 f"publish takes examples >= 1 and steps >= 0, got {examples} and {steps}"
-            )
+            ).data_free()
         if evaluated_examples is not None and evaluated_examples < 0:
-            raise TrainError(f"publish takes evaluated_examples >= 0, got {evaluated_examples}")
+            raise TrainError(
+                f"publish takes evaluated_examples >= 0, got {evaluated_examples}"
+            ).data_free()
         if loss is not None and not math.isfinite(loss):
-            raise TrainError(f"the loss is {loss}: lower the learning rate, or check the data")
+            raise TrainError(
+                f"the loss is {loss}: lower the learning rate, or check the data"
+            ).data_free()
         check_arrays(self._own_layout, arrays)
         if order.measures:
             metrics = {} if metrics is None else metrics

@@ -52,7 +52,9 @@ def dbc_paths(dbc: Paths) -> tuple[Path, ...]:
     for path in paths:
         if not path.is_file():
             advice = "; a task finds one in its package folder under Path(__file__).parent"
-            raise SettingsError(f"there is no DBC file {path}{advice * (not path.is_absolute())}")
+            raise SettingsError(
+                f"there is no DBC file {path}{advice * (not path.is_absolute())}"
+            ).data_free("a DBC file is missing")
     return paths
 
 
@@ -165,7 +167,9 @@ def _typed_errors(path: Path) -> Iterator[None]:
         raise
     except Exception as error:  # The libraries raise all kinds for a damaged file.
         if isinstance(error, ImportError) and _is_library(error.name or ""):
-            raise SettingsError(f"{path} needs {error.name}: {install_advice('logs')}") from error
+            raise SettingsError(f"{path} needs {error.name}: {install_advice('logs')}").data_free(
+                f"a log needs {error.name}: {install_advice('logs')}"
+            ) from error
         # Their messages may quote the data, and a task's errors reach the operator.
         kind = error.strerror if isinstance(error, OSError) else None
         raise LogError(f"{path}: it cannot be read ({kind or type(error).__name__})") from error

@@ -150,14 +150,15 @@ class Log:
         raise SignalError(
             f"{count} vehicles, trips or other sources have a signal {name!r}: choose one from "
             "Log.sources, or use read_trips, which keeps them apart"
-        )
+        ).data_free()
 
     def __getitem__(self, name: str) -> Signal:
         if (found := self.find(name)) is None:
             if name in self.left_out:
-                raise SignalError(f"there is no signal {name!r}: {self.left_out[name]}")
+                text = f"there is no signal {name!r}"
+                raise SignalError(f"{text}: {self.left_out[name]}").data_free(text)
             names = (n for each in self.sources.values() or [self] for n in each.names())
-            raise SignalError(unknown_signal(name, names))
+            raise SignalError(unknown_signal(name, names)).data_free(f"there is no signal {name!r}")
         return found
 
     def names(self) -> list[str]:

@@ -121,8 +121,8 @@ def read_trips(
     trips = [trip for each in decoded for trip in request.trips(keys, *each)]
     if not trips:
         if wrong_signals and all(each.reason for each in skipped):
-            raise SignalError(wrong_signals[0])
-        raise NoDataError(_why_no_trip(source, skipped))
+            raise _signal_error(wrong_signals[0], request.names)
+        raise _no_trip_error(source, skipped)
     return Trips(tuple(trips), request.names, tuple(units), rate, tuple(filter(None, skipped)))
 
 
@@ -151,9 +151,11 @@ class _Request:
             raise SettingsError("give the signals as a list: a set has no order")
         names = (signals,) if isinstance(signals, str) else tuple(signals)
         if not 0 < len(set(names)) == len(names) <= SIGNALS_MAX:
-            raise SettingsError(f"name 1 to {SIGNALS_MAX:,} signals, each of them once")
+            raise SettingsError(f"name 1 to {SIGNALS_MAX:,} signals, each of them once").data_free()
         if not RATE_MIN <= rate <= RATE_MAX:
-            raise SettingsError(f"rate is from 1/{PAUSE_SECONDS:g} to {RATE_MAX:,g} Hz, not {rate}")
+            raise SettingsError(
+                f"rate is from 1/{PAUSE_SECONDS:g} to {RATE_MAX:,g} Hz, not {rate}"
+            ).data_free()
         hold = {} if hold is None else hold
         by_name = hold if isinstance(hold, Mapping) else dict.fromkeys(names, hold)
         if not all(name in names and seconds >= 0 for name, seconds in by_name.items()):
@@ -300,14 +302,26 @@ def _merge_units(units: list[str], found: list[str], names: tuple[str, ...], pat
             raise SignalError(
                 f"{name!r} is in {unit!r} in {path}, and in {before!r} in other files: give the "
                 f"signals with their units, as {{{name!r}: {before!r}}}"
+            ).data_free(
+                f"{name!r} has different units in the logs: give the signals with their units"
             )
         units[index] = before or unit
 
 
-def _why_no_trip(source: Node | Path | str, skipped: list[Skipped]) -> str:
+def _signal_error(text: str, names: tuple[str, ...]) -> SignalError:
+    """``text`` names a file and its columns, so the cloud learns only the signal that was asked."""
+    name = next((repr(each) for each in names if repr(each) in text), "a signal")
+    return SignalError(text).data_free(
+        f"in the logs, {name} is missing, ambiguous or in another unit"
+    )
+
+
+def _no_trip_error(source: Node | Path | str, skipped: list[Skipped]) -> NoDataError:
     where = f"in {source}" if isinstance(source, Path | str) else "on this node"
+    what, why, example = "trip", ": at no time are all signals known (see hold_seconds)", ""
     if not skipped:
-        return f"there is no log or recording {where} yet"
-    if unread := [each for each in skipped if each.reason]:
-        return f"there is no trip {where} yet; {len(unread)} of {len(skipped)} files: {unread[0]}"
-    return f"there is no trip {where} yet: at no time are all signals known (see hold_seconds)"
+        what, why = "log or recording", ""
+    elif unread := [each for each in skipped if each.reason]:
+        why, example = f"; {len(unread)} of {len(skipped)} files", f": {unread[0]}"
+    error = NoDataError(f"there is no {what} {where} yet{why}{example}")
+    return error.data_free(f"there is no {what} on this node yet{why}{example and ' are unusable'}")

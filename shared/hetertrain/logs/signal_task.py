@@ -133,7 +133,7 @@ class SignalTask(Task):
             if name := ".".join(part for part in first["loc"] if isinstance(part, str)):
                 text = text.replace("Input should", "it should").replace("Tuple", "it")
                 text = f"{_ATTRIBUTES.get(name, name)} has {first['input']!r:.80}, but {text}"
-            raise TaskError(f"the task's declared input is invalid: {text}") from None
+            raise TaskError(f"the task's declared input is invalid: {text}").data_free() from None
 
     def trips(self, node: Node, **arguments: Any) -> Trips:
         """Read the node's logs and recordings with ``read_trips``, at the declared rate.
@@ -158,7 +158,9 @@ class SignalTask(Task):
         if "dbc" not in arguments:
             arguments["dbc"] = _dbc_files(type(self), node)
         if fixed := arguments.keys() & {"signals", "rate", "hold_seconds", "offsets"}:
-            raise TaskError(f"trips() cannot take {min(fixed)}: declare it as an attribute")
+            raise TaskError(
+                f"trips() cannot take {min(fixed)}: declare it as an attribute"
+            ).data_free()
         return read_trips(
             node,
             declared.columns,
@@ -188,7 +190,7 @@ class SignalTask(Task):
             raise TaskError(
                 f"trips() must return the declared {', '.join(declared.columns)} at "
                 f"{declared.rate:g} Hz, not {', '.join(trips.signals)} at {trips.rate:g} Hz"
-            )
+            ).data_free()
         side = _split(trips)[held_out]
         spans = side.windows(declared.window + declared.horizon_rows, self.window_step)
         return spans if declared.target is None else TargetWindows(spans, declared)
@@ -235,7 +237,7 @@ class SignalTask(Task):
             TaskError: the task has no target, or the output does not have one value per window.
         """
         if self.target is None:
-            raise TaskError(_NO_LOSS)
+            raise TaskError(_NO_LOSS).data_free()
         windows, truths = batch
         return predict_target(model, windows).sub(truths).square().mean()
 
@@ -323,7 +325,7 @@ def declared_input(task: Task) -> SignalInput | None:
     declared, kind = task.signal_input, type(task)
     has_own_methods = kind.local_step is not Task.local_step and not _evaluates_by_default(kind)
     if declared.target is None and kind.loss is SignalTask.loss and not has_own_methods:
-        raise TaskError(_NO_LOSS)
+        raise TaskError(_NO_LOSS).data_free()
     return declared
 
 
@@ -341,7 +343,7 @@ def predict_target(model: nn.Module, windows: torch.Tensor) -> torch.Tensor:
         raise TaskError(
             "with a target, the model's first output must have one value for each window, but it "
             f"has shape {list(first.shape)} for an input of shape {list(windows.shape)}"
-        )
+        ).data_free()
     return first.reshape(-1)
 
 
@@ -372,16 +374,16 @@ def _declaration(task: SignalTask) -> dict[str, Any]:
     for name in ("signals", "rate", "window"):
         # The class is asked first, so that an error within a property is not hidden.
         if not hasattr(type(task), name) and not hasattr(task, name):
-            raise TaskError(f"a SignalTask must declare {name}, as in: {_EXAMPLE}")
+            raise TaskError(f"a SignalTask must declare {name}, as in: {_EXAMPLE}").data_free()
     for name in ("window_step", "batch_size"):
         if not isinstance(count := getattr(task, name), int) or count < 1:
-            raise TaskError(f"{name} must be a whole number from 1, not {count!r}")
+            raise TaskError(f"{name} must be a whole number from 1, not {count!r}").data_free()
     signals, target, hold = task.signals, task.target, task.hold_seconds
     if isinstance(signals, str) or not isinstance(signals, Mapping | Sequence):
         raise TaskError(
             "signals must be a list of names or a mapping from name to unit, not a "
             f"{type(signals).__name__}"
-        )
+        ).data_free()
     if target is None and (task.target_unit or task.horizon_seconds):
         raise TaskError("target_unit and horizon_seconds need a target")
     if hold is not None and not isinstance(hold, Mapping):

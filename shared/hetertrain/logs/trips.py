@@ -54,7 +54,7 @@ class Trip:
 
     def __getitem__(self, signal: str) -> Rows:
         if signal not in self.signals:
-            raise SignalError(unknown_signal(signal, self.signals))
+            raise SignalError(unknown_signal(signal, self.signals)).data_free()
         return self.values[:, self.signals.index(signal)]
 
     def at(self, times: ArrayLike) -> Rows:
@@ -97,7 +97,9 @@ class Windows:
 
     def __init__(self, trips: Sequence[Trip], length: int, step: int, num_signals: int) -> None:
         if not all(isinstance(each, int | np.integer) and each > 0 for each in (length, step)):
-            raise SettingsError(f"length and step count rows, from 1: not {length} and {step}")
+            raise SettingsError(
+                f"length and step count rows, from 1: not {length} and {step}"
+            ).data_free()
         self._trips = [trip for trip in trips if len(trip) >= length]
         self._step, self._shape = step, (length, num_signals)
         counts = ((len(trip) - length) // step + 1 for trip in self._trips)
@@ -201,4 +203,4 @@ class Trips:
         raise NoDataError(
             f"no trip for training has {length} rows ({length / self.rate:g} s) without a gap yet. "
             "If a signal is sent rarely, raise hold_seconds"
-        )
+        ).data_free()

@@ -52,7 +52,7 @@ def count_examples(inputs: Value | None, targets: Tensor | None) -> int:
         raise TrainError(
             "a batch is inputs (a tensor or a tuple of tensors) and targets (a tensor), all with "
             f"one row for each example; got lengths {sizes}"
-        )
+        ).data_free()
     return sizes[0]
 
 

@@ -206,10 +206,11 @@ def as_site_error(error: BaseException | None) -> SiteError | None:
         return None
     # Without Gloo's source file and its advice.
     cause = re.sub(r"^\[\S+\] ", "", str(error)).partition(". ")[0]
-    return SiteError(
+    text = (
         f"rank {os.environ.get('RANK', '?')} lost contact with another rank, which has ended, is "
-        f"frozen or is slower than step_timeout_seconds allows: {cause[:200]}"
+        "frozen or is slower than step_timeout_seconds allows"
     )
+    return SiteError(f"{text}: {cause[:200]}").data_free(text)
 
 
 def broadcast(value: T, source: int = 0) -> T:

@@ -279,7 +279,9 @@ class SiteSession:
         self._hooks.close()
         counts = ranks.all_gather(examples)
         if self._stage is None and len(set(counts)) > 1:
-            raise TrainError(f"examples must be the whole node's count on every rank, got {counts}")
+            raise TrainError(
+                f"examples must be the whole node's count on every rank, got {counts}"
+            ).data_free()
         began = time.monotonic()
         is_trained = not self._checkpoint.wants_metrics
         arrays = self._weights.gather() if is_trained else None

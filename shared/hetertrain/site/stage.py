@@ -245,7 +245,9 @@ class Stage:
         counts, shapes, modes = zip(*ranks.all_gather((examples, rows, mode)), strict=True)
         examples = counts[self.first_rank]
         if not examples:
-            raise TrainError(f"step got no example on rank {self.first_rank}, the first stage's")
+            raise TrainError(
+                f"step got no example on rank {self.first_rank}, the first stage's"
+            ).data_free()
         buffers = BufferCopy(self._module)
         total = torch.zeros(1, dtype=torch.float64, device=CPU)
         if self._rank in self._order:
@@ -387,7 +389,7 @@ class _Chain(nn.Module):
             raise SettingsError(
                 f"the layer {type(self.layers[-1]).__name__} must return a tensor or a tuple of "
                 f"tensors only, not this {type(value).__name__}"
-            )
+            ).data_free()
         # Only contiguous tensors can be sent.
         return value if self._is_last else tuple(t.contiguous() for t in batches.moved(value, CPU))
 

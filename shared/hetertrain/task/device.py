@@ -34,7 +34,7 @@ def find_device(name: str) -> str:
         torch.empty(0, device=name)
     except (AssertionError, RuntimeError) as error:  # A torch without CUDA raises the first.
         text = str(error).partition("\n")[0]
-        raise TrainError(f"device {name!r} cannot be used: {text}") from error
+        raise TrainError(f"device {name!r} cannot be used: {text}").data_free() from error
     return name
 
 

@@ -66,7 +66,8 @@ def summarise(
     error: BaseException, code: Path | None, method: object = None, *, text: str = ""
 ) -> str:
     """Describe an error for a vehicle's report: briefly, and with its place at the end, where it
-    survives ``without_middle``. ``text`` replaces the error's class and message.
+    survives ``without_middle``. ``text`` replaces the error's class and message, which may quote
+    data: see ``redaction``.
     """
     text = without_middle(text or cause_of(error), TEXT_CHARACTERS_MAX + 100)
     if place := place_of(error, code) or definition_of(method, code):

@@ -146,7 +146,9 @@ class Task(ABC):
         """
         super().__init_subclass__()
         if cls.headline_direction not in (None, "min", "max"):
-            raise TaskError(f'headline_direction is "min" or "max", not {cls.headline_direction!r}')
+            raise TaskError(
+                f'headline_direction is "min" or "max", not {cls.headline_direction!r}'
+            ).data_free()
         if cls.Parameters is not None:
             from pydantic import ValidationError  # Loops of one's own do without it.
 
@@ -154,7 +156,9 @@ class Task(ABC):
                 cls.parameters = cls.Parameters()
             except ValidationError as error:
                 names = ", ".join(str(each["loc"][0]) for each in error.errors())
-                raise TaskError(f"give each parameter a default: {names} has none") from error
+                raise TaskError(
+                    f"give each parameter a default: {names} has none"
+                ).data_free() from error
 
     def label(self, node: Node) -> str:
         """Return a short description of the node's data, for display. The default is its id.
@@ -271,7 +275,9 @@ class Task(ABC):
         del step
         loss = self.loss(model, next(batches))
         if not hasattr(loss, "backward"):
-            raise TrainError(f"loss returned {type(loss).__name__}: return one scalar tensor")
+            raise TrainError(
+                f"loss returned {type(loss).__name__}: return one scalar tensor"
+            ).data_free()
         loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it untyped
         optimizer.step()
         return loss

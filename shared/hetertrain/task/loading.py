@@ -69,13 +69,13 @@ def _validated(task_class: type[Task], parameters: Mapping[str, Any]) -> BaseMod
                 f"the task has no parameter {name!r}: "
                 + (f"is it {near[0]!r}? " if near else "")
                 + names
-            )
+            ).data_free()
     assert model is not None, "it has these parameters"
     try:
         return model.model_validate(dict(parameters))
     except ValidationError as error:
         texts = (f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
-        raise TaskError(f"wrong parameters: {'; '.join(texts)}") from error
+        raise TaskError(f"wrong parameters: {'; '.join(texts)}").data_free() from error
 
 
 def find_task(reference: str) -> type[Task]:
@@ -92,7 +92,7 @@ def find_task(reference: str) -> type[Task]:
         raise TaskError(
             f"task {reference!r} is not of the form module:Class, file.py or a package folder "
             f"(one with {TASK_FILE} or __init__.py)"
-        )
+        ).data_free()
     try:
         module = import_file(module_name) if is_file else importlib.import_module(module_name)
         has_task = hasattr(module, class_name) if class_name else _tasks_in(module)
@@ -100,13 +100,15 @@ def find_task(reference: str) -> type[Task]:
             module = importlib.import_module(f"{module.__name__}.{TASK_MODULE}")
         task_class = getattr(module, class_name) if class_name else _only_task(module)
     except ModuleNotFoundError as error:
-        raise TaskError(f"task_unsupported: {error.name} is missing") from error
+        raise TaskError(f"task_unsupported: {error.name} is missing").data_free() from error
     except (ImportError, AttributeError) as error:
-        raise TaskError(f"task {reference!r} cannot be imported: {error}") from error
+        raise TaskError(f"task {reference!r} cannot be imported: {error}").data_free() from error
     if not (isinstance(task_class, type) and issubclass(task_class, Task)):
-        raise TaskError(f"task {reference!r} is not a subclass of hetertrain.Task")
+        raise TaskError(f"task {reference!r} is not a subclass of hetertrain.Task").data_free()
     if missing := ", ".join(sorted(task_class.__abstractmethods__)):
-        raise TaskError(f"task {task_class.__name__} is incomplete: implement {missing}")
+        raise TaskError(
+            f"task {task_class.__name__} is incomplete: implement {missing}"
+        ).data_free()
     return task_class
 
 
@@ -123,12 +125,14 @@ def import_file(name: str) -> ModuleType:
     if is_script_folder(path):
         path /= TASK_FILE
     if not path.is_file() and not is_task_folder(path):
-        raise TaskError(f"there is no file {path}")
+        raise TaskError(f"there is no file {path}").data_free()
     if str(path.parent) not in sys.path:
         sys.path.insert(0, str(path.parent))
     module = importlib.import_module(path.stem)
     if path not in (_folders_of(module) or [Path(getattr(module, "__file__", "")).resolve()]):
-        raise TaskError(f"there is another module {path.stem}: give {path.name} another name")
+        raise TaskError(
+            f"there is another module {path.stem}: give {path.name} another name"
+        ).data_free()
     return module
 
 
@@ -149,5 +153,5 @@ def _only_task(module: ModuleType) -> type[Task]:
     if len(found) != 1:
         names = ", ".join(each.__name__ for each in found) or "none"
         text = f"{module.__name__} must have one task, or name it after a colon; it has {names}"
-        raise TaskError(text)
+        raise TaskError(text).data_free()
     return found[0]

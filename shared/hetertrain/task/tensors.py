@@ -48,7 +48,9 @@ def check_model(model: object) -> None:
         TaskError: the result is no module.
     """
     if not hasattr(model, "state_dict"):
-        raise TaskError(f"model returned {type(model).__name__}: return one torch.nn.Module")
+        raise TaskError(
+            f"model returned {type(model).__name__}: return one torch.nn.Module"
+        ).data_free()
 
 
 def check_optimizer(task: Task, optimizer: object) -> None:
@@ -63,7 +65,7 @@ def check_optimizer(task: Task, optimizer: object) -> None:
             f"optimizer returned {type(optimizer).__name__}: return one torch.optim.Optimizer. "
             "Keep a scheduler or a second optimiser as an attribute of the task, and step it in "
             "local_step"
-        )
+        ).data_free()
 
 
 def _takes_node(build: Callable[..., object]) -> bool:
@@ -327,7 +329,7 @@ def check_node_model(layout: ParameterLayout, job: ParameterLayout) -> None:
         raise TaskError(
             f"model(node) has other tensor names or shapes than model(None): {why}. Build the same "
             "ones everywhere; only the shapes of those in 'local' may differ"
-        )
+        ).data_free()
 
 
 def check_tensors(layout: ParameterLayout, usual: ParameterLayout) -> None:

@@ -97,6 +97,9 @@ class TrainFailed(Message):
 
     error: Text
     message: Text
+    """It may quote data, so it leaves the vehicle only with ``share_log``."""
+    redacted: Text = ""
+    """What leaves otherwise; empty: only ``error`` does."""
     traceback: Annotated[str, Field(max_length=TRACEBACK_CHARACTERS_MAX)] = ""
     """For the vehicle's own log."""
     peak_mib: Count = 0

@@ -359,7 +359,10 @@ def test_an_exception_in_the_loop_reaches_the_fleet_and_ends_the_agent(job: Job)
     assert not is_running(agent_pid(session))
     log = (job.directory / "fails.log").read_text()
     assert "ZeroDivisionError: no batch" in log
-    assert not job.monitor.nodes()["fails"].is_online
+    state = job.monitor.nodes()["fails"]
+    assert not state.is_online
+    assert "ZeroDivisionError: message withheld without share_log (test_client.py:" in repr(state)
+    assert "no batch" not in repr(state)
 
 
 @pytest.mark.slow

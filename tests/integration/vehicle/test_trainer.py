@@ -16,6 +16,7 @@ import pytest
 
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.core.node.local_model import array
+from hetertrain.task.redaction import WITHHELD
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.demo.monitor import Monitor
@@ -81,10 +82,13 @@ def test_a_task_that_finds_no_data_is_told_of_and_tried_again(
     with part(tmp_path, broker, "vehicle", TROUBLED, *VEHICLE):
         wait_until(lambda: does(monitor, "train_failed"), "the failure")
         failure = monitor.nodes()["car-1"].failure
-        assert failure.startswith(f"task_invalid: there is no {MISSING}")
+        assert failure.startswith(f"task_invalid: {WITHHELD} (")
+        assert "troubled_task.py:" in failure
+        assert MISSING not in repr(monitor.nodes()), "a data file's name stays in the vehicle"
         assert failure.endswith(" MiB)")
         log = (tmp_path / "vehicle.log").read_text()
         assert "troubled_task.py" in log, "the line that failed is in the vehicle's log"
+        assert f"there is no {MISSING}" in log
         data = tmp_path / "car-1" / "data"
         data.mkdir()
         (data / MISSING).touch()

@@ -246,9 +246,9 @@ class PrivateDriver(Driver):
         self._turns.trainer_ready()
         self._after_trainer(now)
 
-    def trainer_failed(self, reason: str, now: float) -> None:
+    def trainer_failed(self, reason: str, now: float, *, unredacted: str = "") -> None:
         """There is no trainer for a while, so a turn ends with a report of zeros."""
-        self._log.error("train_failed", reason=reason)
+        self._log.error("train_failed", reason=unredacted or reason)
         is_damaged = reason.startswith(DAMAGED_PACKAGE)
         self._turns.trainer_failed(is_transient=is_damaged)
         if self.machine.layout is None:

@@ -211,7 +211,7 @@ def repeated(data: Iterable[Batch], batches: Iterator[Batch]) -> Iterator[Batch]
             raise TaskError(
                 f"train_batches returned an iterator that ended after {count} batches: return what "
                 "can be iterated again, as a DataLoader or a list, or yield without end"
-            )
+            ).data_free()
         batches = iter(data)
 
 

@@ -22,6 +22,7 @@ def train_order(
     anchor: Vector | None = None,
     *,
     skips: bool,
+    share_log: bool = False,
     is_interrupted: Callable[[], bool] = lambda: False,
 ) -> Trained:
     """Make the steps of one order, and return the report on them.
@@ -33,6 +34,7 @@ def train_order(
             and receives the trained model.
         anchor: the global model for FedProx's term, or None to leave that term as it is.
         skips: whether rare bad batches are skipped. Otherwise the first one raises its error.
+        share_log: whether the cause of a skipped batch may quote data.
         is_interrupted: is called before each step, and ends the order by returning true.
 
     Raises:
@@ -55,7 +57,7 @@ def train_order(
             done += 1
     seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
     integers = trainer.write(vector)
-    skipped, cause = trainer.pop_skipped()
+    skipped, cause = trainer.pop_skipped(share_log=share_log)
     return Trained(
         steps=done,
         skipped_batches=skipped,

@@ -80,7 +80,7 @@ class OwnBuffers:
                     "each version replaces it with the value that the job began with. If only the "
                     "loss uses it, name it in the task's 'local'. If the model's output depends on "
                     "it, build it alike everywhere, and create a new job to change it"
-                )
+                ).data_free()
             self._replaced = []
 
     def _differs(self, name: str, tensors: Mapping[str, Array]) -> bool:

@@ -60,6 +60,7 @@ from hetertrain.task.evaluating import not_finite
 from hetertrain.task.failures import code_of, message_of, summarise
 from hetertrain.task.private import private_sgd, with_frozen
 from hetertrain.task.proximal import ProximalTerm
+from hetertrain.task.redaction import redacted_message
 from hetertrain.task.tensors import check_model, check_optimizer
 from hetertrain.text import without_middle
 from hetertrain.transport.pipe import (
@@ -370,9 +371,12 @@ class Trainer:
         with called_from_processor(self.model):
             return measure(self.task, self.model, self.node)
 
-    def evaluate(self, command: TrainCommand, vector: Vector) -> Trained:
+    def evaluate(
+        self, command: TrainCommand, vector: Vector, *, share_log: bool = False
+    ) -> Trained:
         """Evaluate a candidate under its own parameters, with this node's personal tensors. The
         local model must be loaded again afterwards. A failure is reported, and ends no training.
+        Without ``share_log``, only the log gets a message that may quote data.
         """
         trainer, began = self, time.process_time()
         try:
@@ -389,10 +393,15 @@ class Trainer:
                 metrics |= probe(trainer.task, trainer.model, trainer.node, metrics, seconds)
                 rollback()
         except Exception as error:  # the user's code may raise anything
-            cause = explain(error, self.node.data_directory) or message_of(error)
-            text, kind = f"evaluate raised {type(error).__name__}: {cause}", type(self.task)
-            failure = summarise(error, code_of(kind.__module__), kind.evaluate, text=text)
-            return Trained(steps=0, seconds=0.0, failure=failure)
+            explanation, kind = explain(error, self.node.data_directory), type(self.task)
+            prefix = f"evaluate raised {type(error).__name__}: "
+            full, redacted = (
+                summarise(error, code_of(kind.__module__), kind.evaluate, text=prefix + text)
+                for text in (explanation or message_of(error), redacted_message(error, explanation))
+            )
+            if not share_log:
+                get_logger().error("task_raised", reason=full)
+            return Trained(steps=0, seconds=0.0, failure=full if share_log else redacted)
         if examples != 0 and (cause := not_finite(self.task, metrics)):
             get_logger().warning("metric_not_finite", cause=cause)
         return Trained(
@@ -418,7 +427,7 @@ class Trainer:
                 f"examples() returned {examples}: updates are weighed by it, so nothing that this "
                 "node learns would count. Return the number of its training examples, or raise "
                 "TaskError where there is no data yet"
-            )
+            ).data_free()
         return TrainerReady(
             examples=examples,
             layout=self.layout.digest,
@@ -466,7 +475,7 @@ class Trainer:
             raise TrainError(
                 f"tensor {name!r} has a value that is not finite: lower the learning rate, or "
                 "check the data"
-            )
+            ).data_free()
         self.check()
         _, integers = self.vector(vector)
         return integers
@@ -487,7 +496,7 @@ class Trainer:
                     f"training changes tensor {place.name!r}, which the task's 'shared' leaves "
                     "out, so no version or release would have the change. Name it in 'shared', or "
                     "in 'local' if each node is to keep its own"
-                )
+                ).data_free()
         if self.num_steps:
             self._buffers.check(changed, self._usual_model)
 
@@ -509,7 +518,7 @@ class Trainer:
                     f"training changes buffer {name!r}, which nodes cannot merge: it began with a "
                     "value that is not finite, or has too many integers. Name it in the task's "
                     "'local', and each node keeps its own"
-                )
+                ).data_free()
 
     def step_skipping(self, *, is_private: bool = False) -> float:
         """Make one step as a vehicle does, which skips rare bad batches; see ``Skipping.step``."""
@@ -537,9 +546,9 @@ class Trainer:
 
         return rollback
 
-    def pop_skipped(self) -> tuple[int, str]:
+    def pop_skipped(self, *, share_log: bool = False) -> tuple[int, str]:
         """Return how many batches were skipped since the last call, and the latest cause."""
-        count, cause = self._skipping.pop_report()
+        count, cause = self._skipping.pop_report(share_log=share_log)
         return count, without_middle(cause, DETAIL_CHARACTERS_MAX)
 
     def step(self) -> float:
@@ -565,10 +574,14 @@ class Trainer:
         if loss is None:
             raise TaskError("local_step returned nothing: return the step's loss")
         if isinstance(loss, Mapping | tuple | list):
-            raise TaskError(f"local_step returned {type(loss).__name__}: return only the loss")
+            raise TaskError(
+                f"local_step returned {type(loss).__name__}: return only the loss"
+            ).data_free()
         value = float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
         if not isfinite(value):
-            raise TrainError(f"the loss is {value}: lower the learning rate, or check the data")
+            raise TrainError(
+                f"the loss is {value}: lower the learning rate, or check the data"
+            ).data_free()
         remaining = self.step_seconds_min - (time.monotonic() - started)
         if remaining > 0:
             time.sleep(remaining)

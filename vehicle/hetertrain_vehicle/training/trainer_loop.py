@@ -40,6 +40,7 @@ from hetertrain.task import (
 )
 from hetertrain.task.device import find_device
 from hetertrain.task.failures import code_of, message_of, summarise
+from hetertrain.task.redaction import redacted_message
 from hetertrain.transport.pipe import (
     TRACEBACK_CHARACTERS_MAX,
     DataChanged,
@@ -65,10 +66,11 @@ def serve(
     threads: int = 1,
     folder: Path | None = None,
     is_pinned: bool = False,
+    share_log: bool = False,
 ) -> None:
     """Run a trainer for the agent at the other end of a pipe until it closes. ``folder`` keeps
     what outlives a restart. ``is_pinned``: first announce the model as it is built without data,
-    which is all that the vehicle may show.
+    which is all that the vehicle may show. ``share_log``: its reports may quote any exception.
     """
     torch.set_num_threads(threads)
     task_class: type[Task] | None = None
@@ -101,7 +103,7 @@ def serve(
                     pipe.tell(DataChanged(examples=trainer.examples, stamp=watch.stamp))
                 if isinstance(command, TrainCommand):
                     trainer = _prepared(trainer, command)
-                    pipe.report(_carry_out(trainer, command, pipe, cpu_limit))
+                    pipe.report(_carry_out(trainer, command, pipe, cpu_limit, share_log=share_log))
                 state.save_position(trainer.position, watch.stamp)
                 state.save_progress(trainer.progress)
                 if trainer.num_steps != saved_steps and state.save_personal(trainer.personal):
@@ -117,11 +119,13 @@ def serve(
         if task_class is not None and not (is_loaded or is_pinned):
             with suppress(Exception):  # The first failure is the one to report.
                 layout = _layout_without_data(task_class, node)
-        text = explain(error, node.data_directory) or message_of(error) or "no message"
+        explanation, code = explain(error, node.data_directory), code_of(task_reference)
+        text = explanation or message_of(error) or "no message"
         # A loss that is not finite passes through none of the task's lines.
         method = task_class.loss if task_class and text.endswith("check the data") else None
-        message = summarise(error, code_of(task_reference), method, text=text)
-        _report_failure(connection, error, message, layout, is_final=is_final)
+        message = summarise(error, code, method, text=text)
+        redacted = summarise(error, code, method, text=redacted_message(error, explanation))
+        _report_failure(connection, error, message, redacted, layout, is_final=is_final)
 
 
 def _layout_without_data(task_class: type[Task], node: Node) -> ParameterLayout:
@@ -138,7 +142,12 @@ def _announce_model(connection: Connection, task_class: type[Task], node: Node) 
 
 
 def _carry_out(
-    trainer: Trainer, command: TrainCommand, pipe: TrainerEnd, cpu_limit: CpuLimit
+    trainer: Trainer,
+    command: TrainCommand,
+    pipe: TrainerEnd,
+    cpu_limit: CpuLimit,
+    *,
+    share_log: bool,
 ) -> Trained:
     if isinstance(command, PrivateCommand):
         return train_privately(trainer, command, pipe.vector, cpu_limit, pipe.poll)
@@ -146,8 +155,8 @@ def _carry_out(
         trainer.write_initial(pipe.vector)
         return Trained(steps=0, seconds=0.0)
     if command.measures:
-        return trainer.evaluate(command, pipe.vector)
-    return _train(trainer, command, pipe, cpu_limit)
+        return trainer.evaluate(command, pipe.vector, share_log=share_log)
+    return _train(trainer, command, pipe, cpu_limit, share_log=share_log)
 
 
 def _prepared(trainer: Trainer, command: TrainCommand) -> Trainer:
@@ -160,13 +169,24 @@ def _prepared(trainer: Trainer, command: TrainCommand) -> Trainer:
 
 
 def _train(
-    trainer: Trainer, command: TrainCommand, pipe: TrainerEnd, cpu_limit: CpuLimit
+    trainer: Trainer,
+    command: TrainCommand,
+    pipe: TrainerEnd,
+    cpu_limit: CpuLimit,
+    *,
+    share_log: bool,
 ) -> Trained:
     def is_interrupted() -> bool:
         return pipe.poll(cpu_limit.rest_seconds(time.monotonic(), time.process_time()))
 
     report = train_order(
-        trainer, command, pipe.vector, pipe.anchor, skips=True, is_interrupted=is_interrupted
+        trainer,
+        command,
+        pipe.vector,
+        pipe.anchor,
+        skips=True,
+        share_log=share_log,
+        is_interrupted=is_interrupted,
     )
     names = differing(trainer.frozen, trainer.job_frozen)
     return replace(report, examples=trainer.examples, differing=names)
@@ -211,6 +231,7 @@ def _report_failure(
     connection: Connection,
     error: Exception,
     message: str,
+    redacted: str,
     layout: ParameterLayout | None,
     *,
     is_final: bool,
@@ -221,6 +242,7 @@ def _report_failure(
     failed = TrainFailed(
         error=str(code)[:500],
         message=message,
+        redacted=redacted,
         # The end names the line that failed.
         traceback=trace[-TRACEBACK_CHARACTERS_MAX:],
         peak_mib=peak,

@@ -216,7 +216,7 @@ def start_trainer(
     process = context.Process(
         target=run_trainer,
         args=(theirs, *arguments, *limits, folder, settings.is_pinned, cache_of(settings)),
-        kwargs={"output": output},
+        kwargs={"output": output, "share_log": settings.share_log},
         name=f"trainer-{settings.node}",
         # A daemon may have no children, and a task's data may be loaded by some.
         daemon=False,
@@ -291,6 +291,7 @@ def run_trainer(
     is_pinned: bool,
     cache: tuple[Path, int],
     output: Connection | None = None,
+    share_log: bool = False,
 ) -> None:
     """Be a trainer process: the agent ends it by closing the pipe, not a Ctrl-C in the terminal. It
     leads a group of its own, with the processes that its task starts.
@@ -309,7 +310,7 @@ def run_trainer(
         # A limit on address space would count what PyTorch only maps.
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     reserve(cache[0])  # Not in the agent, whose timing must not depend on the data.
-    rest = (step_seconds_min, cpu_share, threads, folder, is_pinned)
+    rest = (step_seconds_min, cpu_share, threads, folder, is_pinned, share_log)
     if sandbox is not None:
         # numpy has started threads here. A new interpreter has none, and keeps our id and limits.
         os.set_inheritable(pipe.fileno(), True)
@@ -334,12 +335,12 @@ def _import_serve() -> Callable[..., None]:
 def _serve_in_sandbox(order: str) -> None:
     """Continue ``run_trainer`` in the new interpreter."""
     serve = _import_serve()
-    descriptor, task, fields, *limits, folder, is_pinned, cache = json.loads(order)
+    descriptor, task, fields, *limits, folder, is_pinned, share_log, cache = json.loads(order)
     node = node_from(fields)
     _let_children_end_with_us()
     pipe = Connection(descriptor)
     with reading_data(Path(cache[0]), cache[1]):
-        serve(pipe, task, node, *limits, folder and Path(folder), is_pinned)
+        serve(pipe, task, node, *limits, folder and Path(folder), is_pinned, share_log)
 
 
 def _end_with_parent(parent: int) -> None:

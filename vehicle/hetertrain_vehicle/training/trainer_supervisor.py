@@ -18,6 +18,7 @@ from hetertrain.core.node.local_model import Memory
 from hetertrain.core.node.trainer_slot import Activity
 from hetertrain.errors import FrameError, TrainError
 from hetertrain.logging import Logger
+from hetertrain.task.redaction import WITHHELD
 from hetertrain.transport.pipe import (
     AgentEnd,
     DataChanged,
@@ -105,6 +106,8 @@ class TrainerSupervisor:
         """Whether one has found the task: from then on a failure never ends the agent."""
         self._ends_by = math.inf
         """By when to end because there is no such task."""
+        self._failure = ""
+        """The last exception. It is always redacted, because a refusal outlasts the job."""
         self._seconds_reported = 0.0
         self._idle_seconds = math.inf if isinstance(trainers, GivenTrainer) else IDLE_SECONDS
         self._release_at = math.inf
@@ -149,7 +152,7 @@ class TrainerSupervisor:
         self._release_if_idle(now)
         is_told = self._ends_by < math.inf and self.driver.uplink.is_connected
         if is_told or now >= self._ends_by:
-            raise TrainError(f"there is no such task: {self.driver.uplink.state.failure}")
+            raise TrainError(f"there is no such task: {self._failure}")
 
     def _release_if_idle(self, now: float) -> None:
         """Free an idle trainer's memory. It saves its personal tensors when its pipe ends."""
@@ -201,12 +204,8 @@ class TrainerSupervisor:
             self._log.error("task_raised", exception=failed.traceback)
         if failed.layout:
             self.driver.learn_layout(failed.layout, failed.size)
-        # PyTorch's oneDNN kernels say no more than this when they cannot allocate.
-        vague = "could not create a primitive"
-        text = re.sub(
-            rf"^{vague}(?=$| \()", f"{vague}, probably for lack of memory", failed.message
-        )
-        self._lose(f"{failed.error}: {text} (peak {failed.peak_mib} MiB)", now)
+        self._failure = _reason(failed, failed.redacted or WITHHELD)
+        self._lose(self._failure, now, unredacted=_reason(failed, failed.message))
         if failed.is_final and not self._is_known:
             self._watchdog.start_at, self._ends_by = math.inf, now + TELL_SECONDS
 
@@ -296,11 +295,11 @@ class TrainerSupervisor:
             target=self._read, args=arguments, name="trainer-pipe", daemon=True
         ).start()
 
-    def _lose(self, reason: str, now: float) -> None:
+    def _lose(self, reason: str, now: float, *, unredacted: str = "") -> None:
         self._life += 1  # What the old one may still say is no longer of interest.
         self.close()
         self._watchdog.failed(now)
-        self.driver.trainer_failed(reason, now)
+        self.driver.trainer_failed(reason, now, unredacted=unredacted)
 
     def _read(self, pipe: AgentEnd, life: int) -> None:
         """Hand on what a trainer says, in a thread of its own."""
@@ -313,3 +312,10 @@ class TrainerSupervisor:
         except (OSError, EOFError, TypeError) as error:
             self._log.debug("trainer_pipe_ended", error=str(error))
             self._put(Said(life, None))
+
+
+def _reason(failed: TrainFailed, message: str) -> str:
+    # PyTorch's oneDNN kernels say no more than this when they cannot allocate.
+    vague = "could not create a primitive"
+    text = re.sub(rf"^{vague}(?=$| \()", f"{vague}, probably for lack of memory", message)
+    return f"{failed.error}: {text} (peak {failed.peak_mib} MiB)"

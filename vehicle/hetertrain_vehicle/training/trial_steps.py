@@ -40,7 +40,7 @@ def load(reference: str, node: Node) -> Trainer:
     return Trainer(task_class(), node, job_layout=job_layout_of(task_class))
 
 
-def train(trainer: Trainer, steps: int) -> Trained:
+def train(trainer: Trainer, steps: int, *, share_log: bool = False) -> Trained:
     """Make steps as a vehicle does; the report's payload is the model after them."""
     vector, integers = trainer.vector()
     command = TrainCommand(
@@ -51,18 +51,18 @@ def train(trainer: Trainer, steps: int) -> Trained:
         moment_gain=1.0,
         reports_batch_norm=True,
     )
-    report = train_order(trainer, command, vector, skips=True)
+    report = train_order(trainer, command, vector, skips=True, share_log=share_log)
     return replace(report, payload=vector.data.cast("B"))
 
 
-def evaluate(trainer: Trainer) -> Trained:
+def evaluate(trainer: Trainer, *, share_log: bool = False) -> Trained:
     """Evaluate the trainer's own model as it would a version."""
     vector, integers = trainer.vector()
     trainer.asks_agreement = True
     command = TrainCommand(
         steps=0, is_fresh=False, measures=True, integers=plain_integers(integers)
     )
-    return trainer.evaluate(command, vector)
+    return trainer.evaluate(command, vector, share_log=share_log)
 
 
 def _limit(nice: int, memory_mib: int | None, threads: int) -> None:
@@ -94,7 +94,7 @@ def _serve(stages: Stages) -> None:
             stages.method = type(trainer.task).loss
             keep("ready", trainer.ready())
             keep("initial", train(trainer, 0))
-            keep("trained", train(trainer, asked["steps"]))
+            keep("trained", train(trainer, asked["steps"], share_log=asked["share_log"]))
         except NoDataError as error:
             stages.answer(error.code)
             raise
@@ -102,7 +102,7 @@ def _serve(stages: Stages) -> None:
         if asked["is_brief"]:
             signal.setitimer(signal.ITIMER_REAL, EVALUATION_SECONDS)
             stages.asked = {**asked, "seconds": EVALUATION_SECONDS}
-        report = evaluate(trainer)
+        report = evaluate(trainer, share_log=asked["share_log"])
         if asked["is_brief"] and not report.failure:
             cause = not_finite(trainer.task, report.metrics)
             is_empty = report.evaluated_examples == 0

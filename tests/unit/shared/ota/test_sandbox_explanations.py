@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from hetertrain.ota.sandbox import explain
+from hetertrain.task.redaction import redacted_message
 from tests.support.kernels import needs_sandbox
 
 PROGRAM = """
@@ -65,3 +66,11 @@ def test_an_error_is_explained_by_its_own_cause(data: Path, code: str, expected:
 def test_a_readable_link_or_a_missing_directory_explains_nothing(data: Path) -> None:
     error = PermissionError(13, "Permission denied", str(data / "today" / "a.csv"))
     assert [explain(error, folder) for folder in (data, data / "missing", None)] == ["", "", ""]
+
+
+def test_the_cloud_gets_the_remedy_without_the_name_of_the_file(data: Path) -> None:
+    (data / "log.db").rename(data / "trip: home.db")
+    error = sqlite3.OperationalError("unable to open database file")
+    text = redacted_message(error, explain(error, data))
+    assert "journal_mode=DELETE" in text
+    assert "home" not in text

@@ -151,7 +151,8 @@ def test_a_bad_batch_leaves_the_model_exactly_as_if_it_were_not_there(task, faul
     ],
 )
 def test_one_bad_example_in_a_thousand_costs_less_than_a_tenth_of_the_batches(size, options):
-    count, cause = trained(Plain(DataLoader(Files(), size, **options)), 130).pop_skipped()
+    trainer = trained(Plain(DataLoader(Files(), size, **options)), 130)
+    count, cause = trainer.pop_skipped(share_log=True)
     line = Files.__getitem__.__code__.co_firstlineno + 2
     assert 0 < count < 14
     assert cause.startswith("OSError: 500.png is empty (")

@@ -67,7 +67,7 @@ class StepGuard:
             if is_private or not fault:
                 backward(tensors, *arguments, **options)
             if fault:
-                raise TrainError(f"{fault}: {ADVICE}")
+                raise TrainError(f"{fault}: {ADVICE}").data_free()
             self.num_passes += _is_loss(tensors)
             if self._is_probe and _is_loss(tensors):
                 _check_gradients(self._trained())
@@ -182,4 +182,4 @@ def _check_gradients(parameters: Iterable[Tensor]) -> None:
         if device.type != "cpu":  # Each ``item`` waits for the device.
             norms = [torch.stack(norms).sum()]
         if not isfinite(sum(each.item() for each in norms)):
-            raise TrainError(BAD_GRADIENT)
+            raise TrainError(BAD_GRADIENT).data_free()

@@ -14,7 +14,6 @@ on are tried.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -31,7 +30,8 @@ from hetertrain.logging import get_logger
 from hetertrain.task import Batch, Task
 from hetertrain.task.buffer_copy import finite_flags
 from hetertrain.task.device import device_of, move
-from hetertrain.task.failures import cause_of, causes, code_of, message_of, summarise
+from hetertrain.task.failures import cause_of, causes, code_of, summarise
+from hetertrain.task.redaction import machine_fault, redacted_cause
 from hetertrain_vehicle.training.bad_batches.guard import BAD_GRADIENT, StepGuard
 from hetertrain_vehicle.training.bad_batches.libraries import LibraryState
 from hetertrain_vehicle.training.bad_batches.replay import KEPT_BYTES_MAX, Drawn, Pattern, Replay
@@ -50,12 +50,6 @@ GROUP_MAX = 3
 """So few batches for one backward pass may each have a role, and are skipped together."""
 PATTERNS_MAX = 256
 REST_LOST = "the data's iterator died, so what follows is not trained on"
-_OF_THE_MACHINE = re.compile(
-    r"out of memory|allocate memory|unable to allocate|bad_alloc|could not create a primitive"
-    r"|shared memory|CUDA error|(?-i:\bCU[A-Z]+_STATUS_)"
-    r"|DataLoader worker \(pid|DataLoader timed out",
-    re.IGNORECASE,
-)
 
 
 class Stepping(Protocol):
@@ -92,7 +86,7 @@ class Skipping:
         """The number of batches in the latest successful step."""
         self._passes_at_draw = 0
         """The number of backward passes that the attempt had made before its latest batch."""
-        self._cause = ""
+        self._cause = self._redacted_cause = ""
 
     def __iter__(self) -> Self:
         return self
@@ -139,13 +133,14 @@ class Skipping:
             with (libraries := LibraryState()).watched():
                 loss = trainer.step()
             if libraries.lowered_scale() is not None and self._probe(trainer, *self._replay.used):
-                raise TrainError(BAD_GRADIENT)
+                raise TrainError(BAD_GRADIENT).data_free()
         return loss
 
-    def pop_report(self) -> tuple[int, str]:
+    def pop_report(self, *, share_log: bool) -> tuple[int, str]:
         """Return how many batches were skipped since the last call, and the latest cause."""
         count, self._reported = self._count - self._reported, self._count
-        return count, self._cause if count else ""
+        cause = self._cause if share_log else self._redacted_cause
+        return count, cause if count else ""
 
     @contextmanager
     def _watching(self, *, is_private: bool) -> Iterator[None]:
@@ -190,7 +185,7 @@ class Skipping:
         # Probes miss some faults, which must not wear the scale down until all gradients vanish. A
         # model that needs so low a scale still reaches it, because it overflows twice in a row.
         if (lowered < 1 and has_fitted) or self._probe(trainer, *self._replay.used):
-            raise TrainError(BAD_GRADIENT)
+            raise TrainError(BAD_GRADIENT).data_free()
 
     def _find_bad(self, trainer: Stepping) -> list[Drawn]:
         """Return the batches of the present attempt that fail a probe."""
@@ -277,7 +272,7 @@ class Skipping:
             return True
         self._harmful[pattern] += 1
         text = f"tensor {pattern[0]} of the batch is not finite: check the data"
-        self._skip(TrainError(text), self._data.indices)
+        self._skip(TrainError(text).data_free(), self._data.indices)
         return False
 
     def _note_success(self) -> None:
@@ -302,10 +297,13 @@ class Skipping:
             if not self._has_trained:
                 raise error  # Nothing says that the batches are at fault.
             what = f"{ATTEMPTS_MAX} steps in a row failed" if is_last else "too many bad batches"
-            raise TrainError(f"{what}, the latest: {cause_of(error)}") from error
-        kind = type(self._task)
-        cause = summarise(error, code_of(kind.__module__), kind.loss)
-        self._cause = f"{REST_LOST}: {cause}" if ends_pass else cause
+            failure = TrainError(f"{what}, the latest: {cause_of(error)}")
+            raise failure.data_free(f"{what}, the latest: {redacted_cause(error)}") from error
+        kind, prefix = type(self._task), f"{REST_LOST}: " if ends_pass else ""
+        self._cause, self._redacted_cause = (
+            prefix + summarise(error, code_of(kind.__module__), kind.loss, text=text)
+            for text in (cause_of(error), redacted_cause(error))
+        )
         self._credit, self._count = self._credit - 1, self._count + 1
         if self._count.bit_count() == 1:
             get_logger().warning("batch_skipped", count=self._count, cause=self._cause)
@@ -315,11 +313,8 @@ class Skipping:
 
 def _is_skippable(error: Exception) -> bool:
     """Tell whether another batch may work: the fault is neither the task's nor the machine's."""
-    return not isinstance(error, TaskError) and not any(
-        isinstance(each, MemoryError | torch.cuda.OutOfMemoryError)
-        or _OF_THE_MACHINE.search(message_of(each))
-        for each in causes(error)
-    )
+    is_gpu_full = any(isinstance(each, torch.cuda.OutOfMemoryError) for each in causes(error))
+    return not (isinstance(error, TaskError) or is_gpu_full or machine_fault(error))
 
 
 def _tensors(batch: object) -> Iterator[Tensor]:
