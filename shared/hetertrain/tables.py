@@ -89,7 +89,9 @@ class Columns:
         found = self.find(name)
         if not found:
             hint = suggestion(name, self.names)
-            raise ColumnError(f"{self.path} has no column {name!r}, only {self}{hint}")
+            raise ColumnError(f"{self.path} has no column {name!r}, only {self}{hint}").data_free(
+                f"a table has no column {name!r}"
+            )
         if len(found) > 1:
             raise TableError(f"{self.path} has {len(found)} columns named {name!r}: rename them")
         return found[0]

@@ -78,27 +78,31 @@ def check_metrics(metrics: Mapping[str, SupportsFloat]) -> dict[str, float]:
     if not hasattr(metrics, "items"):
         raise TrainError(
             f'metrics are numbers by name, as {{"mae": 1.5}}, not a {type(metrics).__name__}'
-        )
+        ).data_free()
     if len(metrics) > METRICS_MAX:
-        raise TrainError(f"{len(metrics)} metrics are too many: {METRICS_MAX} can be sent")
+        raise TrainError(
+            f"{len(metrics)} metrics are too many: {METRICS_MAX} can be sent"
+        ).data_free()
     # By the largest size, so that what passes on a sample passes on every vehicle.
     sizes = {name: each.bytes_max for name, each in metrics.items() if isinstance(each, Poolable)}
     if sum(sizes.values()) > STATISTICS_BYTES_MAX:
         raise TrainError(
             f"the statistics of these metrics may take more than {STATISTICS_BYTES_MAX} bytes: "
             f"{', '.join(f'{name} {size}' for name, size in sizes.items())}. Leave one out"
-        )
+        ).data_free()
     found = {}
     for name, value in metrics.items():
         if not isinstance(name, str) or not 0 < len(name) <= METRIC_NAME_CHARACTERS_MAX:
             raise TrainError(
                 f"a metric is called {name!r}: give a name of at most "
                 f"{METRIC_NAME_CHARACTERS_MAX} characters"
-            )
+            ).data_free("a metric's name is too long, or is no text")
         try:
             found[name] = value.reading() if isinstance(value, Poolable) else float(value)
         except (TypeError, ValueError, OverflowError, RuntimeError) as error:  # the last is torch's
-            raise TrainError(f"metric {name!r} is not a number: {error}") from error
+            raise TrainError(f"metric {name!r} is not a number: {error}").data_free(
+                f"metric {name!r} is not a number"
+            ) from error
     return found
 
 
