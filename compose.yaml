@@ -41,7 +41,7 @@ services:
   files:
     <<: *part
     restart: "no"
-    command: [broker, files, --to, /broker, --broker-hosts, "broker,localhost"]
+    command: [broker, files, --to, /broker, --broker-hosts, "broker,localhost", --shares-api-host]
     environment: *cloud-settings
     volumes: ["cloud:/data", "broker:/broker"]
     secrets: [authority-passphrase]

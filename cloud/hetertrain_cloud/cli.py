@@ -77,6 +77,11 @@ def add_broker_files_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--broker-hosts", required=True, metavar="HOSTS", help="the broker's names and addresses"
     )
+    parser.add_argument(
+        "--shares-api-host",
+        action="store_true",
+        help="the broker is meant to have one of the API's hosts, so do not warn of that",
+    )
 
 
 def run_broker_files(arguments: argparse.Namespace) -> int:
@@ -84,6 +89,7 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
     from hetertrain.identity.security import utc_now
     from hetertrain_cloud.backup.resume import check_complete
     from hetertrain_cloud.control.broker.first_files import write_broker_files
+    from hetertrain_cloud.control.pki.api_hosts import api_hosts, shared_host_warning
     from hetertrain_cloud.control.pki.authority import Authority
     from hetertrain_cloud.control.settings import split_hosts
 
@@ -94,6 +100,9 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
     written = write_broker_files(authority, arguments.to, hosts, utc_now())
     sys.stderr.write(f"{arguments.to}: wrote {', '.join(written) or 'nothing: all files exist'}\n")
     sys.stderr.write("run `hetertrain broker renew` beside it, for its certificate and rights\n")
+    warning = shared_host_warning(hosts, api_hosts(settings.host_names, settings.api_certificates))
+    if warning and not arguments.shares_api_host:
+        sys.stderr.write(f"warning: {warning}, or add --shares-api-host if this is intended\n")
     return 0
 
 

@@ -338,8 +338,10 @@ class EdgeService:
 
     def _hear_north(self, event: mqtt.Event) -> None:
         """Queue an event. A cell that uses the cloud's broker follows it when it moves."""
-        is_found = isinstance(event, mqtt.Connected) and self._north.search is not None
-        if is_found and not self._settings.has_own_broker:
+        moves = isinstance(event, mqtt.Connected)
+        if isinstance(event, mqtt.Disconnected):  # A retired broker is left before another works.
+            moves = self._settings.known_brokers().is_retired(self._south.endpoint.host)
+        if moves and self._north.search is not None and not self._settings.has_own_broker:
             self._south.move_to(self._settings.south(self._north.endpoint, None))
         self._mailbox.put(("north", event))
 

@@ -83,6 +83,7 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
     behind = {"behind": old} | ({"upgraded": TODAY} if has_upgraded_vehicle else {})
     cars = {"direct": old} | behind
     fleet.run("publisher", "create", "anna")
+    fleet.run("publisher", "announce")
     write_data(fleet.directory / "sample")
     create(fleet, "slope", TASK)
     (fleet.directory / "record.toml").write_text('[record]\nsignals = ["Vehicle.Speed"]')
@@ -112,6 +113,8 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
 
     for car in behind:
         assert fleet.json("node", "show", car)["live"]["cell"] == "edge-1"
+    if has_upgraded_vehicle:
+        assert list(fleet.directory.rglob("upgraded/publishers.frame"))
     for node in processes.started:
         assert "frame_refused" not in processes.log(node)
         assert "access_denied" not in processes.log(node)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment
 from hetertrain.ota.messages import Recall
+from hetertrain.ota.release_order import with_publishers
 from tests.support.cloud.control import control_plane
 from tests.support.cloud.rollouts import Cloud
 from tests.support.compat.releases import extract
 from tests.support.nodes.car import Car
-from tests.support.nodes.publishers import FINGERPRINT
+from tests.support.nodes.publishers import FINGERPRINT, LIST
 from tests.support.nodes.releases import make_release, whole_number
 
 OLD_AGENT = """
@@ -59,6 +60,7 @@ def test_an_old_agent_loses_a_model_only_by_a_take_back(tmp_path):
         story.append((cloud.frames(), 2))
         cloud.promote(4)
         story.append((cloud.frames(), 4))
+    story += [(with_publishers(frames, LIST), 4) for frames in (story[-1][0], restored)]
     orders = [pack(Assignment(node="car", number=1, releases=each)).hex() for each, _ in story]
     used = extract("9600e20").python("-c", OLD_AGENT, tmp_path, FINGERPRINT, *orders)
     assert used.split() == [str(number) for _, number in story]

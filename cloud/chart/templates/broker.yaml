@@ -27,7 +27,7 @@ spec:
         - name: credential
           {{- include "hetertrain.container" (list . "hetertrain" $own.renewalResources) | nindent 10 }}
           args: [broker, files, --to, /credential, --broker-hosts, {{ join "," $hosts | quote }}]
-          env: {{- include "hetertrain.env" (list . "cloud" (dict "state_directory" "/tmp" "authority_directory" "/secrets/authority") dict) | nindent 12 }}
+          env: {{- include "hetertrain.env" (list . "cloud" (dict "state_directory" "/tmp" "authority_directory" "/secrets/authority" "hosts" (append .Values.control.hosts (include "hetertrain.controlHost" .) | join ",")) dict) | nindent 12 }}
           volumeMounts:
             {{- include "hetertrain.mounts" . | nindent 12 }}
             - {name: authority, mountPath: /secrets/authority, readOnly: true}

@@ -131,6 +131,7 @@ approve_release = Route("POST", "/releases/{name}/approve", lambda: schemas.rele
 take_back_release = Route(
     "POST", "/releases/{name}/take-back", lambda: schemas.releases.ReleaseStory
 )
+announce_publishers = Route("PUT", "/publishers", _no_json)
 show_proof = Route("GET", "/releases/{name}/proof", lambda: schemas.releases.Proof)
 download_code = Route("GET", "/releases/{name}/code", _no_json)
 list_field_errors = Route(

@@ -59,6 +59,7 @@ class Advertised:
     websocket_path: str | None
     ca: str | None = None
     """PEM certificates of the broker's own CA."""
+    retired_hosts: tuple[str, ...] = ()
 
 
 @dataclass(slots=True, kw_only=True)

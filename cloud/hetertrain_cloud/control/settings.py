@@ -12,7 +12,8 @@ from pydantic import AfterValidator, Field, SecretStr, model_validator
 
 from hetertrain.config import is_secret, variable_name, warn
 from hetertrain.errors import SettingsError
-from hetertrain.identity.known_brokers import read_broker_ca
+from hetertrain.identity.hosts import matching_hosts
+from hetertrain.identity.known_brokers import HOST_CHARACTERS_MAX, RETIRED_HOSTS_MAX, read_broker_ca
 from hetertrain.service import ConnectionSettings
 from hetertrain.wire import topics
 from hetertrain_cloud.control.sso_settings import SsoSettings
@@ -144,7 +145,7 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
     retired_broker_hosts: str = Field(
         "",
         description="names and addresses of brokers that were stolen or shut down, separated by "
-        "commas: a certificate for one of them is not renewed",
+        "commas: a certificate for one of them is not renewed, and nodes stop using them",
     )
 
     allow_older_landlock: bool = Field(
@@ -265,6 +266,19 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
         return split_hosts(self.hosts)
 
     @property
+    def advertised_retired_hosts(self) -> tuple[str, ...]:
+        """The last of ``retired_broker_hosts``, as many as nodes accept."""
+        hosts = split_hosts(self.retired_broker_hosts)
+        valid = (host for host in hosts if host.isascii() and len(host) <= HOST_CHARACTERS_MAX)
+        return tuple(valid)[-RETIRED_HOSTS_MAX:]
+
+    @property
+    def api_certificates(self) -> tuple[Path, ...]:
+        """The API's certificate from the fleet CA, and the operator's own if there is one."""
+        own = () if self.tls_directory is None else (self.tls_directory / "tls.crt",)
+        return (self.directory / "credentials" / "api.crt", *own)
+
+    @property
     def key_holders(self) -> KeyHolders:
         """The key holders that this cloud can reach."""
         # With roles or a store, processes may be on separate machines, and so share no ledger.
@@ -321,6 +335,21 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
             f"{name}: the cloud uses its own certificates, and broker_ca_file for a broker's own CA"
             for name in _TLS_FILES
             if getattr(self, name)
+        )
+        self._warn_of_retired_hosts()
+
+    def _warn_of_retired_hosts(self) -> None:
+        hosts = split_hosts(self.retired_broker_hosts)
+        warn(
+            f"{host} in retired_broker_hosts for nodes, because it is the advertised broker: give "
+            "the new broker another name"
+            for host in matching_hosts([self.advertised_host or self.broker_host], hosts)
+        )
+        warn(
+            f"{host} in retired_broker_hosts for nodes, which get only the last "
+            f"{RETIRED_HOSTS_MAX} valid hosts"
+            for host in hosts
+            if host not in self.advertised_retired_hosts
         )
 
     def credential(self, user: str) -> dict[str, str | None]:

@@ -44,7 +44,10 @@ from hetertrain_cloud.operator.login import (
 from hetertrain_cloud.operator.new_task import NEW
 from hetertrain_cloud.operator.publisher_commands import (
     add_publisher,
+    add_revoke_arguments,
+    add_url,
     create_at_login,
+    run_announce,
     run_create,
     run_list,
     run_revoke,
@@ -257,7 +260,13 @@ COMMANDS = (
         name="publisher revoke",
         help="revoke a publisher's right to send code",
         run=run_revoke,
-        add_arguments=add_publisher,
+        add_arguments=add_revoke_arguments,
+    ),
+    Command(
+        name="publisher announce",
+        help="send the list of publishers to all vehicles, if `publisher revoke` could not",
+        run=run_announce,
+        add_arguments=add_url,
     ),
     Command(name="publisher list", help="list who may send code", run=run_list),
     Command(

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import base64
 import sys
 from typing import TYPE_CHECKING
 
-from hetertrain.errors import CredentialError
+from hetertrain.errors import ControlError, CredentialError, HetertrainError
+from hetertrain.text import printable
 from hetertrain.wire.topics import check_name
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.operator.answers import reading_answers
+from hetertrain_cloud.operator.login import URL_VARIABLE, connect
 
 if TYPE_CHECKING:
     from hetertrain_cloud.operator.publishers import Keys
@@ -22,6 +27,17 @@ def _keys() -> Keys:
 def add_publisher(parser: argparse.ArgumentParser) -> None:
     """Add the argument that names a publisher."""
     parser.add_argument("name", help="the publisher's name")
+
+
+def add_url(parser: argparse.ArgumentParser) -> None:
+    """Add the flag that names the control plane."""
+    parser.add_argument("--url", help=f"the control plane (else {URL_VARIABLE}, else login)")
+
+
+def add_revoke_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the publisher to revoke, and the control plane to tell."""
+    add_publisher(parser)
+    add_url(parser)
 
 
 def run_create(arguments: argparse.Namespace) -> int:
@@ -51,9 +67,40 @@ def create_at_login(arguments: argparse.Namespace) -> int:
 
 
 def run_revoke(arguments: argparse.Namespace) -> int:
-    """Take the right to publish from somebody."""
+    """Take the right to publish from somebody, and tell the vehicles if that is possible."""
     _keys().remove(arguments.name)
-    sys.stderr.write("vehicles learn of this with the next package that somebody else publishes\n")
+    sys.stderr.write(f"{arguments.name} is revoked in this machine's list\n")
+    try:
+        run_announce(arguments)
+    except (HetertrainError, OSError, ValueError) as error:  # The fleet key may be kept offline.
+        sys.stderr.write(
+            f"warning: the vehicles have not been told: {printable(str(error))}\n"
+            "run `hetertrain publisher announce` once that is resolved, or send a task or a "
+            "release as another publisher\n"
+        )
+    return 0
+
+
+def run_announce(arguments: argparse.Namespace) -> int:
+    """Have the cloud send this machine's list of publishers to all vehicles."""
+    file = _keys().folder / "publishers.frame"  # It is public, so no key is needed here.
+    if not file.is_file():
+        raise CredentialError(f"there is no {file}: copy it from the machine with the fleet key")
+    body = {"publishers": base64.b64encode(file.read_bytes()).decode()}
+    try:
+        with connect(arguments) as client, reading_answers():
+            client.send(routes.announce_publishers(body=body))
+    except ControlError as error:
+        if error.problem not in ("path_unknown", "http_404"):
+            raise
+        text = "clouds up to version 0.7.0 cannot send the list of publishers: upgrade the cloud"
+        raise ControlError(error.problem, text) from error
+    sys.stderr.write(
+        "the cloud now sends the list to all vehicles; agents up to version 0.7.0 take it only "
+        "with the next package or release\n"
+        "vehicles keep what they have installed: replace a revoked publisher's tasks, and roll "
+        "back the releases that you distrust\n"
+    )
     return 0
 
 

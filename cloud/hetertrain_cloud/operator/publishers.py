@@ -49,12 +49,15 @@ class Keys:
         """The publishers of the fleet."""
         return sorted(self._listed()[1])
 
-    def _listed(self) -> tuple[int, dict[str, bytes]]:
+    @property
+    def signed_list(self) -> Publishers | None:
+        """This machine's list of publishers, if it has one."""
         path = self.folder / "publishers.frame"
-        if not path.exists():
-            return 0, {}
-        found = check_publishers(path.read_bytes(), self.fleet_key)
-        return found.number, dict(found.keys)
+        return check_publishers(path.read_bytes(), self.fleet_key) if path.exists() else None
+
+    def _listed(self) -> tuple[int, dict[str, bytes]]:
+        found = self.signed_list
+        return (0, {}) if found is None else (found.number, dict(found.keys))
 
     def _holds(self, name: str, listed: dict[str, bytes]) -> bool:
         """Tell whether this machine has the very key that a list gives a publisher."""
@@ -63,8 +66,7 @@ class Keys:
 
     def has_revoked(self, name: str, then: Publishers) -> bool:
         """Tell whether the key that a publisher has in the list ``then`` was revoked since."""
-        number, keys = self._listed()
-        return number >= then.number and keys.get(name) != then.keys[name]
+        return (found := self.signed_list) is not None and found.revokes(name, then)
 
     def add(self, name: str) -> None:
         """Name a publisher in a new list. A key that the present list lacks is never reused.

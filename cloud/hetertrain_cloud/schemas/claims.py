@@ -43,6 +43,9 @@ class BrokerShown(Body):
     is_tls: bool
     websocket_path: str | None
     ca: str | None = Field(None, description="PEM of the broker's own CA; trust it for MQTT only")
+    retired_hosts: tuple[str, ...] = Field(
+        (), strict=False, description="brokers never to use again; `host` itself is exempt"
+    )
 
 
 class Enrolment(Body):

@@ -18,12 +18,14 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, JobOrder, WantedJob
 from hetertrain.identity.security import Signer
+from hetertrain.ota.release_order import with_publishers
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellList
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import signed
 from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import AuditEntry, AuditHead, Job, Node, number_messages
+from hetertrain_cloud.control.pki import publisher_list
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.jobs import order_to_nodes, record_frames, wanted_jobs
 from hetertrain_cloud.control.upkeep.cell_list import CellWatch
@@ -126,6 +128,8 @@ class Orders:
             jobs = list(transaction.scalars(select(Job)))
             numbers = {job.name: job.order_number for job in jobs}
             numbers["all releases"] = self._rollouts.revision
+            publishers = publisher_list.announced(transaction)
+            numbers["all publishers"] = hash(publishers)
             before, self._numbers = self._numbers, None  # If this fails, all is done again.
             concerned = None
             is_outdated = self._plane.take_relabelled() or self._splitter.is_outdated
@@ -145,8 +149,11 @@ class Orders:
         wanted = {
             name: (
                 wanted_for(each.labels, each.share),
-                self._rollouts.frames(
-                    name, labels_of(each.labels), newest, records_for(each.labels, each.share)
+                with_publishers(
+                    self._rollouts.frames(
+                        name, labels_of(each.labels), newest, records_for(each.labels, each.share)
+                    ),
+                    publishers,
                 ),
                 gateways.get(name, ""),
             )

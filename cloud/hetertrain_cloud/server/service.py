@@ -120,6 +120,7 @@ class ControlService:
                 is_tls=settings.broker != "embedded",
                 websocket_path=settings.advertised_websocket_path,
                 ca=endpoint.ca_pem,
+                retired_hosts=settings.advertised_retired_hosts,
             ),
             jobs_directory=settings.jobs_directory,
             files_directory=settings.files_directory,

@@ -214,6 +214,7 @@ class CheckIns(threading.Thread):
                 is_tls=True,
                 websocket_path=told.broker_websocket_path,
                 ca=told.broker_ca,
+                retired_hosts=told.retired_broker_hosts,
             )
             note_advertised(address, settings.directory / CERTIFICATE_FILE)
             for job in told.jobs:

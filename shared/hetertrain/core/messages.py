@@ -650,8 +650,9 @@ class Assignment(Message):
     refuses.
     """
     releases: Annotated[tuple[bytes, ...], Field(max_length=RELEASES_MAX)] = ()
-    """Frames: a ``Release`` for each model, and perhaps a ``Recall``, ``RecordPlans`` and
-    ``Shadows``. Omitting a model, or offering an older release, changes nothing."""
+    """Frames: a ``Release`` for each model, and perhaps a ``Recall``, ``RecordPlans``,
+    ``Shadows`` and ``Publishers``. Omitting a model, or offering an older release, changes
+    nothing."""
     signature: Signature = b""
     certificate: Certificate = b""
 

@@ -118,6 +118,9 @@ def check_advertised(settings: BrokerSettings) -> Finding:
         found += f", and advertises the broker {told}, but this node uses {own}"
         if settings.follows_broker(known):
             return warning(found, f"{learns}; if it is wrong, check the cloud's advertised_host")
+        if told.retires(own.host):
+            advice = "its key may be stolen: change broker_host, which this node's settings fix"
+            return warning(f"{found}, which the cloud has retired", advice)
         return ok(f"{found}, which its settings fix")
     if told.ca not in (None, own.ca) and settings.broker_ca_file is None:
         return warning(f"{found}, and advertises a new CA for the broker {told}", learns)

@@ -1,7 +1,8 @@
 """Finds a broker that has moved: tries the known addresses in turn, and asks the API for another.
 
 A connection calls it between its attempts, so a link that is closed is never used. An advertised
-address only joins the candidates: the one that last worked stays until another has worked.
+address only joins the candidates: the one that last worked stays until another has worked, or
+until the cloud retires its host.
 """
 
 from __future__ import annotations
@@ -35,8 +36,10 @@ OFFLINE_SECONDS_MAX = 120.0
 RENEWAL_SPREAD_SECONDS = 900.0
 """An older cloud tells the address only with a renewal, and allows a caller 600 a minute."""
 REQUEST_BYTES = 5000
-"""What a request counts in the budgets, with TCP and TLS, but without the broker's CA."""
+"""What a request counts in the budgets, with TCP and TLS, but without CA and retired hosts."""
 ANSWER_BYTES_MAX = 32 << 10
+REREAD_SECONDS = 10.0
+"""How often a connected node reads what a renewal or a shard's check-in may have stored."""
 
 
 class BrokerSearch:
@@ -61,7 +64,8 @@ class BrokerSearch:
         self._known = self._stored = KnownBrokers.read(self._file)
         self._is_following = follows(self._known)
         self._log = get_logger()
-        self._was_connected = False
+        self._was_connected = self._has_warned = False
+        self._rereads_at = -inf
         self._reset()
 
     def _reset(self) -> None:
@@ -99,6 +103,18 @@ class BrokerSearch:
         if self._is_following or known.working is not None:
             self._keep(known.model_copy(update={"working": address, "has_moved": False}))
 
+    def must_leave(self, endpoint: Endpoint) -> bool:
+        """Tell whether the connected broker has been retired. The owner's choice is only logged."""
+        if (now := time.monotonic()) < self._rereads_at:
+            return False
+        self._rereads_at = now + REREAD_SECONDS
+        self._refresh()
+        is_retired = self._known.is_retired(endpoint.host)
+        if is_retired and not self._has_warned:
+            self._log.warning("broker_retired", host=endpoint.host, is_fixed=not self._is_following)
+        self._has_warned = is_retired
+        return is_retired and self._is_following
+
     def failed(self, failure: Failure) -> Searched:
         """Note an attempt that failed, and ask the API if that is due."""
         now, error, before = time.monotonic(), failure.error, self._candidates()
@@ -132,7 +148,7 @@ class BrokerSearch:
             elif not self._is_cloud_older and _lacks_route(error):
                 self._is_cloud_older, least = True, 0.0
         else:
-            num_bytes += len(address.ca or "")
+            num_bytes += len(address.ca or "") + sum(map(len, address.retired_hosts or ()))
             if (known := self._known.told(address)) != self._known:
                 self._log.info("broker_advertised", address=str(address))
                 self._keep(known)

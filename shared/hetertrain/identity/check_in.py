@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field
 
 from hetertrain.core.messages import Count, Digest, Name, Text
 from hetertrain.identity.acl_folder import AclFiles
-from hetertrain.identity.known_brokers import BrokerCa
+from hetertrain.identity.known_brokers import BrokerCa, RetiredHosts
 from hetertrain.wire.cells import HOST_PATTERN
 
 CHECK_IN_SECONDS = 5.0
@@ -67,5 +67,6 @@ class Instructions(BaseModel):
     broker_port: Annotated[int, Field(ge=1, le=65535)]
     broker_websocket_path: Text | None
     broker_ca: BrokerCa | None = Field(None, description="PEM, of that broker's own CA, if any")
+    retired_broker_hosts: RetiredHosts | None = Field(None, description="never to be used again")
     certificate: Pem = Field(description="PEM, of the shard's broker")
     rights: AclFiles | None = Field(description="of the shard's broker; null if unchanged")

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import httpx2
 
 from hetertrain.errors import ControlError, SettingsError
+from hetertrain.identity.api_trust import api_context
 from hetertrain.identity.issued import pinned_authority
 from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.transport.http_proxy import URL_ADVICE, proxy_for
@@ -58,7 +59,7 @@ class ControlClient:
         if not is_secure_url(url):
             raise SettingsError(f"the control plane's address must be https://HOST, not {url!r}")
         self.url = url.rstrip("/")
-        context = ssl.create_default_context(cadata=authority_pem)
+        context = api_context(authority_pem)
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         self._http = http_client(self.url, context, timeout_seconds)
         self._http.headers.update(headers)

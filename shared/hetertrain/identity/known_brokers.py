@@ -18,10 +18,14 @@ from pydantic import AfterValidator, BaseModel, Field
 from hetertrain.config import read_text
 from hetertrain.core.messages import Text
 from hetertrain.errors import SettingsError
+from hetertrain.identity.hosts import matching_hosts
 from hetertrain.transport.endpoint import Endpoint
 
 CA_CHARACTERS_MAX = 16 << 10
 """About ten certificates. Vehicles pay for them with each renewal."""
+HOST_CHARACTERS_MAX = 253
+RETIRED_HOSTS_MAX = 32
+"""With the largest CA, so many hosts still fit the answer that a node accepts."""
 Place = tuple[str, int, str | None]
 """Host, port and WebSocket path."""
 _CERTIFICATE = re.compile(r"-----BEGIN ((?:X509 )?CERTIFICATE)-----([^-]*)-----END \1-----")
@@ -54,17 +58,25 @@ def _one_word(text: str) -> str:
 
 
 BrokerCa = Annotated[str, AfterValidator(_certificates)]
+RetiredHosts = Annotated[
+    tuple[Annotated[str, Field(max_length=HOST_CHARACTERS_MAX)], ...],
+    Field(max_length=RETIRED_HOSTS_MAX),
+]
 
 
 class BrokerAddress(BaseModel, frozen=True, defer_build=True):
     """Where a node finds its broker. The cloud chooses this."""
 
-    host: Annotated[str, Field(min_length=1, max_length=253), AfterValidator(_one_word)]
+    host: Annotated[
+        str, Field(min_length=1, max_length=HOST_CHARACTERS_MAX), AfterValidator(_one_word)
+    ]
     port: Annotated[int, Field(ge=1, le=65535)]
     is_tls: bool
     websocket_path: Annotated[Text, AfterValidator(_one_word)] | None
     ca: BrokerCa | None = None
     """The broker's own CA, which is trusted for MQTT only."""
+    retired_hosts: RetiredHosts | None = None
+    """The hosts of brokers that were stolen or shut down. Clouds up to 0.7.0 do not say."""
 
     @classmethod
     def of(cls, endpoint: Endpoint) -> BrokerAddress:
@@ -81,6 +93,11 @@ class BrokerAddress(BaseModel, frozen=True, defer_build=True):
     def place(self) -> Place:
         """The address without its CA."""
         return self.host, self.port, self.websocket_path
+
+    def retires(self, host: str) -> bool:
+        """Tell whether a host is retired. This address's own never is, so one always remains."""
+        is_listed = bool(matching_hosts([host], self.retired_hosts or ()))
+        return is_listed and not matching_hosts([host], [self.host])
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}{self.websocket_path or ''}"
@@ -109,14 +126,23 @@ class KnownBrokers(BaseModel, frozen=True, defer_build=True):
 
     def told(self, address: BrokerAddress) -> Self:
         """Add what the API advertises now. A node never gives up TLS at the cloud's word."""
-        if address == self.advertised or not address.is_tls:
+        if not address.is_tls:
             return self
+        if (before := self.advertised) is not None:
+            if address.retired_hosts is None:
+                address = address.model_copy(update={"retired_hosts": before.retired_hosts})
+            if (address.place, address.ca) == (before.place, before.ca):
+                return self.model_copy(update={"advertised": address})
         changes = {
             "advertised": address,
             "has_moved": self.advertised is not None,
             "is_unconfirmed": self.is_unconfirmed and address.place != self.enrolled,
         }
         return self.model_copy(update=changes)
+
+    def is_retired(self, host: str) -> bool:
+        """Tell whether the cloud has retired a broker's host."""
+        return self.advertised is not None and self.advertised.retires(host)
 
     def with_enrolled(self, place: Place) -> Self:
         """Note the address in the settings of a node that follows the cloud."""
@@ -127,7 +153,7 @@ class KnownBrokers(BaseModel, frozen=True, defer_build=True):
 
     def endpoints(self, configured: Endpoint, *, follows: bool) -> list[Endpoint]:
         """Return what to try, the most promising first. Unless the node ``follows`` the cloud, only
-        their CAs differ. A CA in the settings always stays.
+        their CAs differ, and even a retired host stays. A CA in the settings always stays.
         """
         own = BrokerAddress.of(configured)
         if self.advertised is not None:
@@ -135,6 +161,8 @@ class KnownBrokers(BaseModel, frozen=True, defer_build=True):
         order = (self.advertised if self.has_moved else None, self.working or own, self.advertised)
         found = []
         for address in filter(None, (*order, own)):
+            if follows and self.is_retired(address.host):
+                continue
             host, port, path = address.place if follows else own.place
             pem = configured.ca_pem or address.ca
             found.append(replace(configured, host=host, port=port, websocket_path=path, ca_pem=pem))

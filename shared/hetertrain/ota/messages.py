@@ -18,7 +18,9 @@ RECALLED_MAX = 32
 @message(20)
 class Publishers(Message):
     """The publishers of a fleet, signed with its owner's key. A new list replaces the old one:
-    whoever is not on it may no longer publish."""
+    whoever is not on it may no longer publish. After a revocation, it also travels in each
+    ``Assignment``. A vehicle then refuses what a key signed that this list lacks, unless that comes
+    with a later list."""
 
     number: Count
     """A later list has a greater one. A vehicle refuses one below the newest that it has seen."""
@@ -29,6 +31,10 @@ class Publishers(Message):
     signature: Signature = b""
     """Over ``hetertrain publishers``, a line feed, and the canonical header with this field
     empty."""
+
+    def revokes(self, name: str, then: Publishers) -> bool:
+        """Tell whether this list has revoked the key that a publisher has in the list ``then``."""
+        return self.number >= then.number and self.keys.get(name) != then.keys[name]
 
 
 @message(15)

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from hetertrain.core.frames import pack
+from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.core.messages import RELEASES_MAX
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.messages import RECALLED_MAX, Recall, Release, Shadows
@@ -107,6 +107,20 @@ def frames_of(
         more = (*more, pack(Shadows(releases=shadows[:RELEASES_MAX])))
     kept = [job for job in dict.fromkeys(jobs) if not (job in order.offers or job in order.cleared)]
     return (*frames, *more, *map(_placeholder, kept[:RELEASES_MAX]))[:RELEASES_MAX]
+
+
+def with_publishers(frames: tuple[bytes, ...], publishers: bytes) -> tuple[bytes, ...]:
+    """Add the list of publishers to an order's frames, if there is one. In a full order it can only
+    take the place of the least likely placeholder.
+    """
+    if publishers and (len(frames) < RELEASES_MAX or _is_placeholder(frames[-1])):
+        return (*frames[: RELEASES_MAX - 1], publishers)
+    return frames
+
+
+@lru_cache(maxsize=64)
+def _is_placeholder(frame: bytes) -> bool:
+    return carries(frame, Release) and not unpack_as(Release, frame).publishers
 
 
 @lru_cache(maxsize=1024)

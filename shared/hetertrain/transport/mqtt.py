@@ -416,7 +416,7 @@ class Connection(threading.Thread):
                 self._is_handing_over = True
                 self._hand_over()
                 self._is_handing_over = False
-                if self._is_moving:
+                if self._is_moving or (self.search and self.search.must_leave(self._endpoint)):
                     self._client.disconnect()
                 # Handing over may write, and find the connection broken.
                 raw = self._client.socket()

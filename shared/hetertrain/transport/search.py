@@ -40,5 +40,8 @@ class Search(Protocol):
     def connected(self, endpoint: Endpoint) -> None:
         """Note that a session stands there."""
 
+    def must_leave(self, endpoint: Endpoint) -> bool:
+        """Tell whether to end the session there. It is called often, so it must be cheap."""
+
     def failed(self, failure: Failure) -> Searched:
         """Note a failure, and look for another broker if that is due."""

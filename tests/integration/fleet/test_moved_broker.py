@@ -11,7 +11,8 @@ import pytest
 
 from hetertrain.config import load
 from hetertrain.doctor.checks_link import check_advertised
-from hetertrain.identity.enrolment import renew
+from hetertrain.identity.enrolment import note_advertised, renew
+from hetertrain.identity.known_brokers import BrokerAddress
 from hetertrain.identity.security import utc_now
 from hetertrain_cloud.control.pki.authority import Authority, write_server
 from hetertrain_vehicle.settings import VehicleSettings
@@ -61,7 +62,7 @@ def move(fleet: Production, stack: ExitStack) -> int:
     fleet.spawn(
         *("cloud", "cloud", "--broker", "external", "--broker-port", str(broker.port)),
         *("--broker-ca-file", f"{folder}/authority.crt", "--advertised-port", str(port)),
-        *("--trusted-proxies", "127.0.0.1"),
+        *("--trusted-proxies", "127.0.0.1", "--retired-broker-hosts", "stolen.invalid"),
     )
     wait_until(lambda: "broker_connected" in fleet.logs("cloud"), "the cloud at the new broker")
     wait_until(fleet._answers, "the API")
@@ -101,8 +102,26 @@ def test_nodes_follow_to_a_hosted_broker_on_one_port(tmp_path, monkeypatch):
         names = {"key": "node.key", "certificate": "node.crt", "authority": "authority.crt"}
         renew(url=fleet.url, **{f"{key}_file": parked / name for key, name in names.items()})
         assert "BEGIN CERTIFICATE" in (parked / "node.brokers.json").read_text()
+        assert "stolen.invalid" in (parked / "node.brokers.json").read_text()
         new = load(VehicleSettings, {}, fleet.enrol("new")).settings
         assert new.endpoint("new").ca_pem == (tmp_path / "hosted" / "authority.crt").read_text()
+        assert settings.known_brokers().is_retired("stolen.invalid")
+        assert new.known_brokers().is_retired("stolen.invalid")
+
+        absent = BrokerAddress(
+            host="127.0.0.1",
+            port=reserve_port(),
+            is_tls=True,
+            websocket_path=None,
+            retired_hosts=("localhost",),
+        )
+        note_advertised(absent, edge.parent / "node.crt")
+
+        def have_both_links_left() -> bool:
+            lines = fleet.logs("edge").partition("broker_retired")[2].splitlines()
+            return sum("disconnected" in line and "layer=" not in line for line in lines) >= 2
+
+        wait_until(have_both_links_left, "the gateway to leave a broker that still runs")
 
         assert 429 in login_statuses(fleet, "127.0.0.2", 40)
         assert 429 not in login_statuses(fleet, "127.0.0.3", 1)

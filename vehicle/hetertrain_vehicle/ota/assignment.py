@@ -166,7 +166,12 @@ class Choice(StoredAssignment):
                 return
             package = PackageFile.read(file)
             # A repair brings the same bytes, whose list of publishers may be an old one by now.
-            check_trust(package, self._settings, was_accepted=installed.was_accepted)
+            check_trust(
+                package,
+                self._settings,
+                was_accepted=installed.was_accepted,
+                assigned=self.order.releases,
+            )
             record_signer(self.code, package.publisher, self._settings)
             if read := read_outline(file):  # The package now has these files itself.
                 PackageFiles(self._settings.directory).forget(read[1].large_files)

@@ -34,7 +34,7 @@ from hetertrain.ota.installation import (
     SwitchShadow,
     Verify,
 )
-from hetertrain.ota.messages import Recall, Release, Shadows
+from hetertrain.ota.messages import Publishers, Recall, Release, Shadows
 from hetertrain.ota.progress import Inventory, Progress, Report
 from hetertrain.ota.release import DECLINED, SHADOW, Manifest, files_of
 from hetertrain.ota.release_states import failed, plain_state, release_states
@@ -206,7 +206,7 @@ class Releases:
                     for each in unpack_as(Shadows, frame).releases:
                         shadow = self._offer(unpack_as(Release, each), now, is_shadow=True)
                         shadows[shadow.manifest.job] = shadow
-                elif carries(frame, RecordPlans):
+                elif carries(frame, RecordPlans) or carries(frame, Publishers):
                     continue
                 elif (release := unpack_as(Release, frame)).publishers:  # Else a placeholder.
                     offer = self._offer(release, now)
@@ -244,8 +244,9 @@ class Releases:
 
     def _offer(self, release: Release, now: float, *, is_shadow: bool = False) -> Offer:
         manifest, refusal = Manifest.model_validate_json(release.manifest), ""
+        assigned = self._order.releases if self._order else ()
         try:
-            check_trust(release, self._settings, is_shadow=is_shadow)
+            check_trust(release, self._settings, is_shadow=is_shadow, assigned=assigned)
         except HetertrainError as error:
             refusal = str(error)
             self._log.error("release_refused", job=manifest.job, reason=refusal)

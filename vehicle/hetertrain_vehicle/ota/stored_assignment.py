@@ -11,12 +11,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from hetertrain.core.frames import pack, unpack_as
+from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.core.messages import Assignment
-from hetertrain.errors import FrameError, StoreError
+from hetertrain.errors import CredentialError, FrameError, StoreError
 from hetertrain.link.held_orders import is_authentic
 from hetertrain.logging import Logger
+from hetertrain.ota.messages import Publishers
 from hetertrain.storage.files import write_whole
+from hetertrain_vehicle.ota.trust import keep_publishers
 from hetertrain_vehicle.settings import VehicleSettings
 
 FILE = "jobs.frame"
@@ -48,10 +50,19 @@ class StoredAssignment:
         is_old = order.number <= held.number and not is_same
         if is_old and is_authentic(held, self._settings.verifier()):
             return False
+        for frame in order.releases:
+            if self._settings.fleet_key is not None and carries(frame, Publishers):
+                run_on_disk(partial(self._keep_publishers, frame))
         if order != held or not self._is_saved:
             self.order, self._is_saved = order, True
             run_on_disk(partial(self._save, order))
         return True
+
+    def _keep_publishers(self, frame: bytes) -> None:
+        try:
+            keep_publishers(frame, self._settings)
+        except (CredentialError, StoreError) as error:
+            self._log.error("publishers_not_kept", error=str(error))
 
     def _save(self, order: Assignment) -> None:
         try:

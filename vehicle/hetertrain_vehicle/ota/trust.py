@@ -4,13 +4,15 @@ accepts.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hetertrain.core.frames import carries
 from hetertrain.errors import CredentialError, StoreError
-from hetertrain.ota.messages import Release, TaskPackage
+from hetertrain.ota.messages import Publishers, Release, TaskPackage
 from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.storage.notes import seal, unseal
 from hetertrain_vehicle.settings import VehicleSettings
@@ -23,6 +25,9 @@ SIGNER = ".signer"
 """Beside an installed package, it names the fleet key and the publisher that were verified."""
 FLEET = ".fleet"
 """Names the fleet key that the stored number belongs to: each key counts its lists from 1."""
+ANNOUNCED = "publishers.frame"
+"""The newest list that an assignment has brought. It leaves the stored number as it is, so that
+the remaining publishers' packages and releases stay valid."""
 
 
 def check_trust(
@@ -31,10 +36,11 @@ def check_trust(
     *,
     is_shadow: bool = False,
     was_accepted: bool = False,
+    assigned: Sequence[bytes] = (),
 ) -> None:
     """Insist on a signature that counts here, by the newest list of publishers that was seen. A
     release that ``is_shadow`` must be signed as one. A package that ``was_accepted`` may have
-    an older list.
+    an older list. A list among the ``assigned`` frames counts even if it could not be stored.
 
     Raises:
         CredentialError: there is none.
@@ -51,6 +57,9 @@ def check_trust(
     newest, is_intact = _newest(known, fleet_key)
     if publishers.number < newest and not was_accepted:
         raise CredentialError("its list of publishers is outdated")
+    announced = () if was_accepted else _announced(settings, assigned)
+    if any(each.revokes(signed.publisher, publishers) for each in announced):
+        raise CredentialError(f"its publisher {signed.publisher} has been revoked")
     if not _accepts(settings, signed.publisher):
         raise CredentialError(f"its owner does not accept the publisher {signed.publisher}")
     if publishers.number > newest or not is_intact:
@@ -62,6 +71,36 @@ def check_trust(
         except StoreError:
             if publishers.number > newest:  # A mere repair can wait.
                 raise
+
+
+def keep_publishers(frame: bytes, settings: VehicleSettings) -> None:
+    """Store the list of publishers from an assignment, if it is newer than the stored one.
+
+    Raises:
+        CredentialError: the fleet key has not signed it, or it is older.
+        StoreError: the disk is full or broken.
+    """
+    from hetertrain.ota.packages import check_publishers  # late, as in check_trust
+
+    number = check_publishers(frame, settings.fleet_key or "").number
+    newest = max((each.number for each in _announced(settings)), default=-1)
+    if number < newest:
+        raise CredentialError("the list of publishers is outdated")
+    if number > newest:
+        write_whole(settings.directory / ANNOUNCED, (frame,))
+
+
+def _announced(settings: VehicleSettings, assigned: Sequence[bytes] = ()) -> list[Publishers]:
+    """Return the stored list and the assigned ones, as far as the fleet key has signed them."""
+    from hetertrain.ota.packages import check_publishers  # late, as in check_trust
+
+    frames, found = {frame for frame in assigned if carries(frame, Publishers)}, []
+    with suppress(OSError):
+        frames.add((settings.directory / ANNOUNCED).read_bytes())
+    for frame in frames:
+        with suppress(CredentialError):
+            found.append(check_publishers(frame, settings.fleet_key or ""))
+    return found
 
 
 def record_signer(code: Path, publisher: str, settings: VehicleSettings) -> None:

@@ -19,6 +19,9 @@ from hetertrain_cloud.control.broker.renewal import (
     BrokerRenewal,
     BrokerRenewalRequest,
 )
+from hetertrain_cloud.control.pki.api_hosts import api_hosts
+from hetertrain_cloud.control.settings import split_hosts
+from hetertrain_cloud.control.upkeep.own_certificates import API
 from hetertrain_cloud.schemas.fields import Body, Name
 
 RENEWALS_PER_MINUTE = 600
@@ -77,4 +80,7 @@ async def fetch_broker_rights(body: BrokerRightsRequest, plane: Plane) -> Broker
 @router.post("/broker-renewals", dependencies=[Depends(limited("broker", RENEWALS_PER_MINUTE))])
 def renew_broker(body: BrokerRenewalRequest, plane: Plane) -> BrokerRenewal:
     """Get a broker's next certificate, for the same key and hosts; the key is the credential."""
-    return renewal.renew(plane.stores, plane.authority, plane.retired_broker_hosts, body)
+    configured = next((each.value for each in plane.settings if each.name == "hosts"), None)
+    served = [plane.certificates[API]] if API in plane.certificates else []
+    hosts = api_hosts(split_hosts(configured or ""), served)
+    return renewal.renew(plane.stores, plane.authority, plane.retired_broker_hosts, body, hosts)

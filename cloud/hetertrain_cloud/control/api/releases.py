@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Path, Query
+from pydantic import Base64Bytes, Field
 
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.db.tables import Release
@@ -16,6 +17,7 @@ from hetertrain_cloud.control.ota import (
 )
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.signing import NewPromotion, NewSignature
+from hetertrain_cloud.control.pki import publisher_list
 from hetertrain_cloud.schemas.fields import Body, LongLine, Name, like
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.releases import (
@@ -36,6 +38,12 @@ class WhyBack(Body):
     """Why a release is taken back."""
 
     reason: LongLine
+
+
+class NewPublishers(Body):
+    """A list of publishers that the fleet key has signed."""
+
+    publishers: Base64Bytes = Field(strict=False, description="the list's frame")
 
 
 @router.get("/releases", dependencies=READ)
@@ -115,3 +123,13 @@ def take_back_release(
         release = change.find(Release, name)
         rules.take_back(change, release, f"{caller.name}: {body.reason}")
     return release_view.story(plane.stores, release)
+
+
+@router.put("/publishers", status_code=204, dependencies=WRITE)
+def announce_publishers(body: NewPublishers, caller: Caller, plane: Plane) -> None:
+    """Send the list of publishers to all vehicles, so that they learn of a revocation. Replacing
+    the list of another fleet key also needs `users:write`.
+    """
+    is_admin = "users:write" in caller.rights
+    with plane.change(caller.name) as change:
+        publisher_list.announce(change, body.publishers, may_change_key=is_admin)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Annotated
 
 from cryptography import x509
@@ -14,6 +15,7 @@ from hetertrain.identity.security import REQUEST_CHARACTERS_MAX, certified_role,
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.nodes import enrolment
+from hetertrain_cloud.control.pki.api_hosts import shared_host_warning
 from hetertrain_cloud.control.pki.authority import (
     CELL_UNIT,
     OWN_LIFETIME,
@@ -57,6 +59,7 @@ def renew(
     authority: Authority,
     retired_hosts: tuple[str, ...],
     given: BrokerRenewalRequest,
+    api_hosts: Collection[str] = (),
 ) -> BrokerRenewal:
     """Return a broker's next certificate, and the nodes to lock out if those have changed.
 
@@ -66,8 +69,11 @@ def renew(
     certificate, key = authenticate(authority, retired_hosts, given)
     pem, now, expelled = given.certificate, stores.now(), None
     if authority.is_due(certificate, now):
-        pem = authority.issue_server(hosts_of(certificate), key, now, OWN_LIFETIME).pem
-        get_logger(part="control").info("broker_certificate_issued", hosts=hosts_of(certificate))
+        hosts, log = hosts_of(certificate), get_logger(part="control")
+        pem = authority.issue_server(hosts, key, now, OWN_LIFETIME, is_broker=True).pem
+        log.info("broker_certificate_issued", hosts=hosts)
+        if warning := shared_host_warning(hosts, api_hosts):
+            log.warning("broker_shares_api_host", reason=warning)
     if given.expelled_digest is not None:
         with stores.database.read() as transaction:
             names = enrolment.locked_out(transaction)

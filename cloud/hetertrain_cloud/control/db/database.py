@@ -24,6 +24,7 @@ from sqlalchemy.orm import sessionmaker
 
 from hetertrain.errors import FormatError, StoreError
 from hetertrain_cloud.control.db import (  # noqa: F401  # they join the schema
+    publisher_tables,
     question_tables,
     shared_tables,
 )

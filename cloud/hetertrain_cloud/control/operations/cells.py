@@ -33,6 +33,7 @@ def check_in(plane: ControlPlane, text: str, signature: str) -> Instructions:
         broker_port=plane.advertised.port,
         broker_websocket_path=plane.advertised.websocket_path,
         broker_ca=plane.advertised.ca,
+        retired_broker_hosts=plane.advertised.retired_hosts,
         certificate=cells.broker_certificate(
             plane.authority, node, cell.host, said.broker_certificate, plane.now()
         ),

@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from hetertrain.errors import CredentialError, SettingsError
+from hetertrain.identity.api_trust import BROKER_NAME, SHARD_NAME
 from hetertrain.identity.issued import AUTHORITY_NAME
 from hetertrain.identity.security import is_issued_by, load_or_make_key, rewrite, write_private
 from hetertrain.storage.files import reserved_temporary, write_whole
@@ -193,11 +194,13 @@ class Authority:
         lifetime: timedelta,
         *,
         is_cell: bool = False,
+        is_broker: bool = False,
     ) -> Issued:
         """Sign a server's certificate for host names and addresses.
 
         Its common name is one that no node or signer can have, because nodes up to 0.6.0 accept a
-        signature by that name whatever the certificate's purpose.
+        signature by that name whatever the certificate's purpose. Clients of the API refuse the
+        common names of a broker and of a shard.
 
         Raises:
             SettingsError: there is no host, or one is not ASCII.
@@ -206,7 +209,8 @@ class Authority:
             raise SettingsError(f"a certificate needs host names in ASCII, not {','.join(hosts)!r}")
         usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
         names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
-        subject = _name("Heter-Train cell", CELL_UNIT) if is_cell else _name("Heter-Train server")
+        name = BROKER_NAME if is_broker else "Heter-Train server"
+        subject = _name(SHARD_NAME, CELL_UNIT) if is_cell else _name(name)
         return self._sign(subject, key, now, lifetime, [usage, names])
 
     def revocations(self, revoked: list[tuple[str, datetime]], now: datetime) -> str:
@@ -347,12 +351,16 @@ def write_own(authority: Authority, directory: Path, now: datetime) -> None:
 def write_server(
     authority: Authority, directory: Path, name: str, hosts: tuple[str, ...], now: datetime
 ) -> bool:
-    """Make a server's certificate where it is missing, old, or for other hosts; return whether."""
+    """Make a server's certificate where it is missing, old, or for other hosts; return whether.
+
+    The server with the ``name`` "broker" gets a broker's certificate.
+    """
     path = directory / f"{name}.crt"
     if not _is_due(path, authority, now) and _hosts(path) == normal_hosts(hosts):
         return False
     key = load_or_make_key(directory / f"{name}.key").public_key()
-    rewrite(path, authority.issue_server(hosts, key, now, OWN_LIFETIME).pem)
+    issued = authority.issue_server(hosts, key, now, OWN_LIFETIME, is_broker=name == "broker")
+    rewrite(path, issued.pem)
     return True
 
 

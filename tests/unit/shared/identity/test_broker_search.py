@@ -10,10 +10,11 @@ import httpx2
 import pytest
 
 from hetertrain.config import load
+from hetertrain.doctor.checks_link import check_advertised
 from hetertrain.errors import LinkError, SettingsError, StoreError
 from hetertrain.identity import broker_search
 from hetertrain.identity.enrolment import note_advertised, write_enrolment
-from hetertrain.identity.known_brokers import BrokerAddress
+from hetertrain.identity.known_brokers import CA_CHARACTERS_MAX, BrokerAddress
 from hetertrain.identity.security import load_or_make_key, utc_now
 from hetertrain.service import ConnectionSettings
 from hetertrain.transport import mqtt
@@ -229,3 +230,48 @@ def test_a_cloud_ignores_the_files_of_a_node_that_shares_its_settings(
     assert own.endpoint("control").ca_pem is None
     assert (own.endpoint("control").ca_file is None) == (broker == "embedded")
     assert "ignored tls_ca_file" in caplog.text
+
+
+def retire(world, hosts):
+    note_advertised(BrokerAddress(**NEW, retired_hosts=hosts), world.folder / "node.crt")
+
+
+def test_a_retired_broker_is_not_tried_until_the_cloud_takes_that_back(world):
+    world.answer = NEW | {"retired_hosts": ["BROKER."]}
+    assert world.drive(30) == "new"
+    world.up, world.answer, world.tried = {"broker": 0.0}, NEW, Counter()  # An older replica.
+    assert (world.drive(300), set(world.tried)) == (None, {"new"})
+    world.answer = NEW | {"retired_hosts": []}
+    assert world.drive(30) == "broker"
+
+
+def test_the_advertised_broker_is_never_retired(world):
+    retire(world, ["broker", "new"])
+    assert (world.drive(1), set(world.tried)) == ("new", {"new"})
+
+
+@pytest.mark.parametrize("flags", [{}, {"broker_host": "broker"}])
+def test_a_node_leaves_a_retired_broker_unless_its_owner_has_fixed_it(world, flags):
+    world.up = {"broker": 0.0, "new": 0.0}
+    assert world.drive(**flags) == "broker"
+    assert not world.link.search.must_leave(world.link.endpoint)
+    retire(world, ["broker"])
+    world.now += broker_search.REREAD_SECONDS
+    assert world.link.search.must_leave(world.link.endpoint) == (not flags)
+    assert world.drive(**flags) == ("broker" if flags else "new")
+    world.answer = NEW | {"retired_hosts": ["broker"]}
+    assert ("has retired" in check_advertised(world.settings(**flags)).found) == bool(flags)
+
+
+def test_the_cloud_sends_no_more_retired_hosts_than_nodes_accept(world, caplog):
+    hosts = [f"{number:0253}" for number in range(40)]
+    listed = ",".join([*hosts, "x" * 254, "new"])
+    cloud = CloudSettings(retired_broker_hosts=listed, advertised_host="NEW")
+    cloud.check_broker_files()
+    assert "it is the advertised broker" in caplog.text
+    assert caplog.text.count("only the last 32") == 10
+    world.answer = NEW | {"retired_hosts": hosts}
+    assert world.drive(30) is None
+    ca = world.authority.pem * (CA_CHARACTERS_MAX // len(world.authority.pem))
+    world.answer = NEW | {"retired_hosts": cloud.advertised_retired_hosts, "ca": ca}
+    assert world.drive(30) == "new"
