@@ -27,7 +27,7 @@ def edge_checks(settings: EdgeSettings) -> list[Check]:
     south_says: tuple[str, ...] = (
         topics.down(job, node, state.tier),
         topics.sync(job, node),
-        topics.inbox(node),
+        topics.inbox(node) if settings.has_own_broker else topics.inbox(node, node),
     )
     if not settings.has_own_broker:
         hears, says = (*hears, *downlink.subscriptions), (*says, *south_says)

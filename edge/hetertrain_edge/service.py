@@ -6,6 +6,7 @@ One thread takes events of both connections from one mailbox.
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -45,8 +46,10 @@ from hetertrain_edge.driver import GatewayDriver, Side
 from hetertrain_edge.local_trainer import LocalTrainer
 from hetertrain_edge.relay import cell_questions
 from hetertrain_edge.relay.cell_files import CellFiles
+from hetertrain_edge.relay.cell_inboxes import CellInboxes
 from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_edge.relay.cell_report import CellReport
+from hetertrain_edge.relay.saved_statuses import SavedStatuses
 from hetertrain_edge.traffic import MonthTraffic
 from hetertrain_edge.updates.backlog import PAGE_BYTES
 from hetertrain_edge.updates.forwarding import Form
@@ -209,6 +212,7 @@ class EdgeSettings(BrokerSettings):
             state,
             active=0,
             label="gateway",
+            cell_inbox=not self.has_own_broker,
             latitude=self.latitude,
             longitude=self.longitude,
         )
@@ -305,14 +309,18 @@ class EdgeService:
             lambda event: self._mailbox.put(("south", event)),
             will=south_will,
         )
-        self._files = CellFiles(directory / "files", uplink, self._north, self._south, self._log)
+        self._inboxes: CellInboxes | None = None
+        if not settings.has_own_broker:
+            self._inboxes = CellInboxes(self._south, settings.node, downlink.nodes)
+        to_cell = self._inboxes or self._south
+        self._files = CellFiles(directory / "files", uplink, self._north, to_cell, self._log)
         self._driver = GatewayDriver(
             uplink=uplink,
             downlink=downlink,
             directory=directory,
             first_seq=self._host.first_number(),
             north=self._north,
-            south=self._south,
+            south=to_cell,
             log=self._log,
             relays_orders=settings.has_own_broker,
             forward=settings.forward,
@@ -322,6 +330,7 @@ class EdgeService:
         )
         self._files.sync_beside(self._driver.store)
         self._report: CellReport | None = None
+        self._statuses: SavedStatuses | None = None
         self._orders: CellOrders | None = None
         self._questions: cell_questions.CellQuestions | None = None
         self._orders_writer = ThreadPoolExecutor(1, "orders")
@@ -331,6 +340,14 @@ class EdgeService:
                 settings.node, settings.job, self._north, self._south
             )
             self._report = CellReport(downlink, first_number=self._host.first_number())
+            self._statuses = SavedStatuses(
+                self._report,
+                directory,
+                time.time,
+                self._orders_writer.submit,
+                self._log,
+            )
+            self._statuses.load(host.monotonic())
         self._watch = CertificateWatch(south)
         self._has_secured_broker = settings.has_own_broker and south.ca_file is not None
         self._traffic = MonthTraffic(directory, self._log)
@@ -398,16 +415,20 @@ class EdgeService:
 
     def _pass_on(self, side: Side, event: mqtt.Event, now: float) -> bool:
         """Pass on what is no business of the job's; False: it is."""
-        orders, questions = self._orders, self._questions
+        orders, questions, report = self._orders, self._questions, self._report
         if questions is not None and (
             questions.handle_north(event) if side == "north" else questions.handle_south(event, now)
         ):
             return True
         if side == "north":
-            is_order = orders is not None and orders.handle_north(event)
-            return is_order or self._files.handle_north(event, now)
+            is_relay = any(each and each.handle_north(event) for each in (orders, report))
+            return is_relay or self._files.handle_north(event, now)
         if orders is not None:
             orders.handle_south(event)
+        if self._inboxes is not None:
+            self._inboxes.handle_south(event)
+        if report is not None:
+            report.handle_south(event, now)
         return self._files.handle_south(event)
 
     def _tell(self, now: float) -> None:
@@ -419,6 +440,8 @@ class EdgeService:
         if self._report is not None:
             self._report.presented = self._watch.presented
             self._north.publish(self._report.tick(uplink, now))
+        if self._statuses is not None:
+            self._statuses.save(now)
 
     def _count(self, now: float) -> None:
         """Have the next heartbeat say what this process uses."""
@@ -426,7 +449,12 @@ class EdgeService:
         self._traffic.save(now, self._driver.store)
         uplink = self._driver.uplink
         uplink.report(
-            replace(uplink.state, month_bytes=self._traffic.num_bytes, rss_mib=resident_mib())
+            replace(
+                uplink.state,
+                month_bytes=self._traffic.num_bytes,
+                rss_mib=resident_mib(),
+                cell_inbox=self._inboxes is not None and self._inboxes.is_allowed,
+            )
         )
 
     def _look_after_children(self, now: float) -> None:
@@ -451,5 +479,7 @@ class EdgeService:
         self._driver.close(self._host.monotonic())
         if self._orders is not None:
             self._orders.close()
+        if self._statuses is not None:
+            self._statuses.save(self._host.monotonic(), is_last=True)
         self._orders_writer.shutdown()
         self._log.info("gateway_stopped", partials=self._driver.num_partials)

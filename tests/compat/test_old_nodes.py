@@ -117,7 +117,11 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
         assert list(fleet.directory.rglob("upgraded/publishers.frame"))
     for node in processes.started:
         assert "frame_refused" not in processes.log(node)
-        assert "access_denied" not in processes.log(node)
+        # Until it has its lease, an older gateway cannot answer a vehicle that has just joined.
+        denied = [line for line in processes.log(node).splitlines() if "access_denied" in line]
+        assert all(
+            any(f"publish on ht/1/node/{car}/in" in line for car in behind) for line in denied
+        )
 
 
 @needs_sandbox

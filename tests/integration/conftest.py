@@ -11,11 +11,12 @@ import pytest
 
 from hetertrain_lab.demo.monitor import Monitor
 from tests.support.cloud.control import Bench, control_plane
+from tests.support.cloud.routes import route
 from tests.support.fixtures import bench, broker
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.postgres import Postgres
 
-__all__ = ["bench", "broker"]
+__all__ = ["bench", "broker", "route"]
 
 
 @pytest.fixture

@@ -229,7 +229,7 @@ def test_a_gateway_that_returns_gets_its_cells_orders_and_an_old_one_is_named(ye
     for number in range(2):
         years.retained.clear()
         members = (Member(node="car", tier="t1"),)
-        years.service._listener._hear_members(
+        years.service._listener.hear_members(
             CellMembers(job="fleet", cell="edge-1", number=number, part=0, parts=1, members=members)
         )
         assert "needs an upgrade" in years.alerts()["certificate_unchecked"]

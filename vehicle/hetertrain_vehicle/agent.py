@@ -11,6 +11,7 @@ change a decision.
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
@@ -22,7 +23,7 @@ from hetertrain.core.node.local_model import LocalModel
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.private import restate
-from hetertrain.core.reasons import Code, Coded
+from hetertrain.core.reasons import Code, Coded, opted_out
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError, TrainError
@@ -38,6 +39,7 @@ from hetertrain.live.table import (
 )
 from hetertrain.logging import get_logger, last_lines
 from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.signed_states import StateSigner
 from hetertrain.service import Mailbox, Stop, node_claim, report_damage, resident_mib
 from hetertrain.storage.database import own_directory
 from hetertrain.storage.outbox import Outbox
@@ -87,7 +89,7 @@ ALONE_PATIENCES = 4
 """A gateway that starts with its cell needs a while for the first model."""
 MODEL_BEGINS_BYTES = 1 << 16
 """So much comes at once where an aggregator has a model that takes longer."""
-NOT_RECORDED = "it has no data, and its owner's record_signals lacks a signal"
+NOT_RECORDED = opted_out("it has no data, and its owner's record_signals lacks a signal")
 CHECK_SECONDS = 1.0
 """How often rules and budgets are looked at when no signal has changed."""
 CHECK_BYTES = 1 << 16
@@ -223,6 +225,7 @@ class Agent:
         self._questions = Questions(settings, start, keys, self._log, self._evaluations)
         self._trainer.driver = self._driver
         self._driver.on_order = self._take_order
+        self._state_signer = StateSigner(settings.node, self._driver.uplink.sign)
         self._driver.await_trainer()
         self._driver.recover(self._host.monotonic(), self._host.new_writer(self._mailbox.put))
         self._stop_renewer = settings.start_renewer()
@@ -491,7 +494,9 @@ class Agent:
             # A pinned vehicle does not say which of its owner's budgets holds it.
             package_held_by="" if self._settings.is_pinned else self._admission.held_by,
             refused_jobs={} if self._choice is None else self._choice.refused,
-            releases=self._releases.look(permission.install, now),
+            releases=self._state_signer.signed(
+                self._releases.look(permission.install, now), time.time(), now
+            ),
             refused_rule=permissions.refused_rule,
             recording=recording,
             spans=self._recording.spans(),

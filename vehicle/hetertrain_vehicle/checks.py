@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from hetertrain import hardware
+from hetertrain.core.reasons import Refusal, refusal_in
 from hetertrain.core.tiers import TIERS
 from hetertrain.doctor import obstacles
 from hetertrain.doctor.checks_link import link_check
@@ -36,8 +37,6 @@ SLOW = (
 UNIT = "hetertrain-vehicle.service"
 OR_INSTALL = "or install the task on the vehicle and set task, which needs no sandbox"
 OR_CPU = "or set trainer_device to cpu"
-INTENDED = ("its owner", "its nodes train in loops", "the job needs")
-"""How the reasons begin for which a sound vehicle declines a job."""
 ADVICE = {
     Outcome.FAILED: "fix the reported error",
     Outcome.NOT_INSTALLED: "check task and PYTHONPATH, and that what the task imports is installed",
@@ -171,7 +170,7 @@ def _declined(choice: Choice | None) -> Finding | None:
     if WITHOUT_TORCH in choice.refused.values():
         advice = f"nothing, if the vehicle only predicts; to train with PyTorch, {install}"
         return warning(f"does not train: {text}", advice)
-    if all(why.startswith(INTENDED) for why in choice.refused.values()):
+    if Refusal.FAULT not in map(refusal_in, choice.refused.values()):
         return warning(f"does not train: {text}", "nothing, if that is intended")
     remedy = install if " missing" in text else "remove that cause"
     return failed(text, f"{remedy}, unless the vehicle is not meant to train")

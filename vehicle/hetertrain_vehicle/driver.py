@@ -35,7 +35,7 @@ from hetertrain.core.messages import (
 from hetertrain.core.node.trainer_slot import Activity, Presence
 from hetertrain.core.node.worker import Event, NotStored, Ready, TrainerReplaced, Worker
 from hetertrain.core.private import PRIVATE, Call
-from hetertrain.core.reasons import Code, Coded, reasons_in
+from hetertrain.core.reasons import Code, Coded, reasons_in, recoded
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.core.tiers import Tier
 from hetertrain.errors import FrameError, LayoutError, StoreError
@@ -326,8 +326,10 @@ class VehicleDriver(Driver):
 
     def trainer_failed(self, reason: str, now: float, *, unredacted: str = "") -> None:
         """There is no trainer for a while; the aggregator is told why at once."""
-        self._redacted_failure = without_middle(reason, FAILURE_CHARACTERS_MAX)
-        self._unredacted_failure = without_middle(unredacted or reason, FAILURE_CHARACTERS_MAX)
+        self._redacted_failure, self._unredacted_failure = (
+            recoded(without_middle(text, FAILURE_CHARACTERS_MAX), reason)
+            for text in (reason, unredacted or reason)
+        )
         if self.slot.activity is Activity.EVALUATING:  # Else it would end the next trainer too.
             self._evaluations.end(Trained(steps=0, seconds=0.0, failure=self._failure))
         self.slot.on_failure()
@@ -459,7 +461,7 @@ class VehicleDriver(Driver):
                 awaits=worker.unmerged.awaited,
                 doing=doing or doing_now,
                 waiting_for=waiting_for[:500],
-                reasons=reasons_in(waiting_for, misfit),
+                reasons=reasons_in(waiting_for, misfit or self._failure),
                 label=self._label if is_plain else "",
                 steps=worker.num_steps,
                 step_seconds=self._step_seconds,

@@ -11,6 +11,7 @@ from pydantic import AfterValidator, Field, PrivateAttr, model_validator
 
 from hetertrain.config import warn
 from hetertrain.core.messages import Need, NodeState, WantedJob
+from hetertrain.core.reasons import opted_out
 from hetertrain.core.rules.eligibility import check_rules
 from hetertrain.errors import SettingsError
 from hetertrain.live.settings import SignalSettings
@@ -384,7 +385,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         """Why the vehicle takes no job whose updates leave unmasked; empty: it takes them."""
         if self.key_holder_fingerprint is None:
             return ""
-        return "its owner has pinned a key holder, and this job is not private"
+        return opted_out("its owner has pinned a key holder, and this job is not private")
 
     def privacy_budget(self, *, is_read_only: bool = False) -> PrivacyBudget:
         """Return the owner's privacy budget. An agent loads its code only when it needs it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 
 from hetertrain.cli import Command
 from hetertrain.cli.table import print_json
@@ -12,6 +13,12 @@ from hetertrain.errors import SettingsError
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--cloud", action="store_true", help="include the users control and aggregator"
+    )
+    parser.add_argument(
+        "--confine-gateways",
+        action="store_true",
+        help="let a gateway publish only to its own vehicles; gateways on this broker and their "
+        "vehicles then need version 0.8.0",
     )
     for flag, text in (
         ("--vehicles", "vehicles to include"),
@@ -33,7 +40,7 @@ def _run(arguments: argparse.Namespace) -> int:
     if not nodes and (arguments.jobs or not arguments.cloud):
         raise SettingsError("name --vehicles or --gateways, or give --cloud alone")
     jobs = [topics.check_name("job", job) for job in arguments.jobs or ()] or [topics.ANY]
-    users = {}
+    users, inboxes = {}, () if arguments.confine_gateways else (topics.ANY,)
     if arguments.cloud:
         users[access.CONTROL] = access.Rights(
             frozenset(access.ORDERS), frozenset(access.WATCHED_EXTERNALLY)
@@ -42,7 +49,9 @@ def _run(arguments: argparse.Namespace) -> int:
     for name, role in nodes:
         if topics.check_name(role, name) in RESERVED_NAMES or name in users:
             raise SettingsError(f"{role} {name!r} is a reserved name, or is named twice")
-        users[name] = access.node_rights(name, role, jobs)
+        users[name] = access.node_rights(name, role, jobs, inboxes)
+    if arguments.gateways and inboxes:
+        sys.stderr.write("warning: gateways can publish to every node; see --confine-gateways\n")
     print_json(definitions(users))
     return 0
 

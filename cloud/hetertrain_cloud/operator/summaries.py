@@ -46,6 +46,7 @@ _HEADINGS = {
     "refused_jobs": "declined jobs",
     "seen_at": "last seen",
     "tier": "bandwidth class",
+    "unknown": "not relayed",
 }
 """The fields of nodes and versions whose key in the API is not the manual's word."""
 

@@ -22,7 +22,12 @@ class LiveState(Body):
     is_online: bool
     via: str = Field(
         description="the gateway that reports the node, because the gateway has its own broker; "
-        "empty: the node reports directly. A gateway reports only some of the fields"
+        "empty: the node reports directly"
+    )
+    unknown: list[str] = Field(
+        [],
+        description="the fields that a gateway of 0.7.0 or earlier does not relay; those that can "
+        "be null are null, and the others say nothing when they are empty",
     )
     job: str
     cell: str
@@ -34,8 +39,8 @@ class LiveState(Body):
         examples=[["rule"]],
     )
     version: int
-    steps: int
-    step_seconds: float
+    steps: int | None
+    step_seconds: float | None
     updates: int
     bytes_up: int = Field(description="sent since it started or its job changed")
     bytes_down: int = Field(description="received in the same period")
@@ -44,7 +49,7 @@ class LiveState(Body):
         description="`bytes_down`, split exactly into package, release, versions, catch_up, "
         "evaluation and other; null: the node does not report it",
     )
-    goodput_bits_per_second: int
+    goodput_bits_per_second: int | None
     metrics: dict[str, float] = Field(description="on its own held-out data")
     measured: int = Field(description="the version that was measured; -1: none")
     budgets: str = Field(description="how much of its owner's budgets it has used")
@@ -58,17 +63,17 @@ class LiveState(Body):
         description="the maximum ε of a further job or query that its owner's budgets admit; null: "
         "not known, or no limit",
     )
-    month_bytes: int = Field(description="sent and received this month, over all networks")
+    month_bytes: int | None = Field(description="sent and received this month, over all networks")
     backlog_updates: int = Field(description="updates that it still has to deliver")
     backlog_bytes: int
-    train_failures: int = Field(description="how often training failed since its start")
+    train_failures: int | None = Field(description="how often training failed since its start")
     failure: str = Field(
         description="which tensors do not match the job's, else how it failed last; or empty"
     )
     skipped_batches: int = Field(0, description="bad batches that it has skipped since its start")
     skip_cause: str = Field("", description="what was wrong with the latest of them")
     agent: str = Field(description="version of its software", examples=["0.4.0"])
-    rss_mib: int = Field(description="memory without the trainer's; 0: not known")
+    rss_mib: int | None = Field(description="memory without the trainer's; 0: not known")
     refused_jobs: dict[str, str] = Field(
         description="jobs that it is eligible for and declines, with the reasons",
         examples=[{"night-vision": "the job needs gpu == true: it is false"}],

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 
-from hetertrain.core.messages import NodeState
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control.db.tables import LeaderRequest, Node
 from hetertrain_cloud.control.nodes.events import Event
+from hetertrain_cloud.control.nodes.release_news import Heard
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.replicas import leader_requests as requests
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
@@ -36,7 +36,7 @@ class Follower:
         self._is_changed = False
         self._last_term = 0
         self._deposed_at: float | None = None
-        self._news: dict[str, list[NodeState]] = {}
+        self._news: dict[str, list[Heard]] = {}
         self._news_at = time.monotonic()
 
     def begin_term(self, term: int) -> None:
@@ -76,6 +76,7 @@ class Follower:
         live = self._plane.live
         live.note_silent()
         live.pop_unsaved()
+        live.pop_reports()
         live.job_news.forget(live.job_news.peek())
         for event in live.events.pop_due(live.clock(), is_last=True):
             if event.kind == requests.RENEWED:  # Of a request to our API, not of a heartbeat.

@@ -16,6 +16,7 @@ from hetertrain.logging import get_logger
 from hetertrain.service import Mailbox, Stop
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
+from hetertrain.wire.cell_status import CellStatus, expanded
 from hetertrain.wire.cells import CellList
 from hetertrain.wire.inventory import Inventory
 from hetertrain.wire.reports import AggregatorStatus, CellMembers, LogLines, LogRequest
@@ -115,14 +116,14 @@ class Listener:
             return
         match message:
             case NodeState() if topic == topics.state(message.node, message.job, message.cell):
-                self._live.see(message, frame)
+                self._live.see(message, frame, is_retained=is_retained)
             case NodeState() if topic == topics.first_state(message.node):
                 is_current = message.is_online and not is_retained
                 self._live.software_news.add(message.node, FIRST, is_current=is_current)
             case AggregatorStatus() if topic == topics.status(message.job, message.cell):
                 self._live.on_status(message)
-            case CellMembers() if topic == topics.members(message.job, message.cell):
-                self._hear_members(message)
+            case CellStatus() | CellMembers() if topic == topics.members(message.job, message.cell):
+                self.hear_members(message)
             case Assignment() | JobOrder() | LogRequest() | CellList():
                 self.returned_orders.hear(message)  # Also the list that the broker retains.
             case LogLines() | Inventory() if topic in self._log_topics(message.node):
@@ -144,17 +145,22 @@ class Listener:
         seen = self._live.node(node)
         return (topics.log(node), *([topics.log(seen.via)] if seen and seen.via else ()))
 
-    def _hear_members(self, report: CellMembers) -> None:
+    def hear_members(self, report: CellStatus | CellMembers) -> None:
         """Take a gateway's report on its cell, as far as its nodes are enrolled."""
         if not self._live.expects(report):
             return
-        names = [member.node for member in report.members if topics.is_name(member.node)]
         try:
+            entries = expanded(report.payload) if isinstance(report, CellStatus) else []
+            listed = report.members if isinstance(report, CellMembers) else entries
+            names = [each.node for each in listed]
             with self._database.read() as transaction:
                 known = members_known(transaction, report.cell, names)
-        except SQLAlchemyError as error:  # The next report may find the database again.
+        except (FrameError, SQLAlchemyError) as error:  # The gateway repeats its report.
             self._log.warning("members_not_taken", cell=report.cell, error=str(error))
             return
         if not self._live.has_own_broker(report.cell):
             self._returned.add(report.cell)
-        self._live.on_members(report, known)
+        if isinstance(report, CellStatus):
+            self._live.on_relayed(report, (each for each in entries if each.node in known))
+        else:
+            self._live.on_members(report, known)

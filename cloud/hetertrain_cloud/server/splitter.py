@@ -167,7 +167,7 @@ class Splitter:
         state, order = seen.state, share.order
         if not state.updates:
             return set()
-        if seen.via:
+        if seen.unknown:  # An older gateway may not relay refusals.
             return {state.job}
         return share.declined - set(
             order[: order.index(state.job)] if state.job in order else order

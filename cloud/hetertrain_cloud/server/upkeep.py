@@ -12,10 +12,15 @@ import time
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from hetertrain.core.frames import pack
 from hetertrain.errors import TransportError
 from hetertrain.identity.security import Signer
 from hetertrain.logging import get_logger
+from hetertrain.wire import topics
+from hetertrain.wire.cell_status import StatusTaken
+from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker.acl_access import AclAccess
+from hetertrain_cloud.control.broker.leases import Leases
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
 from hetertrain_cloud.control.settings import CloudSettings
@@ -67,7 +72,7 @@ class Reconciler:
         self._eraser = Eraser(plane, connection.publish)
         self._rollouts = Rollouts(plane)
         self.orders = Orders(plane, connection, signer, self._rollouts)
-        self._yielding = Yielding(plane)
+        self._yielding, self._leases = Yielding(plane), Leases(plane.database, plane.live)
         self._ledger, self._inventories = Ledger(plane), Inventories(plane)
         self._num_losses = 0
         self._has_reconciled = False
@@ -123,6 +128,7 @@ class Reconciler:
             self.orders = Orders(self._plane, self._connection, self._signer, self._rollouts)
             self._due_at = self._events_due_at = self._renewal_due_at = 0.0
             self._yielding = Yielding(self._plane)
+            self._leases = Leases(self._plane.database, self._live)
             self._ledger, self._inventories = Ledger(self._plane), Inventories(self._plane)
             self._follower.begin_term(term)
 
@@ -135,6 +141,8 @@ class Reconciler:
             if requests := self._inventories.review(self._listener.take_inventories()):
                 self._connection.publish(requests)
         self._forget_missed()
+        if self._plane.access is not None and self._leases.review(self._plane.now()):
+            self._reconcile()
         self._follow_acl()
         self.orders.announce()
         if is_changed or time.monotonic() >= self._due_at:
@@ -144,8 +152,12 @@ class Reconciler:
             self._plane.forget_expired()
             self._plane.forget_files()
             history.record(self._plane)
+        reports = self._live.pop_reports()  # Before the next two calls store what they contain.
         self.orders.assign(self._reconcile)
         self._ledger.review()
+        for gateway, number in reports.items():
+            frame = pack(StatusTaken(number=number))
+            self._connection.publish((Outgoing(topics.inbox(gateway), frame),))
         self._retention.tick()
         self._eraser.lead()
 

@@ -1,185 +1,222 @@
-"""What a gateway tells the control plane of its cell, where that has a broker of its own: there
-nobody else hears its nodes.
+"""Relays the heartbeats of a cell that has its own broker, where only its gateway hears them.
 
-::
+A report is due when the uplink connects, when a vehicle has news, and every ``REPEAT_SECONDS``.
+A heartbeat is kept until the control plane has acknowledged a report with it, so the cloud also
+learns what a vehicle said before it parked during an outage.
 
-    link down ──connected──> due at once ──told──> waits ──some node changed, and the pause is over,
-        ^                        ^                   │       or REPEAT_SECONDS──> due
-        └───────── from each ────┴───────────────────┘
-
-Counters alone are no change: in a cell at work they grow with each heartbeat. A report of a large
-cell on a slow link is followed by a pause that keeps it to ``LINK_SHARE`` of the link.
-
-Pure: whoever uses it brings the time, and publishes.
+This module does no IO: its caller brings the time, publishes, and saves what is unacknowledged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from math import inf
 
-from hetertrain.core.frames import header_bytes, pack
+from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.core.messages import NodeState
-from hetertrain.core.reasons import Arguments
-from hetertrain.core.software import software_of
+from hetertrain.core.status import MILESTONES_MAX, gist, milestone
+from hetertrain.errors import FrameError
 from hetertrain.identity.certificate_watch import Presented
+from hetertrain.transport import mqtt
+from hetertrain.upgrade import old_members
 from hetertrain.wire import topics
+from hetertrain.wire.cell_status import (
+    AGE_SECONDS_MAX,
+    HEARTBEAT_BYTES_MAX,
+    VEHICLES_MAX,
+    CellStatus,
+    Relayed,
+    StatusTaken,
+    compressed,
+)
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.reports import (
-    MEMBER_PARTS_MAX,
-    MEMBERS_PART_MAX,
-    CellMembers,
-    Member,
-)
+from hetertrain.wire.reports import CellMembers
 from hetertrain.wire.server.downlink import Downlink
 
 CHANGED_SECONDS = 5.0
-"""Changes are told so often at most."""
+"""News is reported at most this often."""
 REPEAT_SECONDS = 30.0
-"""And all of it at least so often: the control plane keeps it in memory only."""
-PART_BYTES_MAX = 60 << 10
-HEAD_BYTES = 2048
-"""What a part takes at most without its members."""
-LINK_SHARE = 0.05
+"""A report is repeated this often, because the control plane keeps heartbeats only in memory."""
+LINK_SHARE, LINK_SHARE_MAX = 0.05, 0.5
+"""The share of the uplink that news may take, and that repetitions may take."""
 MEMBERS_PER_SECOND = 200
-"""What a cell asks of the control plane at most, however fast its link is."""
-DOING_CHARACTERS, WAITING_CHARACTERS = 64, 320
-"""So much has room for a rule and what holds it up."""
-Looks = dict[str, tuple[object, ...]]
+"""A cell's news is limited to this rate, to spare the control plane."""
+PAST_BYTES_MAX = 8 << 20
+"""A report has at most this many bytes of frames that are no connected vehicle's newest. The rest
+follows in later reports, since the connection's queue could not hold a large shard's backlog."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Held:
+    """A heartbeat that the gateway keeps. Its ``gist`` and ``milestone`` are hashed."""
+
+    number: int
+    at: float | None
+    frame: bytes
+    gist: int
+    milestone: int
+    is_online: bool
 
 
 class CellReport:
-    """Says who is in the cell when that is due; the thread that owns the downlink owns it too."""
+    """One gateway's reports; the thread that owns the downlink owns it too."""
 
     def __init__(self, downlink: Downlink, first_number: int) -> None:
-        """Count reports from ``first_number``: not where an earlier life did."""
+        """Count from ``first_number``, which must differ between starts."""
         self.presented = Presented()
         """The certificate of the cell's broker; the owner keeps it current."""
+        self.must_save = False
+        """Whether ``unacknowledged`` has changed in more than figures; the owner resets this."""
         self._downlink = downlink
-        self._number = first_number
-        self._told: Looks | None = None
-        """What the nodes did that were told of last; None: nobody was since the link stands."""
-        self._told_at = 0.0
-        self._pause_seconds = 0.0
+        self._held: dict[str, list[_Held]] = {}
+        """By vehicle, the newest heartbeat of each milestone, the oldest first."""
+        self._omitted: dict[str, int] = {}
+        """By vehicle, the number of a heartbeat that could not be kept."""
+        self._postponed: dict[str, int] = {}
+        """By vehicle, the number of the last report that had no room for its heartbeats."""
+        self._number = self._first_number = first_number
+        self._taken = 0
+        """The number of the last acknowledged report."""
+        self._has_news = False
+        self._told: set[str] | None = None
+        """The vehicles that were present in the last report on this connection, if any."""
+        self._news_at = self._repeat_at = 0.0
+        self._old_cloud_at = inf
+        """A cloud that has acknowledged nothing by this time may be too old for ``CellStatus``."""
+
+    def handle_south(self, event: mqtt.Event, now: float) -> None:
+        """Keep a heartbeat of the cell. The downlink must get the event too."""
+        if not isinstance(event, mqtt.Received):
+            return
+        sender = topics.sender_of(event.topic), self._downlink.job, self._downlink.cell
+        if event.topic != topics.state(*sender):
+            return
+        try:
+            state = unpack_as(NodeState, event.frame)
+        except FrameError:
+            return  # The downlink reports the frame.
+        if (state.node, state.job, state.cell) != sender:
+            return
+        if state.is_online or not event.is_retained:
+            self._keep(state, event.frame, now)
+        elif any(each.is_good is not None for each in state.releases):
+            self._keep(state, event.frame, None)  # It may have left while the gateway was down.
+
+    def _keep(self, state: NodeState, frame: bytes, at: float | None) -> None:
+        held = self._held.get(state.node, [])
+        if at is None and held and held[-1].frame == frame:
+            return
+        self._number += 1
+        if len(frame) > HEARTBEAT_BYTES_MAX or (not held and len(self._held) >= VEHICLES_MAX):
+            if len(self._omitted) < VEHICLES_MAX:
+                self._omitted[state.node] = self._number
+            return
+        self._omitted.pop(state.node, None)
+        kind = hash(repr((milestone(state), at is None)))
+        new = _Held(self._number, at, frame, hash(repr(gist(state))), kind, state.is_online)
+        is_milestone = not held or held[-1].milestone != kind
+        self.must_save |= is_milestone
+        self._has_news |= is_milestone or held[-1].gist != new.gist
+        kept = [each for each in self._untaken(state.node) if each.milestone != kind]
+        self._held[state.node] = [*kept, new][-MILESTONES_MAX:]
+
+    def _untaken(self, node: str) -> list[_Held]:
+        taken = 0 if node in self._postponed else self._taken
+        return [each for each in self._held.get(node, ()) if each.number > taken]
+
+    def handle_north(self, event: mqtt.Event) -> bool:
+        """Handle the control plane's acknowledgement, and return whether the event is one."""
+        if not (isinstance(event, mqtt.Received) and carries(event.frame, StatusTaken)):
+            return False
+        try:
+            number = unpack_as(StatusTaken, event.frame).number
+        except FrameError:
+            return False
+        if max(self._taken, self._first_number) < number <= self._number:
+            self._forget_before(number)
+        return True
+
+    def _forget_before(self, number: int) -> None:
+        present = self._downlink.nodes
+        self._taken, self.must_save = number, True
+        self._postponed = {node: n for node, n in self._postponed.items() if n >= number}
+        self._omitted = {k: n for k, n in self._omitted.items() if n > number or k in present}
+        self._has_news |= bool(self._postponed)
+        self._held = {
+            node: rest or held[-1:]
+            for node, held in self._held.items()
+            if (rest := self._untaken(node)) or node in present
+        }
+
+    def unacknowledged(self, now: float) -> list[Relayed]:
+        """Return the heartbeats that must survive a restart."""
+        return [self._entry(node, each, now) for node in self._held for each in self._untaken(node)]
+
+    def restore(self, entries: Iterable[Relayed], saved_at: float) -> None:
+        """Keep what ``unacknowledged`` returned before a restart, at ``saved_at`` of today's clock.
+
+        Raises:
+            FrameError: a heartbeat is damaged.
+        """
+        for entry in entries:
+            state = unpack_as(NodeState, entry.frame)
+            at = None if entry.seconds_ago is None else saved_at - entry.seconds_ago
+            self._keep(state, entry.frame, at)
+
+    def _entry(self, node: str, held: _Held, now: float) -> Relayed:
+        age = None if held.at is None else min(round(now - held.at, 1), AGE_SECONDS_MAX)
+        is_present = held.is_online and node in self._downlink.nodes
+        return Relayed(node, held.number, age, is_present, held.frame)
 
     def tick(self, uplink: Uplink, now: float) -> tuple[Outgoing, ...]:
-        """Return the report's parts, where one is due."""
+        """Return the parts of a report if one is due."""
+        present = self._downlink.nodes.keys()
         if not uplink.is_connected:
-            self._told = None
+            self._told, self._old_cloud_at = None, inf
             return ()
-        if self._told is not None and now < self._told_at + self._pause_seconds:
+        has_news = now >= self._news_at and (self._has_news or self._told != present)
+        if self._told is not None and now < self._repeat_at and not has_news:
             return ()
-        looks: Looks = {
-            name: (
-                state.tier,
-                state.doing,
-                state.waiting_for,
-                state.active,
-                _stands(state),
-                state.recording,
-            )
-            for name, state in self._downlink.nodes.items()
-        }
-        if not self._is_due(looks, now):
-            return ()
-        self._told, self._told_at = looks, now
+        self._told, self._has_news = set(present), False
+        self._old_cloud_at = min(self._old_cloud_at, now + REPEAT_SECONDS)
         self._number += 1
-        job, cell = self._downlink.job, self._downlink.cell
-        members = self._members(now)
-        groups = list(parts_of(members))
-        if len(groups) > MEMBER_PARTS_MAX:
-            # Who is there matters more than what each waits for.
-            brief = [
-                replace(member, waiting_for="", reasons=None, refused_jobs={}, skip_cause="")
-                for member in members
-            ]
-            groups = list(parts_of(brief))[:MEMBER_PARTS_MAX]
-        ends = self.presented.expires_at
-        frames = [
-            pack(
-                CellMembers(
-                    job=job,
-                    cell=cell,
-                    number=self._number,
-                    part=part,
-                    parts=len(groups),
-                    members=members,
-                    certificate_ends=0 if ends is None else max(1, int(ends.timestamp())),
-                    certificate_error=self.presented.error[:WAITING_CHARACTERS],
-                )
-            )
-            for part, members in enumerate(groups)
-        ]
-        num_bytes = sum(map(len, frames))
-        airtime_seconds = uplink.tier.seconds_for(num_bytes)
-        seconds = max(airtime_seconds / LINK_SHARE, len(members) / MEMBERS_PER_SECOND)
-        self._pause_seconds = min(REPEAT_SECONDS, max(CHANGED_SECONDS, seconds))
-        return tuple(Outgoing(topics.members(job, cell), frame) for frame in frames)
+        frames = list(map(pack, self._parts(now)))
+        airtime_seconds = uplink.tier.seconds_for(sum(map(len, frames)))
+        pause = max(
+            CHANGED_SECONDS, airtime_seconds / LINK_SHARE, len(present) / MEMBERS_PER_SECOND
+        )
+        self._news_at = now + pause
+        self._repeat_at = now + max(REPEAT_SECONDS, airtime_seconds / LINK_SHARE_MAX)
+        topic = topics.members(self._downlink.job, self._downlink.cell)
+        return tuple(Outgoing(topic, frame) for frame in frames)
 
-    def _is_due(self, looks: Looks, now: float) -> bool:
-        silence = now - self._told_at
-        if self._told is None or silence >= REPEAT_SECONDS:
-            return True
-        return looks != self._told
+    def _entries(self, now: float) -> Iterator[Relayed]:
+        room_bytes = PAST_BYTES_MAX
+        for node, held in self._held.items():
+            # A connected vehicle's heartbeats cannot wait, as they must arrive in order.
+            is_present = node in self._downlink.nodes
+            if is_present or room_bytes > 0:
+                room_bytes -= sum(len(each.frame) for each in held[: len(held) - is_present])
+                yield from (self._entry(node, each, now) for each in held)
+            else:
+                self._postponed[node] = self._number
 
-    def _members(self, now: float) -> list[Member]:
-        nodes = self._downlink.nodes
-        return [member_of(nodes[n], self._downlink.silence_of(n, now)) for n in sorted(nodes)]
-
-
-def member_of(state: NodeState, seconds_ago: float) -> Member:
-    """Return what is told of a node; long texts are cut."""
-    return Member(
-        node=state.node,
-        tier=state.tier,
-        doing=state.doing[:DOING_CHARACTERS],
-        waiting_for=state.waiting_for[:WAITING_CHARACTERS],
-        active=state.active,
-        version=state.version,
-        updates=state.updates,
-        bytes_up=state.bytes_up,
-        bytes_down=state.bytes_down,
-        backlog_updates=state.backlog_updates,
-        backlog_bytes=state.backlog_bytes,
-        recording=state.recording,
-        spans=state.spans,
-        inventory=state.inventory,
-        refused_jobs=state.refused_jobs,
-        rate_collapsed_after=state.rate_collapsed_after,
-        skipped_batches=state.skipped_batches,
-        skip_cause=state.skip_cause[:WAITING_CHARACTERS],
-        reasons=state.reasons and {code: _cut(each) for code, each in state.reasons.items()},
-        agent=software_of(state),
-        releases=tuple(replace(release, metrics={}) for release in state.releases),
-        seconds_ago=round(seconds_ago, 1),
-    )
-
-
-def _cut(arguments: Arguments) -> Arguments:
-    """Leave room for a rule, and for short values after it."""
-    return tuple(
-        each and each[: DOING_CHARACTERS if index else WAITING_CHARACTERS]
-        for index, each in enumerate(arguments)
-    )
-
-
-def _stands(state: NodeState) -> tuple[tuple[object, ...], ...]:
-    """Return how the node's releases stand, without what grows with each report."""
-    return tuple((each.release, each.state, each.is_good) for each in state.releases)
-
-
-def parts_of(members: Sequence[Member]) -> Iterator[tuple[Member, ...]]:
-    """Cut a cell into messages of at most ``PART_BYTES_MAX``; an empty cell is one, too."""
-    part: list[Member] = []
-    num_bytes = 0
-    for member in members:
-        size = len(header_bytes(member))
-        if part and (
-            HEAD_BYTES + num_bytes + size > PART_BYTES_MAX or len(part) == MEMBERS_PART_MAX
-        ):
-            yield tuple(part)
-            part, num_bytes = [], 0
-        part.append(member)
-        num_bytes += size
-    yield tuple(part)
+    def _parts(self, now: float) -> Iterator[CellStatus | CellMembers]:
+        downlink, ends = self._downlink, self.presented.expires_at
+        payloads = list(compressed(self._entries(now)))
+        head = CellStatus(
+            job=downlink.job,
+            cell=downlink.cell,
+            number=self._number,
+            part=0,
+            parts=len(payloads),
+            omitted=len(self._omitted),
+            certificate_ends=0 if ends is None else max(1, int(ends.timestamp())),
+            certificate_error=self.presented.error[:320],
+        )
+        yield from (replace(head, part=part, payload=each) for part, each in enumerate(payloads))
+        if not self._taken and now >= self._old_cloud_at:
+            heard = ((s, downlink.silence_of(node, now)) for node, s in downlink.nodes.items())
+            yield from old_members.parts_of(head, heard)

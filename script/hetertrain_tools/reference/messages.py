@@ -17,7 +17,7 @@ from typing import Any
 import hetertrain
 from hetertrain.core import frames, messages
 from hetertrain.core.description import ModelDescription
-from hetertrain.core.reasons import Code
+from hetertrain.core.reasons import Code, Refusal
 from hetertrain.core.results.pooling import Kind, Statistic
 from hetertrain.core.rules.recording import Status
 from hetertrain.ota import difference
@@ -116,7 +116,7 @@ SECTIONS = {
 SPOKEN = {name: way for _, ways in SECTIONS.values() for name, way in ways.items()}
 UNSPOKEN = {
     "from gateways and aggregators to the cloud; not described here": (
-        "PartialSums Bundle AggregatorStatus CellMembers Member ReportBundle"
+        "PartialSums Bundle AggregatorStatus CellStatus StatusTaken CellMembers Member ReportBundle"
     ),
     "from the cloud to gateways; not described here": "SampledPlan",
     "within one machine; never sent": (
@@ -127,7 +127,7 @@ UNSPOKEN = {
 }
 ENUMERATIONS: tuple[type[Enum], ...] = (
     *(messages.Mode, messages.Need, messages.Outcome, messages.Reason),
-    *(Code, Status, Cause, Kind, Standing, ReasonCode, Reference),
+    *(Code, Refusal, Status, Cause, Kind, Standing, ReasonCode, Reference),
 )
 FORMATS = (ModelDescription, Statistic, Window, Paired)
 """Classes whose docstrings specify the bytes of a field or a file."""

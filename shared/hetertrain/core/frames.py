@@ -79,7 +79,7 @@ def message(kind: int, *, omits_defaults: bool = False) -> Callable[[type[M]], t
         _OMITTED[made] = {
             each.name: each.default_factory() if callable(each.default_factory) else each.default
             for each in fields(made)
-            if omits_defaults or each.metadata == SPARSE
+            if omits_defaults or "is_sparse" in each.metadata
         }
         return made
 
@@ -122,7 +122,7 @@ def header_bytes(message: Message) -> bytes:
 def _plain(value: Any) -> dict[str, Any]:
     """Return a dataclass's fields; msgpack asks again for those that are dataclasses themselves."""
     found = ((each, getattr(value, each.name)) for each in fields(value))
-    return {each.name: own for each, own in found if own or each.metadata != SPARSE}
+    return {each.name: own for each, own in found if own or "is_sparse" not in each.metadata}
 
 
 def header_of(message: Message) -> dict[str, Any]:

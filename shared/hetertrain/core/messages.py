@@ -29,6 +29,8 @@ NOT_ELIGIBLE = "not_eligible"
 """What a node does whose rules do not let it train."""
 STANDBY = "standby"
 """What a node does that rests until its next turn."""
+TRAIN_FAILED = "train_failed"
+"""The activity of a node whose trainer has failed."""
 GATEWAY_ROLE = "edge"
 """What a gateway's certificate says of it, and its heartbeat."""
 CELL_NODES_MAX = 10_000
@@ -81,6 +83,12 @@ BatchReport = Annotated[bytes, Field(max_length=BATCH_REPORT_BYTES_MAX)]
 """Statistics of a node's batches, as ``batch_norm.reports.encode_report`` writes them."""
 LOSS_MAX = 1e9
 Loss = Annotated[float, Field(ge=-LOSS_MAX, le=LOSS_MAX, allow_inf_nan=False)]
+URGENT = {"is_urgent": True}
+"""The metadata of a heartbeat's field whose change an idle node or a gateway reports at once."""
+FIGURE = {"is_figure": True}
+"""The metadata of a heartbeat's field whose value in a last will is outdated, and so is ignored."""
+SIGNATURE_STATE = "signature"
+"""The ``state`` of the entry in ``NodeState.releases`` that signs the others."""
 TENSORS_NAMED_MAX = 4
 TensorNames = Annotated[tuple[ShortText, ...], Field(max_length=TENSORS_NAMED_MAX)]
 
@@ -186,59 +194,60 @@ class NodeState(_KeepsPeer):
     active: Count = 1
     """How many training nodes it represents: 1 while a vehicle trains, and for a gateway those of
     its cell."""
-    version: Annotated[int, Field(ge=-1)] = -1
+    version: Annotated[int, Field(ge=-1)] = field(default=-1, metadata=FIGURE)
     """The version it holds; -1: none."""
     model: Digest = ""
     """Digest of the model it holds."""
     run_id: Digest = ""
     """The newest run of versions that it knows; empty: none."""
-    doing: Text = ""
+    doing: Text = field(default="", metadata=URGENT)
     """Its activity, such as ``training``, ``loading``, ``standby``, ``not_eligible``,
     ``train_failed``, ``no_job`` or ``offline``."""
-    waiting_for: Text = ""
+    waiting_for: Text = field(default="", metadata=URGENT)
     """What it is waiting for, as text for people."""
     label: Text = ""
     """A short description of its data."""
-    steps: Count = 0
+    steps: Count = field(default=0, metadata=FIGURE)
     """Training steps since its start."""
-    step_seconds: Seconds = 0.0
+    step_seconds: Seconds = field(default=0.0, metadata=FIGURE)
     """The duration of a step."""
-    updates: Count = 0
+    updates: Count = field(default=0, metadata=FIGURE)
     """Updates since its start."""
-    bytes_up: Count = 0
+    bytes_up: Count = field(default=0, metadata=FIGURE)
     """Bytes sent since it started or its job changed."""
-    bytes_down: Count = 0
+    bytes_down: Count = field(default=0, metadata=FIGURE)
     """Bytes received in the same time."""
-    metrics: Metrics = field(default_factory=dict)
+    metrics: Metrics = field(default_factory=dict, metadata=FIGURE)
     """The metrics of the newest version that it evaluated on its own held-out data. If ``plan`` is
     None, they count as an approximate result, unless the job has nodes that sign theirs."""
-    measured: Annotated[int, Field(ge=-1)] = -1
+    measured: Annotated[int, Field(ge=-1)] = field(default=-1, metadata=FIGURE | URGENT)
     """The version of ``metrics``; -1: none."""
     follows: bool = True
     """Whether it receives versions now. An idle node needs none, and some turns need only their
     first (``Invitation.steps_max``)."""
-    budgets: Text = ""
+    budgets: Text = field(default="", metadata=FIGURE)
     """How much of its owner's budgets it has used, as text for people."""
-    month_bytes: Count = 0
+    month_bytes: Count = field(default=0, metadata=FIGURE)
     """Bytes sent and received in this calendar month, over all networks."""
-    backlog_updates: Count = 0
+    backlog_updates: Count = field(default=0, metadata=FIGURE | URGENT)
     """The number of its updates that are not yet acknowledged."""
-    backlog_bytes: Count = 0
+    backlog_bytes: Count = field(default=0, metadata=FIGURE)
     """The size of those updates."""
     train_failures: Count = 0
     """How often training has failed since its agent's start."""
-    failure: Text = ""
+    failure: Text = field(default="", metadata=URGENT)
     """The latest training failure, or empty if there was none."""
     agent: Annotated[str, Field(max_length=64)] = ""
     """The version of its software."""
     rss_mib: Count = 0
     """Memory of its agent or gateway, without the trainer's; 0: not known."""
     refused_jobs: Annotated[dict[Name, ShortText], Field(max_length=ASSIGNED_MAX)] = field(
-        default_factory=dict
+        default_factory=dict, metadata=URGENT
     )
     """The assigned jobs that it declines, each with the reason."""
     releases: Annotated[tuple[ReleaseState, ...], Field(max_length=2 * RELEASES_MAX)] = ()
-    """The progress of its releases, by which rollouts advance."""
+    """The progress of its releases, by which rollouts advance. The last entry may have the state
+    ``signature``, and then signs the others."""
     latitude: Latitude | None = None
     """In degrees, rounded to about 100 m; None: it does not report its position."""
     longitude: Longitude | None = None
@@ -247,11 +256,13 @@ class NodeState(_KeepsPeer):
     """Digest of the ``EvaluationPlan`` that it holds; empty: none yet; None: it wants no plans."""
     owes: bool = False
     """Whether a gateway still has evaluation results of its cell to deliver."""
-    invitation: Annotated[int, Field(ge=0, lt=1 << 61)] | None = None
+    invitation: Annotated[int, Field(ge=0, lt=1 << 61)] | None = field(
+        default=None, metadata=URGENT
+    )
     """Number of the ``Invitation`` that it holds; 0: none yet; None: it wants none."""
     mode: ShortText = ""
     """A ``Mode``: that of its invitation, or ``done``."""
-    need: ShortText | None = None
+    need: ShortText | None = field(default=None, metadata=URGENT)
     """A ``Need``; None: it takes no turns."""
     votes: tuple[Count, Count] | None = None
     """In a gateway's heartbeat, how many of its nodes can train, and how many of them still
@@ -262,14 +273,16 @@ class NodeState(_KeepsPeer):
     older: Count = 0
     """In a gateway's heartbeat, how many of its active nodes get no receipts. If the gateway's own
     ``awaits`` is None, all of them count."""
-    recording: RecordingCodes | None = None
+    recording: RecordingCodes | None = field(default=None, metadata=URGENT)
     """A ``Status`` for each plain job; None: it cannot record, or works privately."""
     reasons: Reasons | None = None
     """Each ``Code`` that applies, with its arguments; unknown codes are ignored. None: the control
     plane infers the codes from the wording of 0.2.0 and 0.3.0."""
     codec: Count | None = None
     """The codec version that it writes. None: it reads only version 1, and knows no planes."""
-    received: Annotated[tuple[Count, ...], Field(max_length=16)] = ()
+    received: Annotated[tuple[Count, ...], Field(max_length=16)] = field(
+        default=(), metadata=FIGURE
+    )
     """The parts of ``bytes_down``, in the order of ``Cause``; further ones are ignored."""
     spans: RecordedSpans | None = None
     """By plain job, the days that its recordings span, and the days that its owner's limits can
@@ -289,19 +302,27 @@ class NodeState(_KeepsPeer):
     over_budget: Count = field(default=0, metadata=SPARSE)
     """In a gateway's heartbeat, how many nodes that can train are idle because of the job's
     budget."""
-    deferring: Count = field(default=0, metadata=SPARSE)
+    deferring: Count = field(default=0, metadata=URGENT)
     """How many of the nodes that can train let the cloud decide whether they still improve. A
     vehicle does so if it sends ``Update.progress``, and has not much new data."""
-    skipped_batches: Count = field(default=0, metadata=SPARSE)
+    skipped_batches: Count = field(default=0, metadata=SPARSE | FIGURE)
     """How many bad batches its trainers have skipped since its agent's start."""
-    skip_cause: Text = field(default="", metadata=SPARSE)
+    skip_cause: Text = field(default="", metadata=SPARSE | FIGURE)
     """What was wrong with the latest of them. Most heartbeats leave it out, and the last cause
     then still holds."""
     inventory: Count = field(default=0, metadata=SPARSE)
     """The first 7 bytes of the SHA-256 of its ``Inventory``'s payload, big-endian; 0: none."""
-    rate_collapsed_after: Count = field(default=0, metadata=SPARSE)
+    rate_collapsed_after: Count = field(default=0, metadata=SPARSE | FIGURE)
     """The number of steps after which its learning rate fell below 1 % of its peak, if most of its
     steps came later. It is 0 otherwise, and until the agent has trained since its start."""
+    refusals: Annotated[dict[Name, Name], Field(max_length=ASSIGNED_MAX)] = field(
+        default_factory=dict, metadata=SPARSE
+    )
+    """The ``Refusal`` of each job in ``refused_jobs``. An unknown code counts as ``fault``. Without
+    a code, the control plane infers one from the wording of 0.7.0."""
+    cell_inbox: bool = field(default=False, metadata=SPARSE)
+    """Whether a vehicle subscribes to its cell's own inbox, ``node/NODE/in/CELL``. In a gateway's
+    heartbeat, it says whether the gateway publishes there."""
 
     @property
     def peer(self) -> Peer:

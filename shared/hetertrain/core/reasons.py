@@ -29,6 +29,10 @@ class Code(StrEnum):
     """Its tensors are not the job's, and ``failure`` says how."""
     SIGNATURE = "signature"
     """Its TPM does not sign, so nothing that needs a signature is sent; ``failure`` says why."""
+    PACKAGE_DAMAGED = "package_damaged"
+    """Its ``failure`` is that its copy of the task's code was damaged."""
+    LOOP_ENDED = "loop_ended"
+    """Its ``failure`` is only that a ``hetertrain.join`` loop has ended without an exception."""
     INBOX_FULL = "inbox_full"
     """A gateway's inbox is full."""
     NO_MEMBERS = "no_members"
@@ -37,6 +41,17 @@ class Code(StrEnum):
     """A gateway's local trainer is starting."""
     TRAINER_ENDED = "trainer_ended"
     """A gateway's local trainer has ended."""
+
+
+class Refusal(StrEnum):
+    """Why a vehicle declines a job; a value of ``NodeState.refusals``."""
+
+    OPTED_OUT = "opted_out"
+    """Its owner's settings rule the job out, or it is set up only to predict."""
+    UNSUITED = "unsuited"
+    """It lacks what the operator has put into the job's ``needs``."""
+    FAULT = "fault"
+    """Something needs repair or an upgrade."""
 
 
 class Coded(str):
@@ -48,7 +63,7 @@ class Coded(str):
     arguments: Arguments
 
     @classmethod
-    def of(cls, code: Code, text: str, *arguments: str | None) -> Self:
+    def of(cls, code: Code | Refusal, text: str, *arguments: str | None) -> Self:
         """Return ``text`` with a code; arguments are cut to what a heartbeat can hold."""
         made = cls(text)
         made.code = code.value
@@ -58,4 +73,28 @@ class Coded(str):
 
 def reasons_in(*texts: str) -> dict[str, Arguments]:
     """Return the codes of the texts that have one, with their arguments."""
-    return {text.code: text.arguments for text in texts if isinstance(text, Coded)}
+    return {t.code: t.arguments for t in texts if isinstance(t, Coded) and t.code in _CODES}
+
+
+def refusal_in(text: str) -> Refusal:
+    """Return the code of a job's refusal, which is a fault unless its text has another code."""
+    if isinstance(text, Coded) and text.code not in _CODES:
+        return Refusal(text.code)
+    return Refusal.FAULT
+
+
+def recoded(text: str, original: str) -> str:
+    """Give a shortened text the code of its original, if that has one."""
+    if not isinstance(original, Coded):
+        return text
+    made = Coded(text)
+    made.code, made.arguments = original.code, original.arguments
+    return made
+
+
+def opted_out(text: str) -> str:
+    """Mark a job's refusal as the owner's choice."""
+    return Coded.of(Refusal.OPTED_OUT, text)
+
+
+_CODES = frozenset(code.value for code in Code)

@@ -350,7 +350,7 @@ def renew(
 
     certificate = _certificate(certificate_file)
     name = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value
-    request = make_request(read_key(key_file), str(name))
+    request = make_request(read_key(key_file), str(name), signs_verdicts=True)
     pem = authority_file.read_text(encoding="ascii")
     with ControlClient(url, authority_pem=pem) as client:
         answer = client.request_as_node("/renewals", {"request": request})

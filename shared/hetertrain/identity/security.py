@@ -32,6 +32,8 @@ CERTIFICATES_MAX = 4096
 _ECDSA = ec.ECDSA(hashes.SHA256())
 _IN_TPM = b"key in a TPM"
 """The unstructured name in the certificate request for such a key."""
+_SIGNS_VERDICTS = b"signs its verdicts"
+"""The unstructured name in the renewal of an agent that signs the states of its releases."""
 KeyStore = Literal["file", "tpm"]
 
 
@@ -118,15 +120,22 @@ def rewrite(path: Path, text: str) -> bool:
     return True
 
 
-def make_request(key: ec.EllipticCurvePrivateKey, node: str, *, store: KeyStore = "file") -> str:
+def make_request(
+    key: ec.EllipticCurvePrivateKey,
+    node: str,
+    *,
+    store: KeyStore = "file",
+    signs_verdicts: bool = False,
+) -> str:
     """Return a certificate request (PEM) for a node; its signature shows that we hold the key.
 
-    The request also tells the cloud the key's ``store``, which it cannot prove.
+    The request also tells the cloud the key's ``store``, which it cannot prove. A renewal instead
+    says whether the node ``signs_verdicts``, on a way that passes no gateway or broker.
     """
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)])
     request = x509.CertificateSigningRequestBuilder().subject_name(name)
-    if store == "tpm":
-        request = request.add_attribute(AttributeOID.UNSTRUCTURED_NAME, _IN_TPM)
+    if mark := _IN_TPM if store == "tpm" else _SIGNS_VERDICTS * signs_verdicts:
+        request = request.add_attribute(AttributeOID.UNSTRUCTURED_NAME, mark)
     signed = request.sign(key, hashes.SHA256())
     return signed.public_bytes(serialization.Encoding.PEM).decode()
 
@@ -153,11 +162,30 @@ def read_request(pem: str) -> tuple[str, ec.EllipticCurvePublicKey]:
 
 def reported_key_store(request_pem: str) -> KeyStore:
     """Return where a certificate request says that its key is. This is no attestation."""
+    return "tpm" if _has_mark(request_pem, _IN_TPM) else "file"
+
+
+def promises_signatures(request_pem: str) -> bool:
+    """Tell whether a certificate request says that its node signs the states of its releases."""
+    return _has_mark(request_pem, _SIGNS_VERDICTS)
+
+
+def _has_mark(request_pem: str, mark: bytes) -> bool:
     with suppress(ValueError):
-        attributes = x509.load_pem_x509_csr(request_pem.encode()).attributes
-        if any(each.value == _IN_TPM for each in attributes):
-            return "tpm"
-    return "file"
+        return any(
+            each.value == mark for each in x509.load_pem_x509_csr(request_pem.encode()).attributes
+        )
+    return False
+
+
+def is_signed_by(certificate_pem: str, data: bytes, signature: bytes) -> bool:
+    """Tell whether the key in a trusted certificate has signed some bytes, whatever its dates."""
+    with suppress(InvalidSignature, ValueError):
+        key = x509.load_pem_x509_certificate(certificate_pem.encode()).public_key()
+        if isinstance(key, ec.EllipticCurvePublicKey):
+            key.verify(signature, data, _ECDSA)
+            return True
+    return False
 
 
 def public_digest(key: ec.EllipticCurvePublicKey) -> str:

@@ -15,6 +15,7 @@ from hetertrain.link.held_orders import HeldOrders, Numbered, returned
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
 from hetertrain.transport import mqtt
+from hetertrain.wire import topics
 from hetertrain.wire.events import FrameRefused, Outgoing
 from hetertrain.wire.node.uplink import Heard, Uplink, UplinkReady
 
@@ -75,13 +76,15 @@ class Upstream:
                 if is_final:
                     raise TransportError(reason)
                 self.apply(uplink.disconnected(now), now)
+            case mqtt.Received(topic, is_retained=True) if topics.recipient_of(topic):
+                pass  # Nothing of ours is retained there, and a forgery would outlast its sender.
             case mqtt.Received(topic, frame):
                 self._receive(topic, frame, now)
             case mqtt.Delivered(token):
                 self.apply(uplink.delivered(token, now), now)
             case mqtt.Denied(what, reason, token):
                 self._log.error(event.log_event, what=what, reason=reason)
-                self.apply(uplink.denied(token, now), now)
+                self.apply(uplink.denied(token, now, what), now)
 
     def _receive(self, topic: str, frame: bytes, now: float) -> None:
         if self._held is not None and (held := self._held.screen(frame)) is not None:

@@ -150,6 +150,7 @@ class Downloads:
             asked = download.request(state.node, uplink.tier, uplink.packet_bytes_max, now, most)
             # The files of a release are packed already.
             asked = replace(asked, accepts_zstd=download.file not in self._expected)
+        asked = replace(asked, cell_inbox=state.cell_inbox)
         return (Outgoing(topics.files(state.node, state.cell), pack(asked)),)
 
     def _prepare(self, download: Download) -> int:

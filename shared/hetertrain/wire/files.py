@@ -43,6 +43,8 @@ class FileRequest(Message):
     """It comes in chunks of this size."""
     accepts_zstd: bool = field(default=False, metadata=SPARSE)
     """Whether chunks may come compressed. All offsets and sizes still count plain bytes."""
+    cell_inbox: bool = field(default=False, metadata=SPARSE)
+    """As in ``NodeState``. A gateway does not hear the heartbeats of a vehicle without a job."""
 
 
 @message(22)

@@ -14,6 +14,7 @@ from hetertrain.core.layout import Integers, Vector
 from hetertrain.core.messages import ModelContent
 from hetertrain.core.private import PRIVATE, PrivateModel
 from hetertrain.errors import FrameError
+from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain.wire.transfer import SplitBytes
 
 
@@ -74,11 +75,13 @@ class VersionFloor:
     version: int
     max_lag: int
     """A tier may be so many versions behind."""
+    cell: str = CLOUD_CELL
+    """The cell whose aggregator has signed the version."""
 
     @classmethod
-    def of(cls, model: Model) -> VersionFloor:
+    def of(cls, model: Model, cell: str = CLOUD_CELL) -> VersionFloor:
         """Describe a model that is held."""
-        return cls(model.config.run_id, model.version, model.config.policy.max_lag)
+        return cls(model.config.run_id, model.version, model.config.policy.max_lag, cell)
 
     def newer(self, other: VersionFloor | None) -> VersionFloor:
         """Return the newer of two: what is taken meanwhile may be a little older."""

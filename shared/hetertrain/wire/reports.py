@@ -102,7 +102,7 @@ class AggregatorStatus(Message):
 
 @message(34)
 class Member(Message):
-    """A node of a cell, as its gateway heard it last."""
+    """The fields of a heartbeat that a gateway up to 0.7.0 relays. No field is ever added here."""
 
     node: Name
     tier: Name
@@ -130,14 +130,11 @@ class Member(Message):
     skipped_batches: Count = field(default=0, metadata=SPARSE)
     skip_cause: Text = field(default="", metadata=SPARSE)
     inventory: Count = field(default=0, metadata=SPARSE)
-    rate_collapsed_after: Count = field(default=0, metadata=SPARSE)
 
 
 @message(33)
 class CellMembers(Message):
-    """The nodes of a cell that has its own broker, where only its gateway hears them. The report of
-    a large cell comes in parts.
-    """
+    """One part of the report that a gateway up to 0.7.0 sends in place of ``CellStatus``."""
 
     job: Name
     cell: Name

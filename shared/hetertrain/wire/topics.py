@@ -91,9 +91,21 @@ def presence(job: str, cell: str) -> str:
     return f"{ROOT}/{job}/{cell}/presence"
 
 
-def inbox(node: str) -> str:
-    """What is meant for one node: verdicts, missing chunks, a full model."""
-    return f"{ROOT}/node/{node}/in"
+def inbox(node: str, cell: str = CLOUD_CELL) -> str:
+    """Return the topic for one node's verdicts, invitations, missing chunks and whole models.
+
+    Without ``cell``, it is the node's general inbox. A gateway on the cloud's broker publishes to
+    an inbox with its cell's name, so it reaches only the vehicles that have joined that cell.
+    """
+    return f"{ROOT}/node/{node}/in" if cell == CLOUD_CELL else f"{ROOT}/node/{node}/in/{cell}"
+
+
+def recipient_of(topic: str) -> str:
+    """Return the node whose ``inbox`` a topic is, or empty for any other topic."""
+    match topic.removeprefix(f"{ROOT}/").split("/"):
+        case ["node", node, "in"] | ["node", node, "in", _]:
+            return node
+    return ""
 
 
 def jobs(node: str) -> str:

@@ -15,8 +15,8 @@ from hetertrain.transport.broker_check import PACKET_BYTES, PACKET_BYTES_MIN
 from hetertrain.transport.demand import demands
 from hetertrain.wire import topics
 from hetertrain.wire.bursts import AHEAD_BYTES, BURST_BYTES
+from hetertrain.wire.cell_status import PART_BYTES_MAX
 from hetertrain_cloud.control.nodes import node_logs
-from hetertrain_edge.relay.cell_report import PART_BYTES_MAX
 from tests.support.paths import ROOT
 from tests.support.simulation import connections
 

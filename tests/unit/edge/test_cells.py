@@ -1,4 +1,4 @@
-"""Cells with a broker of their own: what their gateways tell of them, and what is made of it."""
+"""What the control plane makes of the reports of gateways up to 0.7.0."""
 
 from __future__ import annotations
 
@@ -8,139 +8,20 @@ import pytest
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NodeState
-from hetertrain.core.tiers import TIERS
 from hetertrain.errors import FrameError
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.reports import (
-    CELL_NODES_MAX,
     MEMBER_PARTS_MAX,
     MEMBERS_PART_MAX,
     CellMembers,
     Member,
 )
-from hetertrain.wire.server.downlink import Downlink
+from hetertrain_cloud.control.nodes import reported_cell
 from hetertrain_cloud.control.nodes.events import GATHER_SECONDS
 from hetertrain_cloud.control.nodes.live import ONLINE_SECONDS, REPORT_SECONDS_MAX, LiveFleet
-from hetertrain_edge.relay.cell_report import CHANGED_SECONDS, REPEAT_SECONDS, CellReport
+from hetertrain_edge.relay.cell_report import REPEAT_SECONDS
 
 USUAL: dict[str, Any] = {"job": "fleet", "cell": "rsu-1", "tier": "t2", "role": "vehicle"}
 GATEWAY = NodeState(**USUAL | {"node": "rsu-1", "cell": "cloud", "role": "edge"}, is_online=True)
-FRAME_BYTES_MAX = 64 << 10
-
-
-class Gateway:
-    """A gateway whose cell has a broker of its own."""
-
-    def __init__(self, tier: str = "t4") -> None:
-        self.downlink = Downlink("fleet", "rsu-1")
-        self.uplink = Uplink(GATEWAY, TIERS[tier])
-        self.uplink.is_connected = True
-        self.report = CellReport(self.downlink, first_number=100)
-
-    def hear(self, node: str, now: float, **said: Any) -> None:
-        state = NodeState(**USUAL | {"node": node, "is_online": True} | said)
-        self.downlink.received(topics.state(node, state.job, state.cell), pack(state), now)
-
-    def told(self, now: float) -> list[CellMembers]:
-        return [read(each) for each in self.report.tick(self.uplink, now)]
-
-
-def read(outgoing: Outgoing) -> CellMembers:
-    assert outgoing.topic == topics.members("fleet", "rsu-1")
-    assert not outgoing.retain
-    message = unpack(outgoing.frame)
-    assert isinstance(message, CellMembers)
-    return message
-
-
-# What a gateway tells
-
-
-def test_a_gateway_tells_who_is_in_its_cell_and_how_long_ago_it_was_heard() -> None:
-    gateway = Gateway()
-    gateway.hear("car-1", 1.0, doing="training", version=3, updates=7, backlog_bytes=5)
-    (report,) = gateway.told(4.0)
-    (member,) = report.members
-    assert (report.cell, report.part, report.parts) == ("rsu-1", 0, 1)
-    assert (member.node, member.doing, member.version, member.updates) == (
-        "car-1",
-        "training",
-        3,
-        7,
-    )
-    assert (member.backlog_bytes, member.seconds_ago) == (5, 3.0)
-
-
-def test_an_empty_cell_is_told_of_too() -> None:
-    (report,) = Gateway().told(0.0)
-    assert report.members == ()
-
-
-def test_a_change_is_told_in_seconds_and_mere_counters_with_the_next_repetition() -> None:
-    gateway = Gateway()
-    gateway.hear("car-1", 0.0, doing="training")
-    assert gateway.told(0.0)
-    gateway.hear("car-1", 1.0, doing="training", updates=9, bytes_up=99)
-    assert not gateway.told(CHANGED_SECONDS)
-    gateway.hear("car-1", 6.0, doing="holding")
-    (changed,) = gateway.told(6.0)
-    assert not gateway.told(6.0 + REPEAT_SECONDS - 1)
-    (again,) = gateway.told(6.0 + REPEAT_SECONDS)
-    assert changed.number < again.number
-
-
-def test_changes_are_told_no_more_often_than_every_few_seconds() -> None:
-    gateway = Gateway()
-    told = []
-    for tenth in range(300):
-        gateway.hear("car-1", tenth / 10, doing=f"doing-{tenth}")
-        told += gateway.told(tenth / 10)
-    assert len(told) == 30 / CHANGED_SECONDS
-
-
-@pytest.mark.slow
-def test_on_a_thin_link_a_large_cell_is_told_of_seldom() -> None:
-    gateway = Gateway(tier="t0")
-    told = []
-    for second in range(60):
-        for number in range(100):
-            gateway.hear(f"car-{number}", float(second), doing=f"doing-{second}")
-        told += gateway.told(float(second))
-    assert len(told) == 60 / REPEAT_SECONDS
-
-
-def test_whoever_left_is_not_told_of_any_more() -> None:
-    gateway = Gateway()
-    gateway.hear("car-1", 0.0)
-    assert gateway.told(0.0)[0].members
-    gateway.hear("car-1", 6.0, is_online=False)
-    assert gateway.told(6.0)[0].members == ()
-
-
-def test_without_a_link_nothing_is_told_and_all_of_it_as_soon_as_it_stands() -> None:
-    gateway = Gateway()
-    assert gateway.told(0.0)
-    gateway.uplink.is_connected = False
-    assert not gateway.told(40.0)
-    gateway.uplink.is_connected = True
-    assert gateway.told(40.1)
-
-
-def test_a_large_cell_is_told_of_in_parts_of_bounded_size_that_are_whole_together() -> None:
-    gateway = Gateway()
-    names = {f"car-{number:04}" for number in range(2000)}
-    for name in names:
-        gateway.hear(name, 0.0, doing="ü" * 500, waiting_for="漢" * 500)
-    frames = gateway.report.tick(gateway.uplink, 0.0)
-    reports = [read(each) for each in frames]
-    assert len(reports) <= MEMBER_PARTS_MAX
-    assert all(len(each.frame) < FRAME_BYTES_MAX for each in frames)
-    assert len(reports) > 1
-    assert [each.part for each in reports] == list(range(reports[0].parts))
-    told = [member.node for each in reports for member in each.members]
-    assert sorted(told) == sorted(names)
 
 
 @pytest.mark.parametrize(
@@ -157,9 +38,6 @@ def test_a_report_out_of_bounds_is_refused(change: dict[str, Any]) -> None:
     usual: dict[str, Any] = {"job": "j", "cell": "c", "number": 1, "part": 0, "parts": 1}
     with pytest.raises(FrameError, match="header"):
         unpack(pack(CellMembers(**usual | change)))
-
-
-# What the control plane makes of it
 
 
 class Fleet:
@@ -290,13 +168,13 @@ def test_a_flood_of_reports_costs_one_a_second_and_a_part_counts_once(fleet: Fle
     assert taken <= 2 * 11
 
 
-@pytest.mark.slow
-def test_a_hostile_gateway_cannot_have_more_kept_than_a_bound(fleet: Fleet) -> None:
-    for number in range(100):
+def test_a_hostile_gateway_cannot_have_more_kept_than_a_bound(fleet: Fleet, monkeypatch) -> None:
+    monkeypatch.setattr(reported_cell, "VEHICLES_MAX", 600)
+    for number in range(3):
         fleet.wait(2)
         members = [member(f"n-{number}-{each}") for each in range(MEMBERS_PART_MAX)]
         fleet.report(*members, part=0, parts=2)  # The last part never comes.
-    assert len(fleet.live.online()) <= CELL_NODES_MAX + 1
+    assert len(fleet.live.online()) == 600 + 1
 
 
 def test_what_members_do_is_told_as_of_others(fleet: Fleet) -> None:

@@ -7,6 +7,7 @@ import sqlite3
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -33,18 +34,19 @@ from hetertrain.logging import silent_logger
 from hetertrain.ota.task_process import TORCH_KEY
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
+from hetertrain.storage.version_floor import SavedVersionFloor
 from hetertrain.task import FROZEN_KEY
 from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import TrainerReady
 from hetertrain.wire import topics
-from hetertrain.wire.model_content import head_of
+from hetertrain.wire.model_content import VersionFloor, head_of
 from hetertrain.wire.node.heartbeat import Heartbeat
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.transfer import Sender
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_vehicle.driver import FAILURE_CHARACTERS_MAX, VehicleDriver
-from tests.support.builders import LAYOUT, report
+from tests.support.builders import LAYOUT, make_state, report
 from tests.support.nodes.vehicle import CONFIG, NONE, SIZE, Wire, at_work
 
 OFFLINE_SECONDS = 3600.0
@@ -425,3 +427,24 @@ def test_the_heartbeat_says_whether_the_learning_rate_is_collapsed(tmp_path: Pat
         driver.trained(Trained(steps=1, seconds=0.1, rate_collapsed_after=after), 2.0)
         driver.report()
         assert driver.uplink.state.rate_collapsed_after == after
+
+
+def test_a_gateways_forged_version_binds_a_restarted_vehicle_only_in_that_cell():
+    notes = {}
+    store = SimpleNamespace(noted=notes.get, note=lambda k, text, **_: notes.update({k: text}))
+
+    def restarted(cell):
+        uplink = Uplink(make_state("car", cell=cell), TIERS["t3"])
+        return uplink, SavedVersionFloor(store, uplink)
+
+    genuine, forged = VersionFloor("run", 5, 1), VersionFloor("zzz", 1 << 60, 1, "depot")
+    uplink, saved = restarted("depot")
+    for floor in (genuine, forged):
+        uplink.version_floor = floor
+        saved.write()
+    assert restarted("depot")[0].version_floor == forged
+    uplink, saved = restarted("other")
+    assert uplink.version_floor == genuine
+    uplink.move("depot", 0.0)
+    saved.tick(0.0)
+    assert uplink.version_floor == forged

@@ -24,6 +24,7 @@ from pathlib import Path
 from hetertrain import hardware
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.core.private import PRIVATE_FACT, PRIVATE_NEED
+from hetertrain.core.reasons import Code, Coded, Refusal, opted_out, recoded
 from hetertrain.core.rules.eligibility import Value, first_unmet, parse_rules, version_number
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import Logger, silent_logger
@@ -40,7 +41,7 @@ from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
 from hetertrain_vehicle.ota.trust import SIGNER, check_trust, is_still_trusted, record_signer
 from hetertrain_vehicle.settings import VehicleSettings
 
-WITHOUT_TORCH = "task_unsupported: torch is missing"
+WITHOUT_TORCH = opted_out("task_unsupported: torch is missing")
 DECLINED = "declined.json"
 """Tells the doctor why packages were not installed, because their downloads are deleted."""
 JOBS_KEPT = 8
@@ -151,7 +152,7 @@ class Choice(StoredAssignment):
     def take_damage(self) -> str:
         """Return the damage that was found since the last call, for the operator; empty: none."""
         damage, self._damage = self._damage, ""
-        return damage
+        return damage and Coded.of(Code.PACKAGE_DAMAGED, damage)
 
     def install(self, file: Path) -> None:
         """Unpack the package that was lacking, if it comes from somebody whom the owner trusts."""
@@ -178,7 +179,7 @@ class Choice(StoredAssignment):
             installed.install(file)
         except (HetertrainError, OSError, ValueError) as error:
             self._log.error("package_refused", package=name, reason=str(error))
-            self.give_up(f"package refused: {error}")
+            self.give_up(recoded(f"package refused: {error}", next(iter(error.args), "")))
         else:
             self._is_intact[name] = True
             self._log.info("package_installed", package=name, publisher=package.publisher)
@@ -277,7 +278,7 @@ class Choice(StoredAssignment):
             if not reason and self._is_intact.get(wanted.package):
                 reason = InstalledPackage(self._packages / wanted.package).against_task(wanted.task)
             if reason:
-                self.refused[wanted.job] = reason[:REASON_CHARACTERS_MAX]
+                self.refused[wanted.job] = recoded(reason[:REASON_CHARACTERS_MAX], reason)
             elif self.job is None:
                 self.job = wanted
         if self._package not in self._is_intact:
@@ -336,15 +337,15 @@ def job_refusal(settings: VehicleSettings, wanted: WantedJob) -> str:
         ValueError: the order is malformed.
     """
     if not _accepts(settings.accept_jobs, wanted.job):
-        return f"its owner accepts only {', '.join(settings.accept_jobs) or 'none'}"
+        return opted_out(f"its owner accepts only {', '.join(settings.accept_jobs) or 'none'}")
     if settings.plain_refusal and PRIVATE_NEED not in wanted.needs:
         return settings.plain_refusal
-    unmet = first_unmet(parse_rules(wanted.needs), facts_of(settings))
-    if unmet:
-        return f"the job needs {unmet}"
+    if unmet := first_unmet(parse_rules(wanted.needs), facts_of(settings)):
+        is_too_old = unmet.startswith((FORMAT_FACT, PRIVATE_FACT))  # The text begins with its rule.
+        return Coded.of(Refusal.FAULT if is_too_old else Refusal.UNSUITED, f"the job needs {unmet}")
     task = settings.task or wanted.task
     if not task:
-        return "its nodes train in loops of their own: hetertrain.join"
+        return opted_out("its nodes train in loops of their own: hetertrain.join")
     if find_spec("torch") is None:  # Such a vehicle still receives releases, and predicts.
         return WITHOUT_TORCH
     if not settings.task and (reason := _against_task(wanted, settings.directory)):
@@ -388,7 +389,7 @@ def _against_task(wanted: WantedJob, directory: Path) -> str:
 def against_packages(settings: VehicleSettings) -> str:
     """Say why code may not come over the air; empty: it may."""
     if settings.fleet_key is None:
-        return "its code would come over the air, and fleet_key is not set"
+        return opted_out("its code would come over the air, and fleet_key is not set")
     return against_sandbox(settings)
 
 

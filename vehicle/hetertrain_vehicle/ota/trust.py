@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hetertrain.core.frames import carries
+from hetertrain.core.reasons import opted_out
 from hetertrain.errors import CredentialError, StoreError
 from hetertrain.ota.messages import Publishers, Release, TaskPackage
 from hetertrain.storage.files import reserved_temporary, write_whole
@@ -61,7 +62,9 @@ def check_trust(
     if any(each.revokes(signed.publisher, publishers) for each in announced):
         raise CredentialError(f"its publisher {signed.publisher} has been revoked")
     if not _accepts(settings, signed.publisher):
-        raise CredentialError(f"its owner does not accept the publisher {signed.publisher}")
+        raise CredentialError(
+            opted_out(f"its owner does not accept the publisher {signed.publisher}")
+        )
     if publishers.number > newest or not is_intact:
         text = str(max(publishers.number, newest))
         try:

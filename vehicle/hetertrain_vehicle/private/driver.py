@@ -24,7 +24,7 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.node.local_model import Memory, array
 from hetertrain.core.private import INTERRUPTED, Call, MaskedReport, PrivateState
-from hetertrain.core.reasons import reasons_in
+from hetertrain.core.reasons import Code, Coded, reasons_in
 from hetertrain.errors import LedgerError, PrivacyError, StoreError
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
@@ -53,7 +53,7 @@ LOADING_SECONDS = 60.0
 """A fixed turn waits for no trainer. So after a rest that may have ended one, none begins for so
 long, however the next one fares."""
 UNTOLD = "see the vehicle's own log"
-DAMAGED_PACKAGE = "package_damaged"
+DAMAGED_PACKAGE = Coded.of(Code.PACKAGE_DAMAGED, "package_damaged")
 LEDGER_FAILED = "its privacy ledger cannot be used: see hetertrain vehicle inspect"
 _DOING = {
     Stage.WAITING: (STANDBY, "a private job's plan"),
@@ -249,7 +249,7 @@ class PrivateDriver(Driver):
     def trainer_failed(self, reason: str, now: float, *, unredacted: str = "") -> None:
         """There is no trainer for a while, so a turn ends with a report of zeros."""
         self._log.error("train_failed", reason=unredacted or reason)
-        is_damaged = reason.startswith(DAMAGED_PACKAGE)
+        is_damaged = Code.PACKAGE_DAMAGED in reasons_in(reason)
         self._turns.trainer_failed(is_transient=is_damaged)
         if self.machine.layout is None:
             self._failure = DAMAGED_PACKAGE if is_damaged else UNTOLD
@@ -461,7 +461,8 @@ class PrivateDriver(Driver):
             need=Need.NOTHING,
             doing=doing,
             waiting_for=waiting_for[:500],
-            reasons=dict.fromkeys(reasons_in(waiting_for), ()),  # An argument could be data.
+            # An argument could be data.
+            reasons=dict.fromkeys(reasons_in(waiting_for, self._failure), ()),
             failure=MISMATCH if machine.refusal == MISMATCH else self._failure,
             updates=self.num_updates,
             backlog_updates=int(backlog_bytes > 0),

@@ -16,7 +16,7 @@ DISCLOSED = (
     *("proposed_tier", "bytes_up", "bytes_down", "version", "model", "run_id", "follows"),
     *("active", "need", "doing", "waiting_for", "failure", "updates"),
     *("backlog_updates", "backlog_bytes", "refused_jobs", "releases", "call", "ready", "busy"),
-    *("epsilon_spent", "epsilon_left", "reasons"),
+    *("epsilon_spent", "epsilon_left", "reasons", "refusals", "cell_inbox"),
 )
 """The fields of the heartbeat. All others keep their defaults."""
 FAREWELLS = {"link_closed": "its rules or budgets, another cell or another job"}

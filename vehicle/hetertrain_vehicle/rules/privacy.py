@@ -16,7 +16,7 @@ from typing import Any
 import msgpack
 from numpy.typing import ArrayLike
 
-from hetertrain.core.reasons import Code, Coded
+from hetertrain.core.reasons import Code, Coded, opted_out
 from hetertrain.errors import LedgerError, PrivacyError, StoreError
 from hetertrain.privacy.accounting import DELTA, compose, epsilon_of, mu_of, plain_epsilon
 from hetertrain.privacy.masking import make_report
@@ -248,7 +248,9 @@ class PrivacyBudget:
     def _refusal(self, accounts: dict[str, Account], plan: Plan, scope: Scope) -> str:
         rules, terms, account = self._rules, plan.terms, accounts.get(plan.digest)
         if rules.fingerprint not in (None, plan.fingerprint):
-            return f"its owner has pinned another key holder than {plan.fingerprint[:16]}"
+            return opted_out(
+                f"its owner has pinned another key holder than {plan.fingerprint[:16]}"
+            )
         if terms.scope != scope:
             return "the plan is for another purpose, job, layout or query"
         if account is None and len(accounts) >= PLANS_MAX:
@@ -266,7 +268,7 @@ class PrivacyBudget:
             epsilon = epsilon_of(compose([*others, terms.mu(number)]), rules.delta)
             if epsilon > limit:
                 allows = f"its owner allows ε = {limit:g}{period} at δ = {rules.delta:g}"
-                return f"{allows}; this report would bring it to {epsilon:.4g}"
+                return opted_out(f"{allows}; this report would bring it to {epsilon:.4g}")
         return ""
 
     def _pending(self, accounts: dict[str, Account], plan: Plan) -> Report | None:

@@ -22,6 +22,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+from hetertrain.core.reasons import Code, Coded
 from hetertrain.errors import SettingsError, TrainError
 from hetertrain.logs.cache_files import reserve
 from hetertrain.ota.sandbox import (
@@ -175,7 +176,7 @@ class GivenTrainer:
 
     def ending(self) -> str:
         """Say what is known of its end."""
-        return "it closed its pipe"
+        return Coded.of(Code.LOOP_ENDED, "it closed its pipe")
 
     def count_cpu_seconds(self) -> float:
         """Leave that to its reports."""

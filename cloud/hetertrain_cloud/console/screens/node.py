@@ -176,7 +176,8 @@ def groups(node: NodeShown) -> dict[str, dict[str, Any]]:
     if live is not None:
         updates, size = live.backlog_updates, words.size(live.backlog_bytes)
         backlog = f"{words.many(updates, 'update')}, {size}" if updates else "empty"
-        failed = words.many(live.train_failures, "time")
+        failed = words.many(live.train_failures or 0, "time")
+        step, speed = words.duration(live.step_seconds or 0), live.goodput_bits_per_second
         to_job = partial(link, live.job, to(url_path("jobs", live.job)))
         metrics = figure_text.listed(live.metrics)
         if metrics and live.measured >= 0:
@@ -185,7 +186,7 @@ def groups(node: NodeShown) -> dict[str, dict[str, Any]]:
             "Job": "none yet" if live.job == NO_JOB else to_job,
             "Jobs declined": "; ".join(f"{j}: {why}" for j, why in live.refused_jobs.items()),
             "Version": "none yet" if live.version < 0 else f"{live.version:,}",
-            "Steps": live.steps and f"{live.steps:,} ({words.duration(live.step_seconds)} each)",
+            "Steps": live.steps and f"{live.steps:,} ({step} each)",
             "Local metrics": metrics,
             "Training failed": live.train_failures and failed,
             "Last problem": live.failure,
@@ -198,7 +199,7 @@ def groups(node: NodeShown) -> dict[str, dict[str, Any]]:
         found["Network"] = {
             "Connected to": lambda: way_to(cell_cell(live.cell)),
             "Bandwidth class": words.tier(live.tier),
-            "Measured speed": not live.via and words.rate(live.goodput_bits_per_second),
+            "Measured speed": speed is not None and words.rate(speed),
             "Updates sent": f"{live.updates:,}",
             "Backlog": backlog,
             "Sent": words.size(live.bytes_up),
@@ -233,7 +234,9 @@ def show_facts(node: NodeShown) -> None:
     if live is None:
         empty("No heartbeat yet", "The node has sent nothing since the control plane started.")
     elif live.via:
-        text = "The gateway has its own broker, so the cloud knows only what the gateway reports."
+        text = "The gateway has its own broker, and relays this node's heartbeats."
+        if live.unknown:
+            text += " Steps, metrics and budgets are unknown until you upgrade the gateway."
         callout(f"Seen through gateway {live.via}", text, picture="cell_tower")
     for name, rows in groups(node).items():
         with card(name):

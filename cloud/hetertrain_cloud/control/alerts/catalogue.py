@@ -332,6 +332,23 @@ CATALOGUE = {
         "privacy ledger may have forgotten what was spent since the image. If several machines "
         "share the name, enrol each under a name of its own, and revoke this one.",
     ),
+    "vehicles_unreported": Entry(
+        "node",
+        "warning",
+        "A gateway with its own broker has vehicles that its report lacks.",
+        "Upgrade a gateway of 0.7.0 or earlier, whose report holds only a few thousand vehicles. A "
+        "newer one reports 65,536 vehicles, with heartbeats of up to 56 KiB. Add shards for more.",
+        page="/gateways",
+    ),
+    "verdicts_ignored": Entry(
+        "node",
+        "warning",
+        "A canary result came without its vehicle's signature, and not by an older agent's usual "
+        "route.",
+        "An agent of 0.7.0 or earlier that has changed gateways counts again after a week, or once "
+        "you upgrade it. Enrol a downgraded agent again. Otherwise, the vehicle's gateway or the "
+        "broker may have forged the result.",
+    ),
     "package_damaged": Entry(
         "node",
         "warning",

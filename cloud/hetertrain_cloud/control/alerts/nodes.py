@@ -9,6 +9,7 @@ from sqlalchemy import ColumnElement, func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain.core.reasons import Code
 from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.control import cells
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
@@ -17,6 +18,7 @@ from hetertrain_cloud.control.db.tables import Cell, Node
 from hetertrain_cloud.control.nodes.enrolment import vehicles_sharing_keys
 from hetertrain_cloud.control.nodes.events import OFFLINE
 from hetertrain_cloud.control.nodes.fleet import Counts, NodeFilter
+from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.fleet import EXPIRING
 
@@ -31,6 +33,13 @@ def check(
     """Yield the alerts about nodes and cells."""
     yield from _nodes(plane, transaction, counts, now)
     yield from _cells(transaction, now)
+    for gateway, num in sorted(plane.live.omitted().items()):
+        lacks = (
+            "is cut off, and may lack vehicles" if num is None else f"lacks {many(num, 'vehicle')}"
+        )
+        yield raised(
+            "vehicles_unreported", f"The report of gateway {gateway} {lacks}.", name=gateway
+        )
 
 
 def _nodes(
@@ -49,7 +58,7 @@ def _nodes(
     is_gateway = Node.role == GATEWAY_ROLE
     states = plane.live.states()
     skipping = (s.node for s in states if s.skipped_batches)
-    damaged = (s.node for s in states if s.failure.startswith("package_damaged"))
+    damaged = (s.node for s in states if s.failure and Code.PACKAGE_DAMAGED in reasons_of(s))
     groups: dict[str, tuple[Sequence[str], str, str]] = {
         "nodes_pending": (
             find(Node.state == "pending") if counts.by_state()["pending"] else (),
@@ -80,6 +89,11 @@ def _nodes(
             sorted(filter(plane.live.is_online, skipping)),
             "vehicle has skipped bad batches",
             "vehicles have skipped bad batches",
+        ),
+        "verdicts_ignored": (
+            find((Node.state == "active") & (Node.ignored_at > now - PARKED)),
+            "vehicle has a release result that cannot be verified, and is ignored",
+            "vehicles have release results that cannot be verified, and are ignored",
         ),
         "package_damaged": (
             sorted(filter(plane.live.is_online, damaged)),

@@ -16,6 +16,8 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 from starlette.concurrency import run_in_threadpool
 
 from hetertrain import __version__
+from hetertrain.core.messages import NodeState
+from hetertrain.ota.signed_states import without_signature
 from hetertrain_cloud.control import alerts, users
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -28,6 +30,7 @@ from hetertrain_cloud.control.api.convention import (
 from hetertrain_cloud.control.db import audit
 from hetertrain_cloud.control.db.pages import listed
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
+from hetertrain_cloud.control.nodes.live import Seen
 from hetertrain_cloud.control.operations.metrics import scrape
 from hetertrain_cloud.schemas.fields import Name, Time, like
 from hetertrain_cloud.schemas.pages import Page
@@ -121,10 +124,17 @@ async def stream_events(
         # Checked after reading: nothing that was said after the credential's end is sent.
         if not await run_in_threadpool(is_still_in):
             return
-        for kind, states in (("node", nodes), ("job", jobs)):
-            for state in states:
-                yield ServerSentEvent(event=kind, data=asdict(state))
+        for state in nodes:
+            yield ServerSentEvent(event="node", data=_streamed(state, plane.live.node(state.node)))
+        for status in jobs:
+            yield ServerSentEvent(event="job", data=asdict(status))
         await asyncio.sleep(min(EVENT_SECONDS, left))
+
+
+def _streamed(state: NodeState, seen: Seen | None) -> dict[str, object]:
+    """Return a heartbeat as JSON, with bytes in hexadecimal and null for unknown numbers."""
+    releases = [asdict(r) | {"recent": r.recent.hex()} for r in without_signature(state.releases)]
+    return asdict(state) | (seen.unknown_numbers if seen else {}) | {"releases": releases}
 
 
 @router.get(f"{API}/settings", dependencies=[needs("settings:read")])

@@ -41,9 +41,9 @@ class Rights:
     """Further topics to subscribe to, by the name of an audience: all its members have the same."""
 
 
-def node_rights(node: str, role: str, jobs: list[str]) -> Rights:
-    """Return all that a node may do that works on ``jobs``."""
-    own = own_rights(node, role, jobs)
+def node_rights(node: str, role: str, jobs: list[str], inboxes: Iterable[str] = ()) -> Rights:
+    """Return all rights of a node that works on ``jobs``; see ``own_rights`` for ``inboxes``."""
+    own = own_rights(node, role, jobs, inboxes)
     return Rights(own.publish, own.subscribe | broadcasts(role, jobs))
 
 
@@ -60,8 +60,11 @@ def broadcasts(role: str, jobs: Iterable[str]) -> frozenset[str]:
     return heard | {topics.CELLS, *(topics.presence(job, _ANY) for job in (topics.NO_JOB, *jobs))}
 
 
-def own_rights(node: str, role: str, jobs: Iterable[str]) -> Rights:
-    """Return what a node may do besides hearing its jobs' ``broadcasts``."""
+def own_rights(node: str, role: str, jobs: Iterable[str], inboxes: Iterable[str] = ()) -> Rights:
+    """Return what a node may do besides hearing its jobs' ``broadcasts``.
+
+    A gateway may publish to the general inboxes of the nodes in ``inboxes``, where ``+`` means all.
+    """
     publish = {topics.log(node), topics.files(node, _ANY), topics.probe(node, _ANY)}
     publish.add(topics.state(node, topics.NO_JOB))
     # Its own state too, to notice another process in its name.
@@ -82,8 +85,11 @@ def own_rights(node: str, role: str, jobs: Iterable[str]) -> Rights:
             }
             subscribe |= {topics.up(job, node, _ANY, _ANY), topics.state(_ANY, job, node)}
     if role == GATEWAY_ROLE:
-        publish |= {topics.inbox(_ANY), topics.members(topics.NO_JOB, node)}
+        publish |= {topics.inbox(_ANY, node), topics.members(topics.NO_JOB, node)}
+        publish.update(map(topics.inbox, (node, *inboxes)))  # An older doctor tests its own.
         subscribe.add(topics.files(_ANY, node))
+    else:
+        subscribe.add(topics.inbox(node, _ANY))
     return Rights(frozenset(publish), frozenset(subscribe))
 
 

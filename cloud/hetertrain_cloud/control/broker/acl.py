@@ -46,20 +46,24 @@ class FleetRights:
     """The labelled jobs of each vehicle that has any."""
     gateways: Mapping[str, Jobs] = field(default_factory=dict)
     """All jobs of each active gateway."""
+    leased: Mapping[str, list[str]] = field(default_factory=dict)
+    """By gateway, the vehicles to whose general inboxes it may publish."""
     locked_out: frozenset[str] = frozenset()
     revoked: tuple[str, ...] = ()
     """What the revocation list is made of."""
 
     @cached_property
     def urgent_digest(self) -> str:
-        """Covers all but the members of jobs, who change with each enrolment."""
+        """Covers all but the members of jobs and the leases, which change often."""
         jobs = (self.open_jobs, self.labelled_jobs)
         return _digest(jobs, sorted(self.gateways.items()), sorted(self.locked_out), self.revoked)
 
     @cached_property
     def digest(self) -> str:
         """Covers everything."""
-        return _digest(self.urgent_digest, sorted(self.members.items()))
+        return _digest(
+            self.urgent_digest, sorted(self.members.items()), sorted(self.leased.items())
+        )
 
     def widened_since(self, before: FleetRights) -> set[str]:
         """Return the jobs that somebody may hear who could not ``before``."""
@@ -86,8 +90,9 @@ def cloud_acl(fleet: FleetRights | None) -> str:
     written = (*ORDERS, TOPIC, *marks, topics.state(topics.ANY))
     control = Rights(frozenset(written), frozenset((*WATCHED, RESPONSE_TOPIC)))
     users = {CONTROL: control, AGGREGATOR: aggregator_rights()}
+    leased = fleet.leased if fleet else {}
     for name, jobs in sorted(fleet.gateways.items()) if fleet else ():
-        users[name] = node_rights(name, GATEWAY_ROLE, list(jobs))
+        users[name] = node_rights(name, GATEWAY_ROLE, list(jobs), leased.get(name, ()))
     return _render(fleet, users)
 
 
@@ -98,7 +103,7 @@ def cell_acl(fleet: FleetRights, gateways: Collection[str]) -> str:
     users = {}
     for name in sorted(fleet.gateways.keys() & set(gateways)):
         jobs = fleet.gateways[name]
-        own = node_rights(name, GATEWAY_ROLE, list(jobs))
+        own = node_rights(name, GATEWAY_ROLE, list(jobs), [_ANY])
         # The control plane does not reach this broker: gateways pass its signed orders on.
         more = {topics.CELLS, topics.jobs(_ANY), *map(topics.order, jobs)}
         more |= {topics.presence(job, name) for job in (topics.NO_JOB, *jobs)}

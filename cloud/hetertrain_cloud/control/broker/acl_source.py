@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.identity.acl_folder import AclFiles
+from hetertrain_cloud.control.broker import leases
 from hetertrain_cloud.control.broker.acl import (
     FleetRights,
     Jobs,
@@ -47,8 +48,8 @@ class AclSource:
         self._lock = threading.Lock()
         self._rights = FleetRights()
         self._revoked: list[tuple[str, datetime]] = []
-        self._change: int | None = None
-        """The number of the newest audit entry when they were read: each change has one."""
+        self._change: object = None
+        """The newest audit entry and lease when they were read: each change renews one."""
         self._urgent: object = None
         self._look_at = self._read_at = -inf
 
@@ -91,7 +92,7 @@ class AclSource:
             return
         with self._database.read() as transaction:
             # Before the rest, so that a change in between is read again.
-            change = transaction.scalar(select(AuditHead.number))
+            change = transaction.scalar(select(AuditHead.number)), leases.revision(transaction)
             urgent = (self._now().date(), *enrolment.newest_revocation(transaction))
             is_due = change != self._change and (is_exact or began >= self._read_at)
             if is_due or urgent != self._urgent:
@@ -129,6 +130,7 @@ class AclSource:
             labelled_jobs=tuple(job.name for job in labelled),
             members=members,
             gateways=gateways,
+            leased=leases.leased(transaction),
             locked_out=frozenset(enrolment.locked_out(transaction)),
             # With the date: the list expires, so it is signed again each day.
             revoked=(self._now().date().isoformat(), *(serial for serial, _ in self._revoked)),

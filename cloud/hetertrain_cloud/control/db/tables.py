@@ -252,9 +252,30 @@ class Node(Table):
     """The payload of its ``Inventory``; None: not known."""
     share: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """A vehicle's place among the jobs (``control.nodes.share``); None: it never had one."""
+    route: Mapped[str | None] = mapped_column(_NAME)
+    """An older agent's usual route (``control.ota.speakers``): a gateway, or empty if direct."""
+    route_at: Mapped[datetime | None] = mapped_column(UtcTime)
+    """When it last used that route."""
+    signed_at: Mapped[datetime | None] = mapped_column(UtcTime)
+    """The time of its newest signed report on releases. It is None if the agent does not sign."""
+    relayed_by: Mapped[str | None] = mapped_column(_NAME)
+    """The last gateway whose unsigned report on its releases has counted."""
+    ignored_at: Mapped[datetime | None] = mapped_column(UtcTime)
+    """When a verdict in its name was ignored, unless a report of its own has counted since."""
     revision: Mapped[int] = mapped_column(default=1)
 
     __table_args__ = (Index("ix_node_state_name", "state", "name"),)
+
+
+class InboxLease(Table):
+    """A gateway's right to publish to a vehicle's general inbox (``control.broker.leases``)."""
+
+    __tablename__ = "inbox_lease"
+
+    gateway: Mapped[str] = mapped_column(_NAME, primary_key=True)
+    node: Mapped[str] = mapped_column(_NAME, primary_key=True)
+    granted_at: Mapped[datetime] = mapped_column(UtcTime)
+    expires_at: Mapped[datetime] = mapped_column(UtcTime)
 
 
 class ForgottenNode(Table):

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, TRAIN_FAILED, NodeState
 from hetertrain.core.reasons import Code
 from hetertrain.core.rules.eligibility import NETWORK, TIME, Rule
 from hetertrain.core.rules.recording import AWAITED, Status
@@ -28,13 +28,11 @@ from hetertrain_cloud.control.db.problems import time_text
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.events import (
     LINK_CLOSED,
-    TRAIN_FAILED,
-    TRAIN_FAILED_PREFIX,
     doing_of,
     is_private_vehicle,
 )
 from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
-from hetertrain_cloud.control.nodes.node_reasons import reasons_of
+from hetertrain_cloud.control.nodes.node_reasons import TRAIN_FAILED_PREFIX, reasons_of
 from hetertrain_cloud.control.training.jobs import is_new
 from hetertrain_cloud.record_options import MEANINGS
 from hetertrain_cloud.schemas.nodes import CheckState
@@ -268,7 +266,7 @@ def _online(case: Case) -> str | Fault:
     said, ago = seen.state, _time(case.live.clock() - seen.at)
     if case.is_online:
         return f"last report {ago} ago" + (f", through gateway {seen.via}" if seen.via else "")
-    if seen.via:
+    if seen.via and (said.is_online or not case.live.is_online(seen.via)):
         text = (
             f"The node is offline: its gateway {seen.via} last received a report from it {ago} ago"
         )

@@ -31,7 +31,12 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN
 from hetertrain.errors import CredentialError
 from hetertrain.identity.enrolment import CLAIM_PREFIX
-from hetertrain.identity.security import public_digest, read_request, reported_key_store
+from hetertrain.identity.security import (
+    promises_signatures,
+    public_digest,
+    read_request,
+    reported_key_store,
+)
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.pages import newest_first
@@ -227,6 +232,7 @@ def _begin(node: Node, claim: Claim, public_key: str, request_pem: str) -> None:
     node.role, node.claim = claim.role, claim.id
     node.public_key, node.request = public_key, request_pem
     node.state, node.certificate, node.expires_at = "pending", None, None
+    node.signed_at = node.route = node.route_at = None
 
 
 def renew(change: Change, authority: Authority, request_pem: str) -> Enrolled:
@@ -244,6 +250,10 @@ def renew(change: Change, authority: Authority, request_pem: str) -> Enrolled:
         text = f"{name} is not an active node with this key: enrol it again"
         raise ProblemError(403, "node_refused", text)
     assert node.expires_at is not None, "an active node has a certificate"
+    # Only the node itself can end the need for its signature, as after a downgrade.
+    node.signed_at = (
+        (node.signed_at or node.enrolled_at) if promises_signatures(request_pem) else None
+    )
     latest = min(change.now + CERTIFICATE_LIFETIME, authority.expires_at)
     is_last = node.expires_at < latest == authority.expires_at
     if latest - node.expires_at < RENEWAL_GAIN_MIN and not is_last:

@@ -19,14 +19,14 @@ from sqlalchemy import BigInteger, String, bindparam, delete, func, insert, sele
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.aggregation.newest_work import STATE_COPIED
-from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, TRAIN_FAILED, NodeState
 from hetertrain.core.private import PrivateState
 from hetertrain.core.reasons import Code
 from hetertrain.labels import label
 from hetertrain.ota.phrases import reworded
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.tables import AuditEntry, Node, NodeEvent
-from hetertrain_cloud.control.nodes.node_reasons import held_by, reasons_of
+from hetertrain_cloud.control.nodes.node_reasons import TRAIN_FAILED_PREFIX, held_by, reasons_of
 from hetertrain_cloud.store.history import ALL, JobHistory
 
 GATHER_SECONDS = 10.0
@@ -43,8 +43,6 @@ AT_WORK = frozenset({"training", "flushing", "holding", "collecting"})
 """What a node does that takes part, a sync's short hold included."""
 OFFLINE = "offline"
 LINK_CLOSED = "link_closed"
-TRAIN_FAILED = "train_failed"
-TRAIN_FAILED_PREFIX = "another trainer: "
 CONTRIBUTED = "contributed"
 REFUSED = {"rejected": "rejected", "quarantined": "quarantined", "frame": "frame_refused"}
 """Kinds of events about refused updates, by outcome."""

@@ -19,27 +19,12 @@ from enum import StrEnum
 from threading import Lock
 from typing import NamedTuple
 
-from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, NodeState
-from hetertrain.core.private import PRIVATE_FACT
-from hetertrain.core.reasons import Code
-from hetertrain.ota.package_outline import FORMAT_FACT
-from hetertrain_cloud.control.nodes.events import TRAIN_FAILED, TRAIN_FAILED_PREFIX, printable
-from hetertrain_cloud.control.nodes.node_reasons import reasons_of
+from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, TRAIN_FAILED, NodeState
+from hetertrain.core.reasons import Code, Refusal
+from hetertrain_cloud.control.nodes.events import printable
+from hetertrain_cloud.control.nodes.node_reasons import TRAIN_FAILED_PREFIX, reasons_of, refusal_of
 
 PENDING_MAX = 1_000_000
-LOOP_ENDED = "it closed its pipe"
-"""Agents may report the normal end of a ``hetertrain.join`` loop as this failure, without a code.
-An exception in the loop has its own text."""
-REPAIRING = "; the package is fetched again"
-"""The end of a failure that the agent repairs itself. If it cannot, it declines the job."""
-NEEDS = "the job needs "
-CHOICES = (
-    "its owner",
-    "it has no data, and its owner",
-    "its nodes train in loops",
-    "task_unsupported: torch is missing",
-)
-"""How the refusals begin that follow from a vehicle's setup. Refusals have no codes."""
 
 
 class Part(StrEnum):
@@ -60,6 +45,7 @@ class Part(StrEnum):
 
 ON_PURPOSE = (Part.UNSUITED, Part.OPTED_OUT)
 LOST = (Part.FAILED, Part.INTERRUPTED, Part.DECLINED, *ON_PURPOSE)
+_PARTS: dict[str, Part] = {Refusal.UNSUITED: Part.UNSUITED, Refusal.OPTED_OUT: Part.OPTED_OUT}
 
 
 class Report(NamedTuple):
@@ -115,11 +101,13 @@ def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, 
     # A farewell that the broker has retained may be of any age.
     if state.role == GATEWAY_ROLE or not (state.is_online or before):
         return
-    if state.doing == TRAIN_FAILED or Code.MODEL_MISMATCH in reasons_of(state):
+    reasons = reasons_of(state)
+    if state.doing == TRAIN_FAILED or Code.MODEL_MISMATCH in reasons:
         why = state.failure or state.waiting_for.removeprefix(TRAIN_FAILED_PREFIX)
-        if why != LOOP_ENDED and not why.endswith(REPAIRING):
+        # An agent fetches a damaged package again, and declines the job if that does not help.
+        if reasons.keys().isdisjoint((Code.LOOP_ENDED, Code.PACKAGE_DAMAGED)):
             yield state.job, Report(Part.FAILED, printable(why))
-        elif why == LOOP_ENDED and state.updates:
+        elif Code.LOOP_ENDED in reasons and state.updates:
             yield state.job, Report(Part.TRAINED)
     elif not state.is_online:
         return
@@ -128,21 +116,14 @@ def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, 
     elif state.doing == STANDBY:
         yield state.job, Report(Part.READY)
     for job, why in state.refused_jobs.items():
-        yield job, Report(_refusal(why), printable(why))
-
-
-def _refusal(why: str) -> Part:
-    """Tell deliberate refusals from faults. An agent that is too old for the job is a fault."""
-    if why.startswith(NEEDS) and not why.startswith((FORMAT_FACT, PRIVATE_FACT), len(NEEDS)):
-        return Part.UNSUITED
-    return Part.OPTED_OUT if why.startswith(CHOICES) else Part.DECLINED
+        yield job, Report(_PARTS.get(refusal_of(state, job), Part.DECLINED), printable(why))
 
 
 def _has_trained(before: NodeState | None, state: NodeState) -> bool:
     """Tell whether a heartbeat shows an update that no failure has followed."""
     if not state.updates or state.doing == "loading":
         return False
-    # A cell's report has neither steps nor past failures.
+    # An older gateway's report has neither steps nor past failures.
     if not state.failure and (before is None or state.steps):
         return True
     return (

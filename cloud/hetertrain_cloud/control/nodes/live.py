@@ -1,24 +1,27 @@
 """What the fleet says right now: the newest heartbeat of each node and status of each aggregator.
 
 Kept in memory only: the broker retains heartbeats, and aggregators repeat their status twice a
-second. Of a cell with a broker of its own, its gateway reports the members every half minute.
+second. A gateway with its own broker relays its vehicles' heartbeats every half minute.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Container, Iterable, Mapping
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from dataclasses import dataclass, replace
 from threading import Lock
 
+from hetertrain.core.frames import unpack_as
 from hetertrain.core.messages import NOT_ELIGIBLE, NodeState
 from hetertrain.core.private import PrivateState
 from hetertrain.core.reasons import Code
 from hetertrain.core.software import software_of
+from hetertrain.core.status import FIGURES
+from hetertrain.errors import FrameError
 from hetertrain.identity.certificate_watch import Presented
 from hetertrain.wire import topics
-from hetertrain.wire.reports import CELL_NODES_MAX, AggregatorStatus, CellMembers, Member
+from hetertrain.wire.cell_status import AGE_SECONDS_MAX, CellStatus, Relayed
+from hetertrain.wire.reports import AggregatorStatus, CellMembers
 from hetertrain.wire.server.downlink import silence_seconds
 from hetertrain_cloud.control.nodes.events import (
     LINK_CLOSED,
@@ -29,28 +32,23 @@ from hetertrain_cloud.control.nodes.events import (
     doing_of,
 )
 from hetertrain_cloud.control.nodes.job_news import JobNews
-from hetertrain_cloud.control.nodes.node_reasons import held_by, reasons_of
+from hetertrain_cloud.control.nodes.node_reasons import UNRELAYED, held_by, member_state, reasons_of
 from hetertrain_cloud.control.nodes.node_software import SoftwareNews
 from hetertrain_cloud.control.nodes.release_news import ReleaseNews
+from hetertrain_cloud.control.nodes.reported_cell import REPORT_SECONDS_MAX as REPORT_SECONDS_MAX
+from hetertrain_cloud.control.nodes.reported_cell import Cell, Part
 
 ONLINE_SECONDS = 20.0
 """A node is online until this long after its last heartbeat, or longer in a large fleet."""
 DIRECT_SECONDS = 8.0
 """A gateway's report counts more than a node's own heartbeat if that is this much older."""
 STATUS_SECONDS_MAX = 5.0
-REPORT_SECONDS_MIN = 1.0
-"""Reports that follow each other faster are dropped."""
-REPORT_SECONDS_MAX = 75.0
-"""A gateway repeats its report every half minute; one may be lost."""
+ROUTE_SECONDS = 6 * 3600.0
+"""The route of a vehicle that stays online without releases is confirmed this often."""
 NODES_MAX = 1_000_000
+UNNUMBERED = -1
 LEFT_MAX = 256
 """Earlier jobs and cells that are remembered of a node."""
-FIGURES = (
-    *("steps", "step_seconds", "updates", "version", "metrics", "measured", "budgets"),
-    *("bytes_up", "bytes_down", "received", "month_bytes", "backlog_updates", "backlog_bytes"),
-    *("skipped_batches", "skip_cause", "rate_collapsed_after"),
-)
-"""The fields of a heartbeat that a last will would set back to the start of its connection."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,59 +75,20 @@ class Seen:
     """As in ``NodeState``, likewise."""
     spans: Mapping[str, tuple[int, int]] | None = None
     """As in ``NodeState``, likewise."""
+    number: int = UNNUMBERED
+    """The number that its gateway has given the heartbeat."""
+    is_retained: bool = False
+    """Whether the broker had retained the heartbeat, which may then be far older than ``at``."""
 
+    @property
+    def unknown(self) -> frozenset[str]:
+        """The fields of ``state`` that mean nothing, since an older gateway has dropped them."""
+        return UNRELAYED if self.via and self.number == UNNUMBERED else frozenset()
 
-@dataclass(slots=True)
-class Cell:
-    """A cell as its gateway reports it, in numbered reports of several parts. A whole report leaves
-    out whoever has gone. A hostile gateway cannot have more kept than a bound.
-    """
-
-    number: int = -1
-    """Of the newest report."""
-    at: float = 0.0
-    """When that began, in monotonic seconds."""
-    part: int = -1
-    """The newest of its parts."""
-    members: dict[str, int] = field(default_factory=dict)
-    """The last report that each node was in."""
-    presented: Presented = field(default_factory=Presented)
-    """The certificate of its broker."""
-
-    def expects(self, report: CellMembers, now: float) -> bool:
-        """Tell whether a part is to be taken, or comes too soon or again."""
-        if report.part >= report.parts:
-            return False
-        if report.number == self.number:
-            return report.part > self.part
-        return self.number < 0 or now >= self.at + REPORT_SECONDS_MIN
-
-    def begin(self, report: CellMembers, now: float) -> None:
-        """Take a part that is expected."""
-        if report.number != self.number:
-            self.number, self.at = report.number, now
-        self.part = report.part
-        ends = report.certificate_ends
-        self.presented = Presented(
-            datetime.fromtimestamp(ends, UTC) if ends else None,
-            "its gateway needs an upgrade" if ends is None else report.certificate_error,
-        )
-
-    def add(self, node: str) -> bool:
-        """Note that a node is in the newest report; False: the cell has too many."""
-        if node not in self.members and len(self.members) >= CELL_NODES_MAX:
-            return False
-        self.members[node] = self.number
-        return True
-
-    def end(self, report: CellMembers) -> list[str]:
-        """After the last part, return and forget the nodes that are no longer in the cell."""
-        if report.part < report.parts - 1:
-            return []
-        gone = [node for node, number in self.members.items() if number != self.number]
-        for node in gone:
-            del self.members[node]
-        return gone
+    @property
+    def unknown_numbers(self) -> dict[str, None]:
+        """The ``unknown`` fields that would read as zero, each with None."""
+        return {name: None for name in self.unknown if getattr(self.state, name, None) == 0}
 
 
 class LiveFleet:
@@ -147,6 +106,9 @@ class LiveFleet:
         """By job and cell, with when it was heard and the number of that change."""
         self._cells: dict[str, Cell] = {}
         """Cells with a broker of their own, by gateway."""
+        self._reports: dict[str, int] = {}
+        self._sharing: set[str] = set()
+        """The nodes whose own heartbeat at the cloud's broker names a gateway's cell."""
         self._change = 0
         self._unsaved: set[str] = set()
         self._online: dict[str, float] = {}
@@ -179,7 +141,7 @@ class LiveFleet:
         """How long the broker has been heard without a break; 0: it is not heard."""
         return 0.0 if self._broker_error else self.clock() - self._listens_since
 
-    def see(self, state: NodeState, frame: bytes = b"") -> None:
+    def see(self, state: NodeState, frame: bytes = b"", *, is_retained: bool = False) -> None:
         """Take a heartbeat, and note what is new in it. ``frame``: as for ``software_of``."""
         state = _with_software(state, frame)
         with self._lock:
@@ -187,9 +149,19 @@ class LiveFleet:
             is_seen_through = before is not None and before.via and self._is_fresh(before, now)
             # A last will may come long after its node has gone over to a gateway.
             if state.is_online or not is_seen_through:
-                self._put(state, now)
+                self._put(state, now, is_retained=is_retained)
+            elif state.releases:
+                self.release_news.add(state)
 
-    def _put(self, state: NodeState, at: float, via: str = "") -> None:
+    def _put(
+        self,
+        state: NodeState,
+        at: float,
+        via: str = "",
+        number: int = UNNUMBERED,
+        *,
+        is_retained: bool = False,
+    ) -> None:
         before = self._nodes.get(state.node)
         if state.node in self.forgotten:
             self._stale.add(_topic_of(state))
@@ -217,13 +189,32 @@ class LiveFleet:
         if before is not None and state.job == before.state.job:
             state = _with_unrepeated(state, before.state)
         budget = _budget(state, before)
-        seen = Seen(state, at, self._change, via, doing, when_away, rule, *budget, *recorded)
+        seen = Seen(
+            state,
+            at,
+            self._change,
+            via,
+            doing,
+            when_away,
+            rule,
+            *budget,
+            *recorded,
+            number,
+            is_retained,
+        )
         self._nodes[state.node] = seen
+        is_sharing = state.is_online and not via and state.cell != topics.CLOUD_CELL
+        (self._sharing.add if is_sharing else self._sharing.discard)(state.node)
         self._follow(before, seen)
         self.job_news.add(None if before is None else before.state, state)
         self.software_news.add(state.node, state.agent, is_current=state.is_online)
-        if state.releases or (before is not None and before.state.releases):
-            self.release_news.add(state)
+        if (
+            before is None
+            or state.releases
+            or before.state.releases
+            or _route(before) != _route(seen)
+        ):
+            self.release_news.add(state, via)
 
     def _follow(self, before: Seen | None, seen: Seen) -> None:
         """Note what is new in a heartbeat."""
@@ -256,6 +247,7 @@ class LiveFleet:
                 self._labels.pop(name, None)
                 self._online.pop(name, None)
                 self._unsaved.discard(name)
+                self._sharing.discard(name)
             self.forgotten = names
         self.events.forget(names)
 
@@ -265,44 +257,109 @@ class LiveFleet:
             stale, self._stale = self._stale, set()
         return sorted(stale)
 
-    def expects(self, report: CellMembers) -> bool:
+    def expects(self, report: Part) -> bool:
         """Tell whether a gateway's report is worth looking up who is in it."""
         return self._cells.get(report.cell, Cell()).expects(report, self.clock())
 
-    def on_members(self, report: CellMembers, known: Container[str]) -> None:
-        """Take a part of a gateway's report on its cell: the nodes that are in ``known``."""
+    def on_relayed(self, report: CellStatus, entries: Iterable[Relayed]) -> None:
+        """Handle a part of a gateway's report, given the entries of enrolled vehicles."""
         with self._lock:
             now = self.clock()
-            cell = self._cells.setdefault(report.cell, Cell())
-            if not cell.expects(report, now):
+            if (cell := self._begin(report, now)) is None:
                 return
-            cell.begin(report, now)
+            for entry in entries:
+                if not cell.add(entry.node, is_present=entry.is_present) or self._has(
+                    report, entry
+                ):
+                    continue
+                if (state := _read(report, entry)) is None:
+                    cell.unusable.add(entry.node)
+                else:
+                    self._relay(state, entry, now)
+            if self._end(report, cell):
+                self._reports[report.cell] = report.number
+
+    def _has(self, report: CellStatus, entry: Relayed) -> bool:
+        """Tell whether an earlier report had this heartbeat. Most do, and are not read again."""
+        seen = self._nodes.get(entry.node)
+        # After a restart, a gateway may count from a lower number.
+        if (
+            seen is None
+            or seen.via != report.cell
+            or not entry.number <= seen.number < report.number
+        ):
+            return False
+        is_back = (
+            entry.is_present and entry.number == seen.number and entry.node not in self._online
+        )
+        return not is_back
+
+    def on_members(self, report: CellMembers, known: Container[str]) -> None:
+        """Handle a part of an older gateway's report, as far as its vehicles are in ``known``."""
+        with self._lock:
+            now = self.clock()
+            if (cell := self._begin(report, now)) is None:
+                return
             for member in report.members:
                 if member.node in known and cell.add(member.node):
-                    at = now - member.seconds_ago
-                    if self._is_news(member.node, report.cell, at, now):
-                        self._put(_state_of(report, member), at, report.cell)
-            for node in cell.end(report):
-                seen = self._nodes.get(node)
-                if seen is not None and seen.via == report.cell and seen.state.is_online:
-                    state = replace(
-                        seen.state,
-                        is_online=False,
-                        active=0,
-                        doing=OFFLINE,
-                        waiting_for="the node, which is not reporting to its gateway",
-                        reasons={},
-                    )
-                    self._put(state, seen.at, report.cell)
+                    age = min(member.seconds_ago, AGE_SECONDS_MAX)
+                    entry = Relayed(member.node, UNNUMBERED, age, is_present=True, frame=b"")
+                    self._relay(_with_software(member_state(report, member)), entry, now)
+            self._end(report, cell)
 
     hear_members = on_members  # Its name up to 0.3.0.
 
-    def _is_news(self, node: str, gateway: str, at: float, now: float) -> bool:
-        """Tell whether a gateway's report on a node counts more than what was heard before."""
-        before = self._nodes.get(node)
-        if before is None or before.via == gateway or not self._is_fresh(before, now):
-            return before is None or at >= before.at
-        return at > before.at + (0.0 if before.via else DIRECT_SECONDS)
+    def _begin(self, report: Part, now: float) -> Cell | None:
+        cell = self._cells.setdefault(report.cell, Cell())
+        if not cell.expects(report, now):
+            return None
+        cell.begin(report, now)
+        return cell
+
+    def _relay(self, state: NodeState, entry: Relayed, now: float) -> None:
+        """Keep a relayed heartbeat. If a newer one has overtaken it, only its verdicts are used."""
+        at = None if entry.seconds_ago is None else now - entry.seconds_ago
+        if at is not None and self._is_news(entry, state.cell, at, now):
+            self._put(state, at, state.cell, entry.number)
+        elif state.releases:
+            self.release_news.add(state, state.cell, is_late=True)
+
+    def _is_news(self, entry: Relayed, gateway: str, at: float, now: float) -> bool:
+        """Tell whether a relayed heartbeat counts more than what was heard before."""
+        before = self._nodes.get(entry.node)
+        if before is None or before.via == gateway:
+            return True
+        if not self._is_fresh(before, now):
+            return at >= before.at or before.is_retained
+        return entry.is_present and at > before.at + (0.0 if before.via else DIRECT_SECONDS)
+
+    def _end(self, report: Part, cell: Cell) -> bool:
+        """Return whether a report is whole, and then show the vehicles that it lacks as offline."""
+        for node in (gone := cell.end(report)) or ():
+            seen = self._nodes.get(node)
+            if seen is not None and seen.via == report.cell and seen.state.is_online:
+                state = replace(
+                    seen.state,
+                    is_online=False,
+                    active=0,
+                    doing=OFFLINE,
+                    waiting_for="the node, which is not reporting to its gateway",
+                    reasons={},
+                )
+                self._put(state, seen.at, report.cell, seen.number)
+        return gone is not None
+
+    def pop_reports(self) -> dict[str, int]:
+        """Return, by gateway, the number of the newest whole report since the last call."""
+        with self._lock:
+            reports, self._reports = self._reports, {}
+        return reports
+
+    def omitted(self) -> dict[str, int | None]:
+        """Return how many vehicles each incomplete report lacks, by gateway, or None if unknown."""
+        with self._lock:
+            cells = self._cells.items()
+            return {n: c.omitted for n, c in cells if c.omitted != 0 and self.has_own_broker(n)}
 
     @property
     def has_cell_brokers(self) -> bool:
@@ -344,6 +401,11 @@ class LiveFleet:
             return {}  # Asked each second.
         with self._lock:
             return {name: seen.via for name, seen in self._nodes.items() if seen.via}
+
+    def in_shared_cells(self) -> list[NodeState]:
+        """Return the heartbeats of the online vehicles whose gateways use the cloud's broker."""
+        with self._lock:
+            return [seen.state for seen, is_on in self.presence(self._sharing) if seen and is_on]
 
     def is_online(self, name: str) -> bool:
         """Tell whether a node is online."""
@@ -437,6 +499,11 @@ class LiveFleet:
             self.events.add(Event(name, OFFLINE, text, now))
 
 
+def _route(seen: Seen) -> object:
+    """Return a value that changes whenever a vehicle's usual route needs an update."""
+    return seen.via, seen.state.is_online, seen.at // ROUTE_SECONDS
+
+
 def _topic_of(state: NodeState) -> str:
     return topics.state(state.node, state.job, state.cell)
 
@@ -461,17 +528,22 @@ def _budget(state: NodeState, before: Seen | None) -> tuple[float | None, float 
     return known
 
 
-def _state_of(report: CellMembers, member: Member) -> NodeState:
-    """Return a member's heartbeat, as far as its gateway reports it."""
-    same = (
-        *("node", "tier", "active", "version", "doing", "waiting_for"),
-        *("updates", "bytes_up", "bytes_down", "backlog_updates", "backlog_bytes"),
-        *("releases", "recording", "spans", "reasons", "agent", "refused_jobs"),
-        *("skipped_batches", "skip_cause", "inventory", "rate_collapsed_after"),
-    )
-    said = {name: getattr(member, name) for name in same}
-    state = NodeState(job=report.job, cell=report.cell, role="vehicle", is_online=True, **said)
-    return _with_software(state)
+def _read(report: CellStatus, entry: Relayed) -> NodeState | None:
+    """Return a relayed heartbeat, or None if it is malformed or names another vehicle.
+
+    Its role, job and cell come from the route, which the broker has verified.
+    """
+    try:
+        state = unpack_as(NodeState, entry.frame)
+    except FrameError:
+        return None
+    if (state.role, state.job, state.cell) != ("vehicle", report.job, report.cell):
+        # It may be from before the gateway's job changed, and then says nothing about this job.
+        is_online = state.is_online and state.job == report.job
+        state = replace(
+            state, role="vehicle", job=report.job, cell=report.cell, is_online=is_online
+        )
+    return _with_software(state, entry.frame) if state.node == entry.node else None
 
 
 def _with_software(state: NodeState, frame: bytes = b"") -> NodeState:

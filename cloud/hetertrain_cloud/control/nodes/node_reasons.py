@@ -1,16 +1,22 @@
-"""Reads a heartbeat's reason codes. Only here is a node's text parsed: that of 0.2.0 and 0.3.0,
-which send no codes and whose wording cannot change.
+"""Reads the codes of a heartbeat, and adapts those of older agents and gateways.
+
+Agents up to 0.3.0 send no codes, and those up to 0.7.0 none for failures and refusals. Their
+wording cannot change, so it is translated here; ``ota.phrases`` does the same for releases.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from dataclasses import fields, replace
 
-from hetertrain.core.messages import NOT_ELIGIBLE, NodeState
-from hetertrain.core.private import PrivateState
-from hetertrain.core.reasons import Arguments, Code
+from hetertrain.core.messages import NOT_ELIGIBLE, TRAIN_FAILED, NodeState
+from hetertrain.core.private import PRIVATE_FACT, PrivateState
+from hetertrain.core.reasons import Arguments, Code, Refusal
 from hetertrain.core.rules.eligibility import Rule, conditions_of, rule_of
+from hetertrain.ota.package_outline import FORMAT_FACT
+from hetertrain.upgrade import old_members
+from hetertrain.wire.reports import CellMembers, Member
 
 _WAITS = {
     "goes over to": Code.SWITCHING,
@@ -21,11 +27,55 @@ _WAITS = {
 _OWN_WORK = {"own work ended": Code.TRAINER_ENDED, "own work starts": Code.TRAINER_STARTING}
 _MISMATCH = ("frozen tensors differ", "tensor '", "the job's tensor '")
 _DISK = re.compile(r"\d+ MiB of state are over the (\S+) that it may take")
+_NEEDS = "the job needs "
+_CHOICES = (
+    "its owner",
+    "package refused: its owner",
+    "it has no data, and its owner",
+    "its nodes train in loops",
+    "task_unsupported: torch is missing",
+    "its code would come over the air, and fleet_key",
+)
+_WITHOUT_FAILURE_CODES = re.compile(r"0\.[1-7]\.|$")
+"""Matches the versions up to 0.7.0, and an unknown one."""
+TRAIN_FAILED_PREFIX = "another trainer: "
+UNRELAYED = frozenset(
+    {each.name for each in fields(PrivateState)}
+    - {*old_members.RELAYED, "job", "cell", "role", "is_online"}
+)
+"""The fields that are unknown if a gateway up to 0.7.0 has relayed a heartbeat."""
+
+
+def member_state(report: CellMembers, member: Member) -> NodeState:
+    """Return the heartbeat behind an older gateway's entry, with the failure that it implies."""
+    state = old_members.state_of(report, member)
+    if state.doing == TRAIN_FAILED:
+        return replace(state, failure=state.waiting_for.removeprefix(TRAIN_FAILED_PREFIX))
+    if Code.MODEL_MISMATCH in (state.reasons or ()):
+        return replace(state, failure="its tensors differ; its gateway is too old to say which")
+    return state
 
 
 def reasons_of(state: NodeState) -> Mapping[str, Arguments]:
     """Return a node's reason codes with their arguments, whatever its version."""
-    return (state.reasons or {}) if state.peer.gives_reasons else dict(_parse(state))
+    reasons = (state.reasons or {}) if state.peer.gives_reasons else dict(_parse(state))
+    if state.failure and _WITHOUT_FAILURE_CODES.match(state.agent):
+        if state.failure.startswith("package_damaged"):
+            return {**reasons, Code.PACKAGE_DAMAGED: ()}
+        if state.failure == "it closed its pipe":
+            return {**reasons, Code.LOOP_ENDED: ()}
+    return reasons
+
+
+def refusal_of(state: NodeState, job: str) -> str:
+    """Return the ``Refusal`` of a job in ``refused_jobs``, or a newer agent's unknown code."""
+    if job in state.refusals:
+        return state.refusals[job]
+    why = state.refused_jobs[job]
+    # An agent that is too old for the job has a fault.
+    if why.startswith(_NEEDS) and not why.startswith((FORMAT_FACT, PRIVATE_FACT), len(_NEEDS)):
+        return Refusal.UNSUITED
+    return Refusal.OPTED_OUT if why.startswith(_CHOICES) else Refusal.FAULT
 
 
 def held_by(state: NodeState) -> str:

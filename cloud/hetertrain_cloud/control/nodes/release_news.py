@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 from threading import Lock
+from typing import NamedTuple
 
 from hetertrain.core.messages import NodeState
+from hetertrain.core.status import MILESTONES_MAX, milestone
 
-WAITING_MAX = 8
-"""Heartbeats of one vehicle that differ in more than figures."""
+
+class Heard(NamedTuple):
+    """A heartbeat, and how it has arrived."""
+
+    state: NodeState
+    via: str
+    """The gateway that has relayed it, or empty if the vehicle is connected directly."""
+    is_current: bool
+    """False for a last will, and for a heartbeat that a newer one has overtaken."""
 
 
 class ReleaseNews:
@@ -15,20 +24,26 @@ class ReleaseNews:
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._waiting: dict[str, list[NodeState]] = {}
+        self._waiting: dict[str, list[Heard]] = {}
 
-    def add(self, state: NodeState) -> None:
-        """Take a heartbeat."""
+    def add(self, state: NodeState, via: str = "", *, is_late: bool = False) -> None:
+        """Queue a heartbeat. It is unverified, so it displaces only those of its own route."""
+        new = Heard(state, via, state.is_online and not is_late)
         with self._lock:
-            others = [s for s in self._waiting.get(state.node, ()) if _gist(s) != _gist(state)]
-            self._waiting[state.node] = [*others, state][-WAITING_MAX:]
+            waiting = self._waiting.get(state.node, [])
+            own = [each for each in waiting if each.via == via and _kind(each) != _kind(new)]
+            kept = {id(each) for each in own[1 - MILESTONES_MAX :]}
+            self._waiting[state.node] = [
+                *(w for w in waiting if w.via != via or id(w) in kept),
+                new,
+            ]
 
-    def peek(self) -> dict[str, list[NodeState]]:
+    def peek(self) -> dict[str, list[Heard]]:
         """Return each vehicle's heartbeats, the oldest first."""
         with self._lock:
             return dict(self._waiting)
 
-    def forget(self, stored: dict[str, list[NodeState]]) -> None:
+    def forget(self, stored: dict[str, list[Heard]]) -> None:
         """Drop what ``peek`` has returned."""
         with self._lock:
             for node, states in stored.items():
@@ -37,5 +52,5 @@ class ReleaseNews:
                     self._waiting[node] = rest
 
 
-def _gist(state: NodeState) -> object:
-    return state.is_online, [(each.release, each.state, each.is_good) for each in state.releases]
+def _kind(heard: Heard) -> object:
+    return heard.is_current, milestone(heard.state)

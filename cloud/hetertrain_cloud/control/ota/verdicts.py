@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict
+from dataclasses import fields
 from datetime import UTC, datetime
 
 from sqlalchemy import ColumnElement, RowMapping, delete, func, insert, select, tuple_
@@ -15,6 +15,7 @@ from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
 
 TIMES = ("heard_at", "progress_at", "recent_at")
+_FIELDS = tuple(each.name for each in fields(Record))
 
 
 def read(
@@ -43,7 +44,7 @@ def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | N
     key = tuple_(ReleaseVerdict.release, ReleaseVerdict.node)
     transaction.execute(delete(ReleaseVerdict).where(key.in_(list(records))))
     rows = [
-        asdict(record)
+        {name: getattr(record, name) for name in _FIELDS}
         | {name: _moment(getattr(record, name)) for name in TIMES}
         | {"release": release, "node": node, "codes": int(record.codes)}
         | {"why": record.why.replace("\0", " ")}  # PostgreSQL would refuse the whole batch.

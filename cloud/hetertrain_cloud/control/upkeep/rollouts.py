@@ -7,11 +7,13 @@ The upkeep thread owns it, and is the only writer of verdicts and field errors b
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from math import inf
 
 from sqlalchemy import delete, select
+from sqlalchemy.orm import Session as Transaction
 
+from hetertrain.core.messages import ReleaseState
 from hetertrain.ota import rollout as machine
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.record import Record
@@ -21,7 +23,9 @@ from hetertrain.ota.standing import PRESENT
 from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.ota import field, releases, shadows, verdicts
+from hetertrain_cloud.control.nodes.release_news import Heard
+from hetertrain_cloud.control.ota import field, releases, shadows, speakers, verdicts
+from hetertrain_cloud.control.ota.speakers import Speakers
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.field import FieldStatus
 
@@ -65,25 +69,61 @@ class Rollouts:
     def hear(self) -> None:
         """Catch up with the releases in the database, and store what vehicles have said."""
         queue = self._plane.live.release_news
-        news, now = queue.peek(), self._plane.now().timestamp()
+        news = queue.peek()
         self._refresh()
-        changed = {}
-        for node, states in news.items():
-            records = before = self._records.get(node, {})
-            for state in states:
-                records = machine.hear(
-                    records, state.releases, self._rollouts, now, is_online=state.is_online
-                )
-            if records != before:
-                changed[node] = records
-        names = sorted(changed)
+        names = sorted(news)
         for start in range(0, len(names), BATCH):
-            self._store({node: changed[node] for node in names[start : start + BATCH]})
+            with self._plane.database.read() as transaction:
+                sources = Speakers(transaction, names[start : start + BATCH], self._plane.now())
+            heard = {node: self._after(node, news[node], sources) for node in sources.by_node}
+            changed = {n: each for n, each in heard.items() if each != self._records.get(n, {})}
+            if (changes := sources.changes()) or changed:
+                self._store(changed, partial(speakers.write, changes=changes))
         queue.forget(news)
+
+    def _after(self, node: str, news: Sequence[Heard], sources: Speakers) -> dict[str, Record]:
+        """Return a vehicle's records after those heartbeats that count as its own."""
+        records, now, speaker = (
+            self._records.get(node, {}),
+            self._plane.now(),
+            sources.by_node[node],
+        )
+        for heard in news:
+            if (own := sources.own(heard)) is not None:
+                records = machine.hear(
+                    records, own.states, self._rollouts, now.timestamp(), is_online=own.is_current
+                )
+                speaker.ignored_at = None if own.is_current else speaker.ignored_at
+            elif any(self._is_new_verdict(each, records) for each in heard.state.releases):
+                speaker.ignored_at = now.replace(minute=0, second=0, microsecond=0)  # Few writes.
+        return records
+
+    def _is_new_verdict(self, said: ReleaseState, records: Mapping[str, Record]) -> bool:
+        known, rollout = records.get(said.release), self._rollouts.get(said.release)
+        is_open = rollout is not None and not rollout.is_retired
+        return is_open and said.is_good not in (None, known and known.is_good)
+
+    def _drop_forgeable(self) -> None:
+        """Drop the records that a revoked gateway may have forged. Vehicles report theirs again.
+
+        Those of a release that was rolled back stay, since its vehicles must be told.
+        """
+        with self._plane.database.read() as transaction:
+            names = speakers.behind_revoked(transaction)
+        ended = {
+            d for d, r in self._rollouts.items() if r.is_retired or r.state == Phase.TAKEN_BACK
+        }
+        for start in range(0, len(names), BATCH):
+            kept = {
+                node: {d: each for d, each in self._records.get(node, {}).items() if d in ended}
+                for node in names[start : start + BATCH]
+            }
+            self._store(kept, partial(speakers.free, names=kept))
 
     def advance(self) -> None:
         """Assess field errors, begin next stages, take releases back, and retire old ones."""
         self.hear()
+        self._drop_forgeable()
         fleet = cache(self._read_fleet)
         by_digest: dict[str, dict[str, Record]] = {digest: {} for digest in self._rollouts}
         for node, records in self._records.items():
@@ -197,7 +237,10 @@ class Rollouts:
         self._is_loaded, self._orders, self._has_news = True, {}, True
         self.revision += 1
 
-    def _store(self, changed: dict[str, dict[str, Record]]) -> None:
+    def _store(
+        self, changed: dict[str, dict[str, Record]], also: Callable[[Transaction], None]
+    ) -> None:
+        """Store vehicles' records, and make another change in the same transaction."""
         rows = {}
         with self._plane.database.begin() as transaction:
             query = select(Node.name).where(releases.IS_VEHICLE, Node.name.in_(changed))
@@ -208,6 +251,7 @@ class Rollouts:
                     if old.get(digest) != new.get(digest):
                         rows[self._rollouts[digest].name, node] = new.get(digest)
             verdicts.write(transaction, rows)
+            also(transaction)
         for node in nodes:
             self._records[node], self._has_news = changed[node], True
             if (told := self._orders.get(node)) and told[1] != self._order(node, told[0]):

@@ -4,7 +4,7 @@ default settings, and vehicles that each enrol, and hold a TLS session of their 
 The fleet connects at once and takes a small model. It idles: the invited vehicles follow, the
 others stand by, and nobody sends an update. Then it trains, and the broker is killed meanwhile. A
 fleet of a tenth the size shows how time and memory grow. The vehicles share the processors with the
-cloud, so each time is that of both.
+cloud, so each time is that of both. ``session_reports`` puts as many vehicles behind a shard.
 """
 
 from __future__ import annotations
@@ -21,9 +21,11 @@ from hetertrain_cloud.server.mosquitto import raise_open_files_limit
 from hetertrain_lab.bench.harness import Bench, Results, Target
 from hetertrain_lab.bench.scale.session_cloud import JOB, Cloud, managed_cloud
 from hetertrain_lab.bench.scale.session_fleet import Fleets, fleets
+from hetertrain_lab.bench.scale.session_reports import measure_reports
 from hetertrain_lab.bench.scale.session_rights import try_rights
 
 CONNECT_SECONDS_MAX, CORE_PERCENT_MAX, PAGE_SECONDS_MAX = 300.0, 10.0, 1.0
+REPORT_CPU_RATIO_MAX = 1.2
 GROWTH_MAX = 1.25
 """Of a cost per node, from the small fleet to the large one: linear, with a quarter for noise."""
 GROWING = ("enrol_seconds", "connect_seconds", "job_seconds", "cloud_mib", "broker_mib")
@@ -64,7 +66,8 @@ def run(bench: Bench) -> Results:
             f"{limit}: raise it (ulimit -Hn)"
         )
     small = [measure(bench, plan, plan.small, bench.part(0, 0.05).on_progress)]
-    large = measure(bench, plan, plan.large, bench.part(0.05, 0.9).on_progress)
+    large = measure(bench, plan, plan.large, bench.part(0.05, 0.8).on_progress)
+    large["shard_reports"] = measure_reports(bench.part(0.8, 0.9), plan.large)
     while len(small) < plan.small_runs:
         small.append(measure(bench, plan, plan.small))
         bench.on_progress(0.9 + 0.1 * len(small) / plan.small_runs)
@@ -232,6 +235,10 @@ def targets(results: Results, growth: list[Results], num_nodes: int) -> list[Res
         return {"target": target, "measured": measured, "result": "met" if is_met else "missed"}
 
     has_killed = bool(results["acknowledged_before_kill"] and results["training_resumes"])
+    reports = results["shard_reports"]
+    unreported = max(num_nodes - each["reported"] for each in reports)
+    size = max(each["bytes_ratio"] for each in reports)
+    cpu = reports[0]["cpu_ratio"]  # Nearly all vehicles of a fleet this large are idle.
     return [
         at_most(
             f"seconds until {num_nodes:,} are connected and hold the model",
@@ -245,6 +252,9 @@ def targets(results: Results, growth: list[Results], num_nodes: int) -> list[Res
         at_most("updates merged twice", results["updates_merged_twice"], 0, counts=has_killed),
         at_most("seconds until all are back", results["return_seconds"], CONNECT_SECONDS_MAX),
         at_most("seconds for the fleet page", results["fleet_page_seconds"], PAGE_SECONDS_MAX),
+        at_most("vehicles that a shard does not report", unreported, 0),
+        at_most("a reported vehicle's bytes, over the old report's", size, 1),
+        at_most("an idle vehicle's CPU time, over the old report's", cpu, REPORT_CPU_RATIO_MAX),
         *(
             at_most(f"growth per node of {each['figure']}", each["ratio_per_node"], GROWTH_MAX)
             for each in growth

@@ -7,18 +7,18 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from math import inf
 
-from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, SIGNATURE_STATE, Need, NodeState
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.core.policy import SyncPolicy
+from hetertrain.core.status import gist
 
 UNANSWERED_SECONDS_MAX = PACED_SECONDS_MAX = 30.0
 PACED_STEPS_MAX = 10
 """A period of more steps than this does not lengthen the heartbeat interval any further."""
 WINDOW_REPEAT_SECONDS = 35.0
-"""Heartbeats repeat a release's window for so long; a gateway forwards them each 30 seconds."""
+"""Heartbeats repeat a release's window this long, as an older gateway samples them every 30 s."""
 SKIP_PAUSE_SECONDS = 300.0
 """The cause of skipped batches is repeated likewise, and after further skips at most so often."""
-_NO_NUMBERS = str.maketrans("", "", "0123456789.,-")
 
 
 @dataclass(slots=True)
@@ -44,19 +44,23 @@ class Heartbeat:
         self.answered()
 
     def trimmed(self, state: NodeState, now: float) -> NodeState:
-        """Return the state to send: without the cause of skipped batches and the releases' windows,
-        once they have been repeated.
+        """Return the state to send: without the cause of skipped batches, the releases' windows and
+        a signature over no release, once they have been repeated.
         """
         if state.skipped_batches != self._skipped and now >= self._skipped_at + SKIP_PAUSE_SECONDS:
             self._skipped, self._skipped_at = state.skipped_batches, now
         if state.skip_cause and now >= self._skipped_at + WINDOW_REPEAT_SECONDS:
             state = replace(state, skip_cause="")
         windows = tuple(each.recent for each in state.releases if each.recent)
+        # Such a signature only shows the cloud that this vehicle signs.
+        if signs_nothing := [each.state for each in state.releases] == [SIGNATURE_STATE]:
+            windows = (b"",)
         if windows != self._windows:
             self._windows, self._windows_at = windows, now
         if not windows or now < self._windows_at + WINDOW_REPEAT_SECONDS:
             return state
-        return replace(state, releases=tuple(replace(r, recent=b"") for r in state.releases))
+        kept = () if signs_nothing else state.releases
+        return replace(state, releases=tuple(replace(each, recent=b"") for each in kept))
 
     def patience(self, now: float, *, is_answered: bool) -> float:
         """Return the period that a node asks of itself. An aggregator that is behind with a fleet's
@@ -84,15 +88,15 @@ class Heartbeat:
     def notice(self, state: NodeState) -> None:
         """Bring a resting node's next heartbeat forward if it has news."""
         soonest = self._sent_at + self.least_seconds
-        if self.due_at > soonest and _rests(state) and _gist(state) != self._said:
+        if self.due_at > soonest and _rests(state) and gist(state) != self._said:
             self.due_at = soonest
 
     def send(self, state: NodeState, asked_seconds: float, now: float) -> float:
         """Note a heartbeat; return the seconds until the next, at least those asked for."""
         seconds = max(self.least_seconds, asked_seconds)
-        gist = _gist(state) if _rests(state) else None
-        if gist is None or gist != self._said:
-            self._said, self._news_at = gist, now
+        said = gist(state) if _rests(state) else None
+        if said is None or said != self._said:
+            self._said, self._news_at = said, now
         seconds = max(seconds, min(now - self._news_at, QUIET_SECONDS))
         self._sent_at, self.due_at = now, now + seconds
         return seconds
@@ -110,15 +114,3 @@ def paced_seconds(state: NodeState, policy: SyncPolicy) -> float:
 
 def _rests(state: NodeState) -> bool:
     return not state.follows or state.need == Need.REPAIR
-
-
-def _gist(state: NodeState) -> object:
-    """Leave out what changes all the time: counters, and the values of signals."""
-    texts = (state.doing, state.waiting_for, state.failure, *(each.why for each in state.releases))
-    return (
-        [text.translate(_NO_NUMBERS) for text in texts],
-        [(r.release, r.state, r.is_good, r.reports.bit_length()) for r in state.releases],
-        (state.need, state.deferring, state.invitation, state.backlog_updates, state.measured),
-        dict(state.refused_jobs),
-        state.recording,
-    )

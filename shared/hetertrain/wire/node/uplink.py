@@ -27,6 +27,7 @@ from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import Message, pack, unpack
 from hetertrain.core.messages import (
     GATEWAY_ROLE,
+    TRAIN_FAILED,
     Assignment,
     Begin,
     Chunk,
@@ -50,7 +51,7 @@ from hetertrain.core.node.moment_share import is_outdated
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
 from hetertrain.core.private import Call
-from hetertrain.core.reasons import Code, reasons_in
+from hetertrain.core.reasons import Code, reasons_in, refusal_in
 from hetertrain.core.tiers import LARGE_BYTES, TIERS, BandwidthEstimator, Tier
 from hetertrain.errors import FrameError, LayoutError, PayloadError, ProtocolError
 from hetertrain.wire import topics
@@ -137,6 +138,7 @@ class Uplink:
     """The newest codec version that both the node and its aggregator know."""
     moments: FleetMoments | None = None
     """The fleet's newest second moment from the present cell."""
+    _is_cell_inbox_refused: bool = False
     _has_planes: bool = False
     """The aggregator has shown that it serves planes."""
     _order: int = -1
@@ -173,7 +175,13 @@ class Uplink:
         """What matters to a node that takes no versions: its inbox, and the job's orders."""
         node, job = self.state.node, self.state.job
         orders = () if job == topics.NO_JOB else (topics.order(job),)
-        return (topics.inbox(node), *orders, *((topics.jobs(node),) if self.is_assigned else ()))
+        jobs = (topics.jobs(node),) if self.is_assigned else ()
+        own = (topics.inbox(node, self.state.cell),) if self._hears_cell_inbox else ()
+        return (topics.inbox(node), *orders, *jobs, *own)
+
+    @property
+    def _hears_cell_inbox(self) -> bool:
+        return self.state.cell != topics.CLOUD_CELL and not self._is_cell_inbox_refused
 
     @property
     def publications(self) -> tuple[str, ...]:
@@ -359,6 +367,8 @@ class Uplink:
             run_id=self.version_floor.run_id if self.version_floor else "",
             invitation=0 if self.invitation is None else self.invitation.number,
             goodput_bits_per_second=round(self._goodput),
+            refusals={job: refusal_in(why).value for job, why in state.refused_jobs.items()},
+            cell_inbox=state.cell_inbox if state.role == GATEWAY_ROLE else self._hears_cell_inbox,
         )
         self._heartbeat.notice(self.state)
 
@@ -368,8 +378,11 @@ class Uplink:
             self._delivered(now)
         return self.tick(now)
 
-    def denied(self, token: int | None, now: float) -> UplinkReady:
-        """The broker refused the frame of this token."""
+    def denied(self, token: int | None, now: float, what: str = "") -> UplinkReady:
+        """The broker has refused the frame of this token, or the subscription ``what``."""
+        if self._hears_cell_inbox and what == topics.inbox(self.state.node, self.state.cell):
+            # The broker's rights predate that topic, so the gateway must use the general inbox.
+            self._is_cell_inbox_refused = self._resubscribes = True
         if sender := self._upload.sender_of(token):
             sender.denied(now)
         return self.tick(now)
@@ -388,6 +401,10 @@ class Uplink:
         """Handle a frame. A bad one becomes a ``FrameRefused``, and an empty one is ignored."""
         if topic == topics.probe(self.state.node, self.state.cell):
             return self.beat(now)
+        if topic.startswith(f"{(inbox := topics.inbox(self.state.node))}/"):
+            if topic != topics.inbox(self.state.node, self.state.cell):
+                return self.tick(now)  # The node has left that gateway's cell.
+            topic = inbox
         try:
             # A gateway's `doctor` sends empty frames. A notice was queued before our upgrade.
             if frame and frame != NOTICE:
@@ -492,7 +509,7 @@ class Uplink:
         if failure := self._sign_failure[:400]:  # No work of it arrives, as if its trainer failed.
             state = replace(
                 state,
-                doing="train_failed",
+                doing=TRAIN_FAILED,
                 waiting_for=f"a signature: {failure}",
                 failure=failure,
                 reasons={Code.SIGNATURE.value: ()},
@@ -708,7 +725,7 @@ class Uplink:
             self._events.pop()  # Nobody would train on it, and it takes a model's memory.
         self._heartbeat.answered()
         self._note_return()
-        self.version_floor = VersionFloor.of(model).newer(self.version_floor)
+        self.version_floor = VersionFloor.of(model, self.state.cell).newer(self.version_floor)
         if self.moments is not None and is_outdated(self.moments, model):
             self.moments = None
         self._events.append(model)

@@ -45,7 +45,7 @@ class Site(Production):
 
     def prepare_broker(self, folder: Path) -> int:
         nodes = ("--vehicles", "car", "car.2", "van.1", "--gateways", "edge.1", "--jobs", JOB)
-        definitions = self.run("broker", "definitions", "--cloud", *nodes)
+        definitions = self.run("broker", "definitions", "--cloud", "--confine-gateways", *nodes)
         (folder / "rabbitmq-definitions.json").write_text(definitions)
         self.rabbit = RabbitMq(folder)
         self.rabbit.start()

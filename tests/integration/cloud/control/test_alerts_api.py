@@ -10,17 +10,16 @@ from typing import Any
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.training import jobs
 from hetertrain_cloud.store.history import open_store
-from hetertrain_edge.relay.cell_report import member_of
 from tests.support.builders import make_state, make_update, refusal
 from tests.support.cloud.control import JOB, Bench, control_plane
 from tests.support.cloud.job_driver import LAYOUT, make_versions, start
+
+pytestmark = pytest.mark.usefixtures("route")
 
 
 @pytest.fixture
@@ -179,7 +178,3 @@ def test_a_jobs_status_warns_of_a_collapsed_rate_until_its_vehicles_train_with_a
     assert "collapsed" in warnings_after(is_online=False)
     assert "collapsed" in warnings_after(steps=0)
     assert "collapsed" not in warnings_after(steps=8)
-    member = member_of(make_state("behind", rate_collapsed_after=20), 0.0)
-    report = CellMembers(job="fleet", cell="gate", number=1, part=0, parts=1, members=(member,))
-    bench.plane.live.on_members(unpack(pack(report)), {"behind"})
-    assert "after 20 steps" in warnings_after(steps=9)

@@ -31,7 +31,7 @@ def printed(capsys: Capture, flags: str) -> Any:
 
 
 def test_the_shipped_example_is_what_the_command_prints(capsys: Capture) -> None:
-    flags = "--cloud --vehicles car.2 --gateways edge-1 --jobs fleet"
+    flags = "--cloud --vehicles car.2 --gateways edge-1 --jobs fleet --confine-gateways"
 
     assert json.loads(SHIPPED.read_text()) == printed(capsys, flags), f"print it again: {flags}"
 

@@ -8,8 +8,8 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NodeState, ReleaseState
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.probation import Trial
+from hetertrain.upgrade.old_members import member_of
 from hetertrain.wire.node.heartbeat import Heartbeat
-from hetertrain_edge.relay.cell_report import member_of
 from tests.support.nodes.car import Car
 from tests.support.nodes.releases import make_release, whole_number
 

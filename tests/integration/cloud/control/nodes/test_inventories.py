@@ -12,6 +12,7 @@ from hetertrain.ota.machine import this_machine
 from hetertrain.ota.package_outline import Libraries
 from hetertrain.ota.packages import write_package
 from hetertrain.transport import mqtt
+from hetertrain.upgrade.old_members import member_of
 from hetertrain.wire import topics
 from hetertrain.wire.inventory import Inventory
 from hetertrain.wire.reports import CellMembers
@@ -21,7 +22,6 @@ from hetertrain_cloud.control.training.job_libraries import find_libraries, mach
 from hetertrain_cloud.server.inventories import Inventories
 from hetertrain_cloud.server.listener import Listener
 from hetertrain_edge.relay.cell_questions import CellQuestions
-from hetertrain_edge.relay.cell_report import member_of
 from hetertrain_vehicle.ota.own_inventory import OwnInventory
 from tests.support.builders import make_state
 from tests.support.cloud.control import TASK, enrol, say

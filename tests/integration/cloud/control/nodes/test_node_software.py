@@ -10,6 +10,7 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NodeState
 from hetertrain.core.reasons import Code, Coded, reasons_in
 from hetertrain.core.rules.eligibility import first_unmet, parse_rules
+from hetertrain.upgrade.old_members import member_of
 from hetertrain.wire import topics
 from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.control.db.tables import Job
@@ -17,7 +18,6 @@ from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 from hetertrain_cloud.server.listener import Listener
 from hetertrain_edge.local_trainer import LocalTrainer
-from hetertrain_edge.relay.cell_report import member_of
 from hetertrain_vehicle.rules.permission import unmet
 from tests.support.cloud.control import enrol, say
 from tests.support.compat.releases import extract

@@ -12,6 +12,8 @@ from hetertrain_cloud.control.ota.releases import files_in_use
 from tests.support.cloud.control import enrol
 from tests.support.cloud.rollouts import Cloud
 
+pytestmark = pytest.mark.usefixtures("route")
+
 
 @pytest.fixture
 def cloud(bench):

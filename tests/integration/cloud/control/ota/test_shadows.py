@@ -17,7 +17,7 @@ from tests.support.cloud.control import code, enrol, say
 from tests.support.cloud.releases import PATH, client, create, run, sign, signature, weights_only
 
 __all__ = ["client", "run", "weights_only"]
-pytestmark = pytest.mark.usefixtures("weights_only")
+pytestmark = pytest.mark.usefixtures("weights_only", "route")
 RULE = "--watch 'mae <= 1.05 * current for 2h'"
 CARS = [f"car-{index}" for index in range(10)]
 

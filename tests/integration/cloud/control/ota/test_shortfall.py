@@ -13,6 +13,8 @@ from hetertrain_cloud.control.ota.shortfall import find_shortfall
 from tests.support.cloud.console import visit
 from tests.support.cloud.rollouts import ORIGIN, Cloud
 
+pytestmark = pytest.mark.usefixtures("route")
+
 
 def origin(metric, value, direction="min"):
     return ORIGIN.changed(

@@ -7,6 +7,7 @@ from sqlalchemy import select
 
 from hetertrain.core.frames import normal
 from hetertrain.core.messages import WantedJob
+from hetertrain.upgrade.old_members import member_of
 from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import compare
@@ -18,7 +19,6 @@ from hetertrain_cloud.control.upkeep.ledger import Ledger
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.store.survivors import block_reader
-from hetertrain_edge.relay.cell_report import member_of
 from hetertrain_vehicle.ota import assignment
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import make_state, make_status
@@ -27,6 +27,7 @@ from tests.support.cloud.control import TASK, code, control_plane, enrol, say
 from tests.support.cloud.printing import printed
 from tests.support.cloud.releases import PATH
 
+pytestmark = pytest.mark.usefixtures("route")
 __all__ = ["printed"]
 JOB, CARS = "/api/v1/jobs/fleet", ["car-0", "car-1", "car-2"]
 POOR = "1 of 3 eligible vehicles; 1 failed, 1 declined"

@@ -1,0 +1,26 @@
+"""Store who may speak for each vehicle, and which gateways may write to its inbox."""
+
+from __future__ import annotations
+
+import sqlalchemy as sa
+from alembic import op
+
+revision = "0029"
+down_revision = "0028"
+branch_labels = None
+depends_on = None
+
+
+def upgrade() -> None:
+    """Add the columns and the table, which the next heartbeats fill."""
+    for name in ("route", "relayed_by"):
+        op.add_column("node", sa.Column(name, sa.String(64)))
+    for name in ("route_at", "signed_at", "ignored_at"):
+        op.add_column("node", sa.Column(name, sa.DateTime(timezone=True)))
+    op.create_table(
+        "inbox_lease",
+        sa.Column("gateway", sa.String(64), primary_key=True),
+        sa.Column("node", sa.String(64), primary_key=True),
+        sa.Column("granted_at", sa.DateTime(timezone=True), nullable=False),
+        sa.Column("expires_at", sa.DateTime(timezone=True), nullable=False),
+    )

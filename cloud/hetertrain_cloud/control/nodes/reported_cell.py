@@ -1,0 +1,89 @@
+"""Follows the numbered reports of one gateway that has its own broker."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from math import inf
+
+from hetertrain.identity.certificate_watch import Presented
+from hetertrain.wire.cell_status import VEHICLES_MAX, CellStatus
+from hetertrain.wire.reports import MEMBER_PARTS_MAX, CellMembers
+
+REPORT_SECONDS_MIN = 1.0
+"""Reports that follow each other faster are dropped."""
+REPORT_SECONDS_MAX = 75.0
+"""A gateway repeats its report every half minute; one may be lost."""
+Part = CellStatus | CellMembers
+
+
+@dataclass(slots=True)
+class Cell:
+    """A cell as its gateway reports it. A vehicle that a whole report lacks has left the cell."""
+
+    number: int = -1
+    """The number of the newest report."""
+    at: float = 0.0
+    """When the newest part arrived, in monotonic seconds."""
+    members: dict[str, int] = field(default_factory=dict)
+    """By vehicle, the last report in which it was present."""
+    presented: Presented = field(default_factory=Presented)
+    """The certificate of the cell's broker."""
+    omitted: int | None = 0
+    """How many vehicles the last whole report lacked. None means an unknown number."""
+    unusable: set[str] = field(default_factory=set)
+    """The vehicles in the newest report whose heartbeats could not be read or kept."""
+    _part: int = -1
+    _num_parts: int = 0
+    _began_at: float = -inf
+    _status_at: float = -inf
+
+    def expects(self, report: Part, now: float) -> bool:
+        """Tell whether to use a part, rather than drop it as a repeat or as too early."""
+        # A gateway sends both kinds of report until one is acknowledged.
+        is_copy = isinstance(report, CellMembers) and now < self._status_at + REPORT_SECONDS_MAX
+        if is_copy or report.part >= report.parts:
+            return False
+        if report.number == self.number:
+            return report.part > self._part
+        return now >= self._began_at + REPORT_SECONDS_MIN
+
+    def begin(self, report: Part, now: float) -> None:
+        """Note the arrival of a part that is expected."""
+        if report.number != self.number:
+            self.number, self._began_at, self._num_parts, self.unusable = (
+                report.number,
+                now,
+                0,
+                set(),
+            )
+        self.at, self._part = now, report.part
+        self._num_parts += 1
+        if isinstance(report, CellStatus):
+            self._status_at = now
+        ends = report.certificate_ends
+        self.presented = Presented(
+            datetime.fromtimestamp(ends, UTC) if ends else None,
+            "its gateway needs an upgrade" if ends is None else report.certificate_error,
+        )
+
+    def add(self, node: str, *, is_present: bool = True) -> bool:
+        """Note a vehicle of the newest report, and return False if the cell has too many."""
+        if node not in self.members and len(self.members) >= VEHICLES_MAX:
+            self.unusable.add(node)
+            return False
+        self.members[node] = self.number if is_present else -1
+        return True
+
+    def end(self, report: Part) -> list[str] | None:
+        """Return and forget the vehicles that have left, or None while the report lacks a part."""
+        if self._num_parts < report.parts:
+            return None
+        if isinstance(report, CellStatus):
+            self.omitted = report.omitted + len(self.unusable)
+        else:  # An older gateway cuts its report off at this length, and does not say so.
+            self.omitted = None if report.parts == MEMBER_PARTS_MAX else len(self.unusable)
+        gone = [node for node, number in self.members.items() if number != self.number]
+        for node in gone:
+            del self.members[node]
+        return gone

@@ -1,0 +1,72 @@
+"""Keeps the heartbeats that the cloud has not acknowledged in a file, over a gateway's restarts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import inf
+from pathlib import Path
+
+import msgpack
+
+from hetertrain.errors import FrameError, StoreError
+from hetertrain.logging import Logger
+from hetertrain.storage.files import write_whole
+from hetertrain.wire.cell_status import Relayed, compressed, expanded
+from hetertrain_edge.relay.cell_orders import Writer
+from hetertrain_edge.relay.cell_report import CellReport
+
+FILE = "statuses"
+"""It holds a msgpack array: the time of writing, and then the payloads of a report."""
+ENTRIES_PER_SECOND = 200
+"""A long list is rewritten less often, to spare the flash memory."""
+RETRY_SECONDS = 30.0
+
+
+class SavedStatuses:
+    """One report's file; the thread that owns the report owns it too."""
+
+    def __init__(
+        self,
+        report: CellReport,
+        directory: Path,
+        wall_seconds: Callable[[], float],
+        writer: Writer,
+        log: Logger,
+    ) -> None:
+        """``wall_seconds`` returns the seconds since 1970, and ``writer`` runs the disk's work."""
+        self._report, self._path = report, directory / FILE
+        self._wall_seconds, self._writer, self._log = wall_seconds, writer, log
+        self._due_at = -inf
+        self._is_empty = not self._path.exists()
+
+    def load(self, now: float) -> None:
+        """Give the report what was saved. Damage is logged, and vehicles repeat their verdicts."""
+        try:
+            saved_at, *payloads = msgpack.unpackb(self._path.read_bytes())
+            for payload in payloads:
+                self._report.restore(
+                    expanded(payload), now - max(0, self._wall_seconds() - saved_at)
+                )
+        except FileNotFoundError:
+            pass
+        except (OSError, FrameError, ValueError, TypeError) as error:
+            self._log.error("statuses_not_read", file=str(self._path), error=str(error))
+
+    def save(self, now: float, *, is_last: bool = False) -> None:
+        """Rewrite the file if that is due, or if the gateway is stopping."""
+        if not is_last and (not self._report.must_save or now < self._due_at):
+            return
+        self._report.must_save = False
+        entries, saved_at = self._report.unacknowledged(now), self._wall_seconds()
+        if entries or not self._is_empty:
+            self._due_at, self._is_empty = inf, False
+            self._writer(lambda: self._write(entries, saved_at, now))
+
+    def _write(self, entries: Sequence[Relayed], saved_at: float, now: float) -> None:
+        try:
+            write_whole(self._path, (msgpack.packb([saved_at, *compressed(entries)]),))
+        except StoreError as error:
+            self._log.error("statuses_not_saved", error=str(error))
+            self._report.must_save, self._due_at = True, now + RETRY_SECONDS
+        else:
+            self._is_empty, self._due_at = not entries, now + len(entries) / ENTRIES_PER_SECOND

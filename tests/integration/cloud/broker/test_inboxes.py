@@ -1,0 +1,127 @@
+"""A gateway writes only to the vehicles that have joined its cell."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from paho.mqtt.client import topic_matches_sub
+
+from hetertrain.core.frames import pack, unpack
+from hetertrain.core.messages import Invitation, Mode, Outcome, Verdict
+from hetertrain.core.tiers import TIERS
+from hetertrain.link.upstream import Upstream
+from hetertrain.logging import silent_logger
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.events import Outgoing
+from hetertrain.wire.files import FileRequest
+from hetertrain.wire.node.uplink import Uplink
+from hetertrain_cloud.control.broker.acl import cloud_acl
+from hetertrain_cloud.control.broker.leases import Leases
+from hetertrain_edge.relay.cell_inboxes import CellInboxes
+from tests.support.builders import make_state
+from tests.support.cloud.control import enrol, say
+from tests.support.cloud.routes import Depot
+
+GENERAL, OF_DEPOT = topics.inbox("car"), topics.inbox("car", "depot")
+
+
+def vehicle(cell):
+    sent, uplink = [], Uplink(make_state("car", cell=cell), TIERS["t2"])
+    link = SimpleNamespace(publish=sent.extend, resubscribe=lambda _: None, sent=sent)
+    upstream = Upstream(uplink, link, lambda *_: None, silent_logger())
+    uplink.connected(0.0)
+    uplink.offer(7, b"an update", 0.0)
+    return upstream
+
+
+@pytest.mark.parametrize(
+    ("cell", "topic", "is_retained", "obeys"),
+    [
+        ("depot", OF_DEPOT, False, True),
+        ("cloud", OF_DEPOT, False, False),
+        ("other", OF_DEPOT, False, False),
+        ("cloud", GENERAL, True, False),
+    ],
+)
+def test_a_vehicle_obeys_only_its_present_gateway(cell, topic, is_retained, obeys):
+    car = vehicle(cell)
+    verdict = Verdict(node="car", seq=7, outcome=Outcome.MERGED)
+    for message in (Invitation(number=1000, mode=Mode.REST), verdict):
+        car.take(mqtt.Received(topic, pack(message), is_retained=is_retained), 1.0)
+    assert (OF_DEPOT in car.uplink.subscriptions) is (cell == "depot")
+    assert (car.uplink.invitation is not None, not car.uplink.offered_bytes) == (obeys, obeys)
+
+
+def test_a_vehicle_falls_back_if_the_brokers_rights_lack_its_cells_inbox():
+    car = vehicle("depot")
+    assert car.uplink.state.cell_inbox
+    car.take(mqtt.Denied(OF_DEPOT, "Not authorized"), 1.0)
+    assert OF_DEPOT not in car.uplink.subscriptions
+    assert not unpack(car.uplink.beat(1.0).send[0].frame).cell_inbox
+
+
+def test_a_gateway_uses_the_general_inbox_only_for_older_agents_or_older_rights():
+    sent, nodes = [], {}
+    inboxes = CellInboxes(SimpleNamespace(publish=sent.extend), "depot", nodes)
+
+    def topic():
+        inboxes.publish((Outgoing(GENERAL, b""),))
+        return sent.pop().topic
+
+    asked = FileRequest(node="car", file="a" * 64, start=0, num_bytes=1, chunk_bytes=256)
+    for is_new, expected in ((False, GENERAL), (True, OF_DEPOT)):
+        frame = pack(replace(asked, cell_inbox=is_new))
+        inboxes.handle_south(mqtt.Received(topics.files("car", "depot"), frame))
+        assert topic() == expected
+    for is_new, expected in ((False, GENERAL), (True, OF_DEPOT)):
+        nodes["car"] = make_state("car", cell_inbox=is_new)
+        assert topic() == expected
+    for refused, expected in ((OF_DEPOT, GENERAL), (GENERAL, OF_DEPOT)):
+        inboxes.handle_south(mqtt.Denied(f"publish on {refused}", "Not authorized"))
+        assert topic() == expected
+
+
+@pytest.fixture
+def writers(bench):
+    """Return a function that names the gateways which may publish to the car's general inbox."""
+    enrol(bench, client := bench.client(), ["car"])
+    enrol(bench, client, ["depot", "other"], role="edge")
+
+    def find():
+        plane = bench.plane
+        Leases(plane.database, plane.live).review(plane.now())
+        rights = plane.rights()
+        found = [
+            name
+            for name in ("depot", "other")
+            if any(topic_matches_sub(each, GENERAL) for each in rights[name].publish)
+        ]
+        assert cloud_acl(plane.acl.rights(is_exact=True)).count(f"write {GENERAL}\n") == len(found)
+        return found
+
+    return find
+
+
+def test_no_gateway_gets_the_general_inbox_by_its_own_word_or_for_a_new_agent(bench, writers):
+    say(bench, "depot", role="edge", cell_inbox=True)
+    (other := Depot("other")).hear(make_state("car"), bench.plane.live.clock())
+    other.deliver(bench.plane.live)
+    assert not writers()
+    say(bench, "car", cell="depot", cell_inbox=True)
+    assert not writers()
+
+
+@pytest.mark.parametrize(("is_new_agent", "minutes"), [(False, 7 * 24 * 60), (True, 10)])
+def test_older_nodes_get_a_lease_that_ends_after_the_vehicle_has_left(
+    bench, writers, is_new_agent, minutes
+):
+    say(bench, "depot", role="edge", cell_inbox=not is_new_agent)
+    say(bench, "car", cell="depot", cell_inbox=is_new_agent)
+    for _ in range(3):
+        assert writers() == ["depot"]
+        bench.clock.move(minutes=minutes - 1)
+    say(bench, "car")
+    assert writers() == ["depot"]
+    bench.clock.move(minutes=1)
+    assert not writers()

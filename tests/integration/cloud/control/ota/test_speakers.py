@@ -1,0 +1,198 @@
+"""Only a vehicle gives its verdict: by its signature, or as an older agent by its usual route."""
+
+from dataclasses import replace
+from itertools import count
+
+import pytest
+
+from hetertrain.core.frames import normal
+from hetertrain.core.messages import ReleaseState
+from hetertrain.identity.security import Signer, load_or_make_key, make_request
+from hetertrain.ota.signed_states import StateSigner, verified, with_signature
+from hetertrain.upgrade import old_members
+from hetertrain.wire.cell_status import CellStatus
+from hetertrain.wire.node.heartbeat import WINDOW_REPEAT_SECONDS, Heartbeat
+from hetertrain.wire.signing import SignaturePendingError
+from hetertrain_cloud.control import alerts, cells
+from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_cloud.control.ota import verdicts
+from hetertrain_cloud.server.listener import Listener
+from tests.support.builders import make_state
+from tests.support.cloud.control import enrol
+from tests.support.cloud.rollouts import Cloud
+from tests.support.cloud.routes import Depot
+
+CARS = [f"car-{index}" for index in range(6)]
+DIRECT = ""
+
+
+class Fleet(Cloud):
+    """Six cars, three gateways, and a release whose only stage has begun."""
+
+    def __init__(self, bench):
+        super().__init__(bench, len(CARS))
+        enrol(bench, self.client, ["depot", "other", "old"], role="edge")
+        bench.plane.live.clock = lambda: bench.clock.now().timestamp()
+        self.listener, self.numbers = Listener(bench.plane, None, None, None, None), count(0, 100)
+        self.release(share=1.0)
+        self.trial = ReleaseState(release=self.digests[1], state="in_use", metrics={"error": 1})
+        self.good = replace(self.trial, is_good=True)
+        self.bad = replace(self.trial, state="taken_back", is_good=False)
+
+    def signed(self, car, *states, key=None, seconds=0):
+        with self.bench.plane.database.read() as transaction:
+            pem = transaction.get(Node, car).certificate
+        (certificate := self.bench.directory / "car.crt").write_text(pem)
+        sign = Signer(self.bench.directory / "keys" / f"{key or car}.key", certificate).sign
+        return with_signature(car, states, int(self.bench.clock.now().timestamp()) + seconds, sign)
+
+    def hear(self, route, releases=lambda _: (), job="fleet", **said):
+        """Let all cars report by a route; ``releases`` returns what each says."""
+        self.bench.clock.move(minutes=1)
+        live = self.bench.plane.live
+        states = [normal(make_state(car, releases=releases(car), **said)) for car in CARS]
+        depot = Depot(route or "unused", job, first_number=next(self.numbers))
+        for state in states:
+            depot.hear(state, live.clock()) if route else live.see(state)
+        parts = depot.told(live.clock()) if route else []
+        if route == "old":
+            head = CellStatus(job=job, cell=route, number=next(self.numbers), part=0, parts=1)
+            parts = map(normal, old_members.parts_of(head, [(each, 0.0) for each in states]))
+        for part in parts:
+            self.listener.hear_members(part)
+        return self.show(1)["state"]
+
+    def records(self):
+        with self.bench.plane.database.read() as transaction:
+            return [record for *_, record in verdicts.read(transaction)]
+
+    @property
+    def is_alerted(self):
+        return "verdicts_ignored" in [each.code for each in alerts.alerts(self.bench.plane)]
+
+
+@pytest.fixture
+def fleet(bench):
+    return Fleet(bench)
+
+
+@pytest.mark.parametrize(("verdict", "outcome"), [("good", "complete"), ("bad", "taken_back")])
+@pytest.mark.parametrize("usual", [DIRECT, "depot"])
+def test_an_older_agents_verdict_counts_only_by_its_usual_route(fleet, usual, verdict, outcome):
+    said = (getattr(fleet, verdict),)
+    fleet.hear(usual)
+    fleet.hear(usual, is_online=False)
+    fleet.restart()
+    for route in ("other", "old"):
+        assert fleet.hear(route, lambda _: said) == "rolling_out"
+    assert fleet.is_alerted
+    assert fleet.hear(usual, lambda _: said) == outcome
+    assert not fleet.is_alerted
+
+
+def test_a_retained_farewell_protects_a_car_that_has_not_driven_since_the_upgrade(fleet):
+    fleet.hear(DIRECT, is_online=False)
+    assert fleet.hear("depot", lambda _: (fleet.bad,)) == "rolling_out"
+
+
+def test_a_gateway_with_a_job_becomes_the_usual_route_after_a_week(fleet):
+    fleet.hear(DIRECT)
+    fleet.bench.clock.move(days=7)
+    assert fleet.hear("other", lambda _: (fleet.bad,), job="none") == "rolling_out"
+    assert fleet.hear("depot", lambda _: (fleet.good,)) == "complete"
+
+
+def test_an_older_agent_counts_at_once_in_the_shard_that_the_cloud_sends_it_to(fleet):
+    enrol(fleet.bench, fleet.client, ["depot_fleet"], role="edge")
+    with fleet.bench.plane.change("test") as change:
+        where = {"host": "shard", "port": 1, "state": "serving", "seen_at": change.now}
+        change.transaction.add(Cell(name="depot", is_listed=True, jobs=["fleet"], **where))
+        change.transaction.flush()
+        cells.store_list(change.transaction, change.now)
+    fleet.hear(DIRECT)
+    assert fleet.hear("depot_fleet", lambda _: (fleet.good,)) == "complete"
+
+
+@pytest.mark.parametrize("route", [DIRECT, "other", "old"])
+def test_a_signed_verdict_counts_on_any_route(fleet, route):
+    fleet.hear("depot", fleet.signed)
+    assert fleet.hear(route, lambda car: fleet.signed(car, fleet.bad)) == "taken_back"
+
+
+@pytest.mark.parametrize("route", [DIRECT, "depot", "old"])
+def test_neither_its_gateway_nor_the_broker_speaks_for_a_vehicle_that_signs(fleet, route):
+    fleet.hear(route, fleet.signed)
+    fleet.bench.clock.move(days=20)
+    fleet.restart()
+    for forge in (
+        lambda _: (fleet.bad,),
+        lambda car: (fleet.bad, fleet.signed(car, fleet.good)[-1]),
+        lambda car: (fleet.bad, *fleet.signed(car)),
+        lambda car: fleet.signed(car, fleet.bad, key="depot"),
+        lambda car: fleet.signed(CARS[CARS.index(car) - 1], fleet.bad),
+        lambda car: (fleet.bad, replace(fleet.signed(car)[0], why="ü", release="=")),
+    ):
+        assert fleet.hear(route, forge, agent="0.7.0") == "rolling_out"
+    assert not fleet.records()
+
+
+def test_changed_pairs_metrics_and_codes_do_not_count(fleet):
+    changed = replace(fleet.trial, recent=bytes(40), metrics={"error": 9.0}, codes=255)
+    fleet.hear("depot", lambda car: (changed, fleet.signed(car, fleet.trial)[-1]))
+    assert [(r.recent, r.paired, r.metrics, r.codes) for r in fleet.records()] == [
+        (None, None, {}, 0)
+    ] * len(CARS)
+
+
+def test_a_replay_does_not_replace_a_newer_report_even_after_a_clock_was_ahead(fleet):
+    earlier = {car: fleet.signed(car, replace(fleet.trial, state="damaged")) for car in CARS}
+    fleet.hear(DIRECT, lambda car: fleet.signed(car, seconds=1 << 50))
+    fleet.hear(DIRECT, lambda car: fleet.signed(car, fleet.trial))
+    fleet.restart()
+    fleet.hear("other", earlier.get)
+    assert {each.state for each in fleet.records()} == {"in_use"}
+
+
+@pytest.mark.parametrize("signs", [True, False])
+def test_a_renewal_says_whether_the_agent_signs_and_no_gateway_can_change_that(fleet, signs):
+    fleet.hear("depot", (lambda _: ()) if signs else fleet.signed)
+    for car in CARS:
+        key = load_or_make_key(fleet.bench.directory / "keys" / f"{car}.key")
+        request = make_request(key, car, signs_verdicts=signs)
+        assert fleet.client.post("/api/v1/renewals", json={"request": request}).is_success
+    assert fleet.hear("depot", lambda _: (fleet.good,)) == ("rolling_out" if signs else "complete")
+
+
+def test_a_revocation_drops_what_the_gateway_has_vouched_for(fleet):
+    fleet.hear("depot", lambda car: (fleet.bad,) * (car == CARS[0]))
+    assert fleet.records()
+    assert fleet.client.post("/api/v1/nodes/depot/revoke").is_success
+    fleet.rollouts.advance()
+    assert not fleet.records()
+    assert fleet.hear("other", lambda _: (fleet.good,)) == "complete"
+
+
+def test_a_slow_key_delays_a_verdict_but_is_not_kept_busy_by_figures():
+    asked = []
+
+    def sign(data):
+        if data not in asked:
+            asked.append(data)
+            raise SignaturePendingError
+        return bytes([asked.index(data)]), b""
+
+    signer, state = StateSigner("car", sign), ReleaseState(release="a", state="in_use")
+    for second in range(22):
+        said = replace(state, reports=second, is_good=second >= 20 or None)
+        sent = signer.signed((said,), second, second)
+    found = verified("car", sent, lambda data, signature: asked[signature[0]] == data)
+    assert (len(asked), found.states[0].is_good) == (2, True)
+
+
+def test_a_vehicle_without_releases_pays_for_its_signature_only_after_it_connects():
+    state = make_state("car", releases=with_signature("car", (), 1, lambda _: (b"x", b"")))
+    heartbeat = Heartbeat(2.0)
+    assert heartbeat.trimmed(state, 0.0) == state
+    assert not heartbeat.trimmed(state, WINDOW_REPEAT_SECONDS).releases
+    heartbeat.connected()
+    assert heartbeat.trimmed(state, 99.0) == state
