@@ -16,6 +16,7 @@ Journals are replayed with parts 3 and 4, so a change there needs a new name for
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from math import inf, sqrt
 
 from hetertrain.core.recipe import (
@@ -114,6 +115,15 @@ def window_updates(fleet: int, is_together: bool, rules: Stopping) -> float:
     if is_together:
         return rules.window_updates * fleet
     return max(rules.window_updates * sqrt(fleet), fleet)
+
+
+def has_had_share(own: float, others: Iterable[float], even: float) -> bool:
+    """Tell whether a node's further updates say no more about the fleet's progress.
+
+    It may have twice an ``even`` share of them, or keep up with any of the ``others``. A few nodes
+    that are always on therefore count in full while the rest is parked, but one alone does not.
+    """
+    return own > 2 * even and all(own > each for each in others)
 
 
 def has_improved(level: float, best: float, is_worn: bool, rules: Stopping) -> bool:

@@ -5,19 +5,21 @@ a gain. Held-out results decide where a window has them, and otherwise the train
 
 A node reports its loss in a unit of its own, so it is compared only with itself. The median of
 these changes moves the fleet's *level*, which is its loss as a share of that at the job's start.
-Neither a latecomer nor a faulty minority can therefore keep a job going, or end it.
+Neither a latecomer nor a faulty minority can therefore keep a job going, or end it. A node that
+sends far more updates than any other counts only with its share of them.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Container, Mapping
+from collections import Counter, deque
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
-from statistics import median, median_low
+from statistics import median
 from typing import Any, NamedTuple
 
 from hetertrain.core import algorithm
 from hetertrain.core.messages import News
+from hetertrain.core.pacing.roster import quorum_of
 from hetertrain.core.recipe import RECIPE, Recipe
 
 CHANGE_MAX = 100.0
@@ -31,6 +33,14 @@ class Evidence(NamedTuple):
     steps: int
     examples: int
     loss: float
+    news: int
+
+
+class _Sign(NamedTuple):
+    """What an update says about a settled job."""
+
+    node: str
+    level: float
     news: int
 
 
@@ -66,8 +76,10 @@ class Progress:
     recipe: Recipe = RECIPE
     _has_results: bool = False
     """The open window has had held-out results, none of them a gain."""
-    _recent: deque[tuple[float, int]] = field(default_factory=deque)
-    """The level and the ``News`` of the latest updates since the job has settled."""
+    _shares: dict[str, float] = field(default_factory=dict)
+    """By node, the age that it has added to the open window."""
+    _recent: deque[_Sign] = field(default_factory=deque)
+    """The latest updates since the job has settled."""
     _renewed: int = 0
     """It reaches the fleet's size when half of the fleet reports much new data in a row."""
 
@@ -87,7 +99,7 @@ class Progress:
         self.gain += max(gain, 0.0)
         if self.gain > self.recipe.stopping.gain:
             self.gain, self.num_flat, self.opened_at = 0.0, 0, self.age
-            self.trusts_results, self._has_results = True, False
+            self.trusts_results, self._has_results, self._shares = True, False, {}
 
     def on_update(self, update: Evidence, fleet: int, *, is_together: bool) -> None:
         """Take an update of one of ``fleet`` nodes."""
@@ -98,33 +110,45 @@ class Progress:
         elif self._has_woken(update, fleet):
             self.best, self.num_flat, self.sums, self._has_results = None, 0, {}, False
             self.age = self.opened_at = self.wear = 0.0
+            self._shares = {}
         total, count, wear = self.sums.get(update.node, (0.0, 0, 0.0))
         wear += update.steps / max(update.examples, 1)
         self.sums[update.node] = total + update.loss, count + 1, wear
-        weight = min(update.steps / self.recipe.schedule.turn_steps, 1.0)
-        self.age += weight / algorithm.window_updates(fleet, is_together, rules)
-        if self.age - self.opened_at >= max(1.0, rules.window_share * self.opened_at):
-            self._close_window()
+        length, quorum = max(1.0, rules.window_share * self.opened_at), quorum_of(fleet)
+        share = self._shares.pop(update.node, 0.0)
+        if not algorithm.has_had_share(share, self._shares.values(), length / fleet):
+            weight = min(update.steps / self.recipe.schedule.turn_steps, 1.0)
+            added = weight / algorithm.window_updates(fleet, is_together, rules)
+            self.age, share = self.age + added, share + added
+        self._shares[update.node] = share
+        if self.age - self.opened_at >= length and len(self.sums) >= quorum:
+            self._close_window(quorum)
 
     def _has_woken(self, update: Evidence, fleet: int) -> bool:
         """Tell whether most of the latest updates are from renewed data, or from harder data."""
         rules, recent = self.recipe.stopping, self._recent
-        recent.append((self._level_of(update.node, update.loss), update.news))
+        counts = Counter(each.node for each in recent)
+        own = counts.pop(update.node, 0)
+        if algorithm.has_had_share(own, counts.values(), rules.window_updates / fleet):
+            return False
+        recent.append(_Sign(update.node, self._level_of(update.node, update.loss), update.news))
         if len(recent) > rules.window_updates:
             recent.popleft()
         if self.resting_level is None and len(recent) == rules.window_updates:
-            self.resting_level = median(level for level, _ in recent)
+            self.resting_level = median(each.level for each in recent)
         usual = max(self.best or 0.0, self.resting_level or 0.0)
+        has_news = _is_confirmed((each for each in recent if each.news), fleet)
         # A small fleet notices a jump within one pass, and a slow drift within several.
         for count in {min(fleet, rules.window_updates), rules.window_updates}:
-            levels = [level for level, _ in recent][-count:]
+            last = list(recent)[-count:]
             counted = 1 if self.resting_level is None else count
-            has_risen = algorithm.has_risen(median_low(levels), usual, counted, rules)
-            if has_risen and len(levels) == count and any(news for _, news in recent):
+            risen = [e for e in last if algorithm.has_risen(e.level, usual, counted, rules)]
+            if has_news and len(last) == count < 2 * len(risen) and _is_confirmed(risen, fleet):
                 return True
         # Newcomers are first in line for a plateau's few turns, but must not wake a large fleet.
         self._renewed = max(0, self._renewed + (2 if update.news == News.MUCH else -1))
-        return self._renewed >= fleet
+        renewed = (each for each in recent if each.news == News.MUCH)
+        return self._renewed >= fleet and _is_confirmed(renewed, fleet)
 
     def _level_of(self, node: str, loss: float) -> float:
         """Return the fleet's level if it had changed as this node's loss has."""
@@ -132,12 +156,14 @@ class Progress:
         factor = 1 + (loss - before) / (abs(before) or abs(loss) or 1.0)
         return level * min(max(factor, 1 / CHANGE_MAX), CHANGE_MAX)
 
-    def _close_window(self) -> None:
+    def _close_window(self, quorum: int) -> None:
         rules = self.recipe.stopping
         means = {node: total / count for node, (total, count, _) in self.sums.items()}
         if not self.known:  # Each node's unit is its first loss.
             self.level = min(max(median(map(abs, means.values())), 1 / CHANGE_MAX), 1.0)
-        if levels := [self._level_of(n, mean) for n, mean in means.items() if n in self.known]:
+        levels = [self._level_of(n, mean) for n, mean in means.items() if n in self.known]
+        # In a fleet that has just grown, fewer nodes than a quorum have an earlier loss.
+        if is_compared := len(levels) >= min(quorum, len(self.known)) > 0:
             self.level = median(levels)
         self.known |= {node: (mean, self.level) for node, mean in means.items()}
         self.wear += median(wear for *_, wear in self.sums.values())
@@ -147,9 +173,9 @@ class Progress:
             self.best = self.level
         if self._has_results and self.trusts_results:
             self.num_flat += 1
-        elif levels:
+        elif is_compared:
             self.num_flat = 0 if has_fallen else self.num_flat + 1
-        self.opened_at, self.sums, self._has_results = self.age, {}, False
+        self.opened_at, self.sums, self._shares, self._has_results = self.age, {}, {}, False
 
     def keep(self, nodes: Container[str]) -> None:
         """Forget all other nodes."""
@@ -164,6 +190,11 @@ class Progress:
         """Continue the record that ``to_plain`` returned, unless it is of other ``terms``."""
         kept = plain.keys() & _KEPT if plain.get("terms") == terms else ()
         return cls(**{name: plain[name] for name in kept} | {"terms": terms, "recipe": recipe})
+
+
+def _is_confirmed(signs: Iterable[_Sign], fleet: int) -> bool:
+    """Tell whether signs come from two nodes, or from one that is half of the fleet."""
+    return len({each.node for each in signs}) >= min(2, quorum_of(fleet))
 
 
 _KEPT = [name for name in Progress.__annotations__ if name[0] != "_" and name != "recipe"]

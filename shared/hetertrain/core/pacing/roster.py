@@ -9,6 +9,14 @@ from math import inf
 from hetertrain.core import algorithm
 from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState
 
+QUORUM_MAX = 3
+"""No single node decides the median or the majority of this many."""
+
+
+def quorum_of(fleet: int) -> int:
+    """Return the fewest nodes that speak for a ``fleet``: half of it, up to ``QUORUM_MAX``."""
+    return min((fleet + 1) // 2, QUORUM_MAX)
+
 
 @dataclass(frozen=True, slots=True)
 class Votes:
@@ -35,10 +43,12 @@ class Votes:
         learns = state.need == Need.LEARNING and not defers
         return cls(int(is_able), int(learns), int(wants_short), int(defers))
 
-    def is_plateau(self, *, is_settled: bool) -> bool:
-        """Tell whether most nodes have stopped learning, given the cloud's verdict."""
+    def is_plateau(self, *, is_settled: bool, quorum: int = 1) -> bool:
+        """Tell whether most nodes have stopped learning, given the cloud's verdict. That verdict
+        stands if fewer than a ``quorum`` have voted.
+        """
         learning = self.learning + (0 if is_settled else self.deferring)
-        return algorithm.is_plateau(learning, self.able) if self.able else is_settled
+        return algorithm.is_plateau(learning, self.able) if self.able >= quorum else is_settled
 
     def replaced(self, old: Votes, new: Votes) -> Votes:
         """Return the sum with one of its terms exchanged."""
@@ -64,6 +74,9 @@ class Member:
     is_outdated: bool = False
     """It has had no turn since a rollback or new parameters. An agent up to 0.6.0 ignores the
     fleet's verdict, and needs that turn to change its vote."""
+    admitted_at: float = -inf
+    """When it last got one of a large fleet's turns. A node that abandons each one would otherwise
+    stay first in line, and take them all."""
 
 
 @dataclass(slots=True)

@@ -30,7 +30,7 @@ from hetertrain.core.pacing.admission import Admission, retold
 from hetertrain.core.pacing.budget import Budget, Spending
 from hetertrain.core.pacing.meeting import Meeting
 from hetertrain.core.pacing.progress import Evidence, Progress
-from hetertrain.core.pacing.roster import Member, Roster
+from hetertrain.core.pacing.roster import Member, Roster, quorum_of
 from hetertrain.core.pacing.roster import Votes as Votes  # released here
 from hetertrain.core.recipe import DAY, HOUR, RECIPE, Recipe, Schedule, former_constants
 
@@ -39,6 +39,8 @@ STUCK_SECONDS = 600.0
 HEARTBEATS_PER_SECOND, QUIET_SECONDS = 200, 240.0
 REVIEW_SECONDS, REVIEW_NODES = 0.25, 500
 """A review walks over the nodes that are online, so a larger cell has fewer."""
+NUMBER_MAX, NUMBER_LEAD_MAX = (1 << 61) - 1, 1 << 16
+"""The greatest number of an invitation, and how far it may be ahead of the node's own."""
 
 AWAITS_OTHERS = "its next turn: most of the fleet is away, and is to be heard first"
 AWAITS_DATA = "its next turn, or new data: the job has stopped improving"
@@ -141,8 +143,9 @@ class Turns:
 
     def on_evidence(self, updates: Iterable[Evidence], now: float) -> None:
         """Judge the job's progress by merged updates."""
-        was_settled, is_together = self.is_settled, not self.is_apart
-        fleet = max(1, self.present.able if is_together else self.fleet_size)
+        was_settled, is_together = self.is_settled, self._meeting.is_together or not self.steps
+        # A fleet stays together during an outage, but the nodes that remain are not all of it.
+        fleet = max(self.present.able if is_together else self.fleet_size, self.fleet_size // 2 + 1)
         for update in updates:
             self.progress.on_update(update, fleet, is_together=is_together)
         if self.is_settled != was_settled:
@@ -237,8 +240,7 @@ class Turns:
             self._decide(guest, now, has_room=not self._num_queued)
         elif (held.number, held.mode) != (state.invitation, state.mode):
             # A greater number is that of an aggregator before this one.
-            if (state.invitation or 0) >= held.number:
-                guest.invitation = replace(held, number=(state.invitation or 0) + 1)
+            guest.invitation = replace(held, number=_number(held.number, state.invitation or 0))
             self._untold[state.node] = None
         rests = guest.invitation is not None and guest.mode == Mode.REST and state.peer.takes_turns
         return not rests and state.node not in self.left_out
@@ -370,7 +372,9 @@ class Turns:
             now, self._rules, are_enough=are_enough, is_alone=size == 1, is_told_so=is_told_so
         )
         votes = self.present if self._meeting.is_together and able else self.roster.votes
-        learns = not votes.is_plateau(is_settled=self.is_settled)
+        # Most of a fleet may vote in other cells, whereas a gateway decides only for its own.
+        quorum = quorum_of(size) if self.is_large and above is None else 1
+        learns = not votes.is_plateau(is_settled=self.is_settled, quorum=quorum)
         if learns or (is_told_so and above is not None and above.is_learning):
             self._plateau_at = None
         elif self._plateau_at is None:
@@ -409,7 +413,7 @@ class Turns:
             self.wake_at = min(self.wake_at, now + DAY - (self.epoch + now) % DAY)
         self._make_room(now)
         self._num_queued = 0
-        for guest in sorted(self._guests.values(), key=self._worked_at):
+        for guest in sorted(self._guests.values(), key=self._waits_since):
             self._decide(guest, now, has_room=True)
         if self._num_queued:
             self.wake_at = min(self.wake_at, now + self._rules.outage_seconds)
@@ -437,6 +441,10 @@ class Turns:
     def _worked_at(self, guest: _Guest) -> float:
         member = self.roster.members.get(guest.state.node)
         return -inf if member is None else member.worked_at
+
+    def _waits_since(self, guest: _Guest) -> float:
+        member = self.roster.members.get(guest.state.node)
+        return -inf if member is None else max(member.worked_at, member.admitted_at)
 
     def _decide(self, guest: _Guest, now: float, *, has_room: bool) -> None:
         state, learns = guest.state, self._meeting.is_together and self._plateau_at is None
@@ -477,6 +485,7 @@ class Turns:
         member = self.roster.members.get(guest.state.node)
         must_vote = self._plateau_at is not None and member is not None and member.is_outdated
         if must_vote or self._admission.admit(now):
+            self._member(guest.state.node, now).admitted_at = now
             return True
         self.wake_at = min(self.wake_at, self._admission.opens_at)
         return False
@@ -526,7 +535,7 @@ class Turns:
         elif mode != guest.mode:
             self._cohort.add(state.node)
             guest.moved_at, guest.num_updates = now, 0
-        guest.invitation = replace(wanted, number=max(wanted.number, heard) + 1)
+        guest.invitation = replace(wanted, number=_number(wanted.number + 1, heard))
         self._untold[state.node] = None
 
     def _invitation(self, state: NodeState, mode: Mode, reason: str, number: int) -> Invitation:
@@ -579,6 +588,14 @@ class Turns:
         """The most steps of a turn in any cell. Turns are short after a window without a gain."""
         most = self.steps_max if self.is_apart else 0
         return min(self.steps, most) if self.progress.num_flat else most
+
+
+def _number(wanted: int, heard: int) -> int:
+    """Return a valid number for an invitation to a node that holds the number ``heard``.
+
+    A ``wanted`` one far ahead has followed a forgery, which the node has forgotten since.
+    """
+    return min(wanted if heard < wanted <= heard + NUMBER_LEAD_MAX else heard + 1, NUMBER_MAX)
 
 
 __getattr__ = former_constants(

@@ -71,7 +71,7 @@ def test_a_plateau_is_a_trickle_from_its_first_day_and_no_car_takes_it_all():
 def test_a_rollback_reaches_every_car_of_a_large_fleet_on_a_plateau():
     cell = Cell(parked=300)
     crowd(cell, 20, need=Need.SETTLED)
-    assert len(finish(cell)) == 1
+    assert len(finish(cell)) == 3  # The first two voters are no quorum.
     cell.turns.renew(cell.now), cell.wait(1)
     assert len(finish(cell)) == 20
 

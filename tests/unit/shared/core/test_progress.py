@@ -1,17 +1,22 @@
 """When the fleet decides that a job has stopped improving, and what wakes it."""
 
 import json
+from dataclasses import replace
 from itertools import cycle, islice
 
 import numpy as np
 import pytest
 
+from hetertrain.core.algorithm import window_updates
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, Mode, Need, News, Trained
 from hetertrain.core.node.ballot import Ballot
 from hetertrain.core.node.plateau import Plateau
 from hetertrain.core.pacing.progress import Evidence, Progress
+from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.recipe import DAY, RECIPE
+from tests.support.builders import make_update
+from tests.support.cloud.job_driver import LAYOUT, start
 from tests.support.nodes.schedule import Cell
 
 
@@ -63,6 +68,45 @@ def test_latecomers_that_begin_with_a_small_loss_do_not_keep_the_fleet_training(
 def test_one_faulty_car_neither_ends_a_job_nor_prolongs_it(faulty, sound, settles):
     losses = (np.array([faulty, *[sound] * 4]) ** n for n in range(40))
     assert passes(Progress(), 5, losses)[-1] == settles
+
+
+def test_a_flood_of_one_cars_uninvited_updates_ends_no_window(tmp_path):
+    driver, cars = start(tmp_path, policy=SYNC_PRESETS["sap"]), list(map(str, range(100)))
+    driver.turns.steps, progress = 8, driver.turns.progress
+    driver.turns.expect(cars, 0.0)
+    passes(progress, 100, 0.95 ** np.arange(5))
+    before = progress.window, progress.best
+
+    for seq in range(250):
+        update = make_update("0", seq, base_version=driver.machine.checkpoint.version)
+        more = {"layout": LAYOUT.digest, "run_id": "run", "progress": (0.0, News.NONE)}
+        driver._take_cell(replace(update, **more), float(seq))
+    driver.close(250.0)
+
+    assert (progress.window, progress.best) == before
+    assert progress.sums["0"][1] >= 250
+
+
+@pytest.mark.parametrize(("active", "fleet"), [(1, 1), (1, 2), (2, 4), (3, 5), (3, 100), (30, 900)])
+@pytest.mark.parametrize(("loss", "news"), [(3.0, News.SOME), (1.0, News.MUCH)])
+def test_a_few_benches_settle_and_wake_a_job_while_the_rest_is_parked(active, fleet, loss, news):
+    progress, benches = Progress(), cycle(map(str, range(active)))
+
+    def train(updates, *said):
+        for node in islice(benches, updates):
+            progress.on_update(Evidence(node, 8, 5000, *said), fleet, is_together=False)
+        return progress.is_settled
+
+    assert train(3 * int(window_updates(fleet, False, RECIPE.stopping) + 1), 1.0, News.NONE)
+    assert not train(max(24, fleet // 2), loss, news)
+
+
+@pytest.mark.parametrize("cars", [3, 5, 10])
+def test_one_car_does_not_wake_a_small_fleet(cars):
+    progress = settled(cars)
+    for _ in range(50):
+        progress.on_update(Evidence("0", 8, 5000, 9.0, News.MUCH), cars, is_together=False)
+    assert progress.is_settled
 
 
 def test_held_out_results_decide_once_they_have_moved():
@@ -120,7 +164,9 @@ def test_the_verdict_passes_through_a_gateway_and_older_agents_keep_their_vote(d
     cloud.turns.steps_max = 120
     cloud.say("gateway", role=GATEWAY_ROLE, votes=(1, 1), deferring=deferring, need=None)
     assert cloud.told["gateway"].steps_max == 120
-    cloud.turns.on_evidence([Evidence("a", 8, 100, 1.0, News.NONE)] * 220, cloud.now)
+    cloud.turns.on_evidence(
+        [Evidence(car, 8, 100, 1.0, News.NONE) for car in "abc" * 74], cloud.now
+    )
     cloud.wait(1)
     behind.turns.follow(cloud.told["gateway"], behind.now)
     assert behind.say("a", deferring=deferring) == Mode.TURN

@@ -294,3 +294,14 @@ def test_a_new_job_counts_the_parked_vehicles_with_its_labels(tmp_path):
     cell = Cell()
     cell.turns.expect(parked, 0.0)
     assert cell.say("online") == Mode.TURN
+
+
+@pytest.mark.parametrize("mode", [Mode.REST, Mode.TURN, Mode.DONE])
+@pytest.mark.parametrize("forged", [1 << 40, (1 << 61) - 2, (1 << 61) - 1])
+def test_a_forged_number_gets_valid_answers_and_ends_with_the_nodes_restart(forged, mode):
+    cell = Cell(parked=5)
+    cell.say("a"), cell.say("a", invitation=forged, mode=mode), cell.say("a", need=Need.NOTHING)
+    assert forged <= cell.told["a"].number < 1 << 61
+
+    cell.say("a", invitation=0, mode=""), cell.say("b")
+    assert (cell.told["a"].number, cell.told["b"].number) == (1, 1)
