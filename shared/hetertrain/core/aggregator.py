@@ -79,6 +79,7 @@ from hetertrain.core.pacing.period import UPDATES_PER_SECOND, Period, gather_sec
 from hetertrain.core.pacing.progress import Evidence
 from hetertrain.core.policy import JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import Recipe
+from hetertrain.core.results.influence import NODES_PER_TRIMMED
 from hetertrain.core.strategies import StrategyConfig
 from hetertrain.errors import FormatError, FrameError, PayloadError
 
@@ -634,7 +635,9 @@ class Aggregator(Collector):
         if not self.policy.awaits_merge:
             return None
         steps = self.fleet.median_steps(self.open)
-        return Attendance(self.members.num_active, self.is_apart, bool(self.members.older), steps)
+        # One node's word must not cost a large fleet its momentum.
+        has_older = NODES_PER_TRIMMED * sum(self.members.older.values()) > self.members.num_active
+        return Attendance(self.members.num_active, self.is_apart, has_older, steps)
 
     def _cut(
         self,

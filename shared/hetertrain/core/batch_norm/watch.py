@@ -60,7 +60,7 @@ class Watch:
     _num_versions: int = 0
     _has_news: bool = False
     _was_unfixed: bool = False
-    """All nodes must then obey, or a fleet near the limit would change back and forth."""
+    """All nodes but one must then obey, or a fleet near the limit would change back and forth."""
 
     def begin(self, mode: Mode, model: Checkpoint, before: Status | None = None) -> None:
         """Follow a job's option from this ``model`` on; ``before`` is the status last noted."""
@@ -119,7 +119,7 @@ class Watch:
             return {} if self.mode == "off" else None
         if self.mode == "off" or not obeys:
             return None
-        if older > (0 if self._was_unfixed else rules.older_share * len(obeys)):
+        if older > min(rules.older_share * len(obeys), 1 if self._was_unfixed else inf):
             self.status = Status(None, _OLDER.format(older, len(obeys)))
             return None
         self.status = Status(None, self._waiting(obeys.count(True)))

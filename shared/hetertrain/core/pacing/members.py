@@ -22,8 +22,8 @@ class Members:
     active: dict[str, int] = field(default_factory=dict)
     num_active: int = 0
     """How many training nodes are there, those behind gateways included."""
-    older: set[str] = field(default_factory=set)
-    """Those that stand for training nodes of a release without receipts."""
+    older: dict[str, int] = field(default_factory=dict)
+    """Those that stand for training nodes of a release without receipts, and for how many."""
     sync: int | None = None
     """The running synchronisation, if any."""
     flushed: set[str] = field(default_factory=set)
@@ -37,7 +37,9 @@ class Members:
         match event:
             case NodeState():
                 self._stand_for(event.node, event.active)
-                (self.older.add if event.num_older else self.older.discard)(event.node)
+                self.older.pop(event.node, None)
+                if event.num_older:
+                    self.older[event.node] = event.num_older
             case NodeGone(node):
                 self.gone(node)
             case Flushed():
@@ -49,7 +51,7 @@ class Members:
         """Forget a node that said goodbye or fell silent."""
         self._stand_for(node, 0)
         self.active.pop(node, None)
-        self.older.discard(node)
+        self.older.pop(node, None)
         self.bases.pop(node, None)
 
     def _stand_for(self, node: str, num_active: int) -> None:

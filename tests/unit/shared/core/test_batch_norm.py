@@ -156,9 +156,9 @@ def test_older_agents_delay_the_decision_and_more_of_them_reverse_it():
     cloud = Cloud()
     assert not with_older(3)
     assert "3 of the last 20 vehicles cannot" in cloud.watch.status.text
-    assert [with_older(count) for count in (2, 3, 4, 1)] == [True, True, False, False]
+    assert [with_older(count) for count in (2, 3, 4, 2)] == [True, True, False, False]
     assert cloud.model.integers == 0
-    assert with_older(0)
+    assert with_older(1)
 
 
 def test_an_older_agent_that_has_left_is_forgotten():
