@@ -154,7 +154,11 @@ def _against_other_job(
         if basis == (record.source, new.nodes, new.examples) and not job.specification.get(
             "privacy"
         ):
-            gain = Gain(gain_between(headline, new.mean, old.mean), new.nodes)
+            gains = [gain_between(headline, new.mean, old.mean)]
+            # A gain must not come from one node that dominates either figure.
+            before = old.mean if old.mean_without is None else old.mean_without
+            gains.append(gain_between(headline, record.summary.undominated[name], before))
+            gain = Gain(min(gains), new.nodes)
             basis_text = f"by that release's own metric ({old.basis})"
             found.append((gain, verdict_text(name, gain, release.name, basis_text)))
     if stands_for(job, release):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from statistics import median_low
 
+from hetertrain.core.results.influence import speak_for
 from hetertrain.text import many
 
 COLLAPSED_SHARE = 0.0099
@@ -22,7 +23,9 @@ def collapsed_after(steps: int, collapsed_steps: int) -> int:
 
 def collapse_warnings(by_vehicle: Iterable[int]) -> list[str]:
     """Return the warning, if any, for a fleet with these results of ``collapsed_after``."""
-    if not (steps := [each for each in by_vehicle if each]):
+    reported = list(by_vehicle)
+    steps = [each for each in reported if each]
+    if not speak_for(len(steps), len(reported)):
         return []
     which = " on the median one" if len(steps) > 1 else ""
     return [

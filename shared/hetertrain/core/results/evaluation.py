@@ -5,6 +5,7 @@ comes to over a fleet (``summarise``), and which of two models is better (``is_b
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -15,7 +16,14 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from hetertrain.core.messages import Count, MetricName, Name, RawMetrics, TensorNames, Text
-from hetertrain.core.results.influence import SCORES, WEIGHT_MEDIANS_MAX, BoundedPool, num_trimmed
+from hetertrain.core.results.influence import (
+    SCORES,
+    WEIGHT_MEDIANS_MAX,
+    BoundedPool,
+    capped,
+    num_trimmed,
+    speak_for,
+)
 from hetertrain.core.results.metrics import EXAMPLES, METRICS_MAX, Reading
 from hetertrain.core.results.pooling import Statistic, pool
 from hetertrain.core.results.sample import Sample
@@ -25,6 +33,8 @@ NAMED_MAX = 20
 """A summary counts all nodes that lack a value, and names this many."""
 DOMINANCE_NODES_MIN = 3
 """Of two nodes that disagree, neither is the exception."""
+DILUTION_NODES = 20
+"""A node in a larger fleet dominates a figure if it would do so among this many nodes."""
 _ERROR_WORD = re.compile(
     r"(.*loss|errors?|err|n?r?msl?e|n?mae|[sw]?mape|medae|nll|b?ce|(cross)?entropy|perplexity|ppl"
     r"|[wc]er|(min)?[af]de|brier|huber|crps)\d*|l[12]"
@@ -108,14 +118,15 @@ class Figure:
     """One metric over the nodes that have a finite value for it, or a statistic."""
 
     mean: float
-    """Weighted by examples; if ``pooled``, the metric of all examples together."""
+    """Weighted by ``capped`` examples; if ``pooled``, the metric of all examples together."""
     least: float
     most: float
     nodes: int
     examples: int
     dominant: str = ""
     """The node that alone doubles or halves the mean's distance from a perfect value, and moves it
-    by more than the others differ, or stands out in a ``BoundedPool``; empty: none does."""
+    by more than the others differ, or stands out in a ``BoundedPool``; empty: none does. Less is
+    enough in a fleet of more than ``DILUTION_NODES``."""
     mean_without: float | None = None
     """The mean of the others; None: no node dominates."""
     pooled: str = ""
@@ -198,10 +209,11 @@ def choose_headline(
 
     Without a name it is the first metric of the node that has most. Without a direction, a name
     that denotes an error is minimised, unless its values are negative: then the task has negated
-    it. Either guess carries a warning.
+    it. Either guess carries a warning, and neither follows a node that is an exception.
     """
     found = sorted(results, key=lambda result: (-len(result.metrics), result.node))
-    name = name or next((each for result in found for each in result.metrics), None)
+    firsts = Counter(next(iter(result.metrics)) for result in found if result.metrics)
+    name = name or max(firsts, key=lambda n: speak_for(firsts[n], firsts.total()), default=None)
     if name is None:
         return None
     if direction is not None or not denotes_error(name):
@@ -210,7 +222,7 @@ def choose_headline(
     if not values:
         return None
     advice = 'set headline_direction to "min" or "max" in the task or the job'
-    if min(values) < 0:
+    if speak_for(sum(value < 0 for value in values), len(values)):
         return Headline(name, "max", f"{name} is negative, so it is maximised: {advice}")
     return Headline(name, "min", f"{name} looks like an error, so it is minimised: {advice}")
 
@@ -241,9 +253,10 @@ def summarise(results: Iterable[Result], first: str | None = None) -> Summary:
     """
     found = sorted(results, key=lambda result: result.node)
     counted = _counted(found)
-    names = dict.fromkeys([first] if first else [])
-    names |= dict.fromkeys(name for result in counted for name in result.metrics)
-    listed = list(names)[:METRICS_MAX]
+    names = Counter({first: len(counted)} if first else {})
+    names.update(name for result in counted for name in result.metrics)
+    usual = dict(names.most_common(METRICS_MAX))
+    listed = [name for name in names if name in usual]
     figures = {}
     for name in listed:
         if (figure := _combined(name, counted)) is not None:
@@ -263,17 +276,18 @@ def summarise(results: Iterable[Result], first: str | None = None) -> Summary:
 
 
 def _combined(name: str, results: list[Result]) -> Figure | None:
-    """Pool a metric if all nodes with a value have statistics of one form, and else average it;
-    None: it has no value.
+    """Pool a metric if the nodes with a value have statistics of one form, apart from exceptions,
+    and else average it; None: it has no value.
     """
     pairs = {r.node: (v, r.examples) for r in results if (v := r.value(name)) is not None}
     parts = statistics_by_node(name, results)
     if not parts:
         return _figure(name, pairs) if pairs else None
-    if lacking := pairs.keys() - parts.keys():
+    lacking = pairs.keys() - parts.keys()
+    if speak_for(len(lacking), len(lacking) + len(parts)):
         return replace(_figure(name, pairs), unpooled=len(lacking))
     examples = sum(result.examples for result in results if result.node in parts)
-    return _pooled(parts, {node: value for node, (value, _) in pairs.items()}, examples)
+    return _pooled(parts, {n: value for n, (value, _) in pairs.items() if n in parts}, examples)
 
 
 def statistics_by_node(name: str, results: Iterable[Result]) -> dict[str, Statistic]:
@@ -291,7 +305,8 @@ def _pooled(
     parts: Mapping[str, Statistic], own: Mapping[str, float], examples: int
 ) -> Figure | None:
     """Pool the nodes' statistics; ``own``: their finite values. None: it is not defined."""
-    nodes, together = list(parts), pool(list(parts.values()))
+    nodes, counts = list(parts), capped([each.count for each in parts.values()])
+    together = pool(list(map(Statistic.scaled_to, parts.values(), counts)))
     kind, value = parts[nodes[0]].kind, together.value()
     if len(nodes) == 1:
         value = own.get(nodes[0], value)  # It is exact.
@@ -305,20 +320,25 @@ def _pooled(
     for index in dict.fromkeys(together.suspects()):
         # A node with few events has any score, so the range of the others' scores says nothing.
         others = [] if kind in SCORES else [v for node, v in own.items() if node != nodes[index]]
-        without = together.value(index)
+        without, is_capped = together.value(index), counts[index] < parts[nodes[index]].count
+        # The cap must not hide a node from the decisions that leave a dominant one out.
+        claimed = pool(list(parts.values())).value() if is_capped else value
         if (
             isfinite(without)
-            and _dominates(value, without, together.origin(index), others or [0.0])
+            and _dominates(claimed, without, together.origin(index), others or [0.0], len(nodes))
             and (kind not in SCORES or BoundedPool(list(parts.values())).stands_out(index))
         ):
             return replace(figure, dominant=nodes[index], mean_without=without)
     return figure
 
 
-def _dominates(value: float, without: float, perfect: float, others: list[float]) -> bool:
+def _dominates(
+    value: float, without: float, perfect: float, others: list[float], num_nodes: int
+) -> bool:
     """Tell so by a figure with and without a node, and by the other nodes' values."""
     distance = max(abs(value - perfect), abs(without - perfect))
-    return abs(value - without) > max(distance / 2, max(others) - min(others))
+    shift = abs(value - without) * max(1.0, num_nodes / DILUTION_NODES)
+    return shift > max(distance / 2, max(others) - min(others))
 
 
 def _figure(name: str, pairs: Mapping[str, tuple[float, int]]) -> Figure:
@@ -333,7 +353,7 @@ def _figure(name: str, pairs: Mapping[str, tuple[float, int]]) -> Figure:
     for node in (max(pairs, key=pairs.__getitem__), min(pairs, key=pairs.__getitem__)):
         others = [pair for other, pair in pairs.items() if other != node]
         without = _mean(others)
-        if _dominates(mean, without, perfect, [value for value, _ in others]):
+        if _dominates(mean, without, perfect, [value for value, _ in others], len(pairs)):
             return replace(figure, dominant=node, mean_without=without)
     return figure
 
@@ -387,7 +407,7 @@ def is_better(
     weights = bounded_weights(
         {n: max(challenger[n].examples, incumbent[n].examples, 1) for n in common}
     )
-    balance = fsum(weights[node] * says[node] for node in common)
+    balance = fsum(capped([weights[node] * says[node] for node in common]))
     return (balance, len(common & new.keys())) >= (0, len(common & old.keys()))
 
 
@@ -484,14 +504,16 @@ def scores_by_node(headline: Headline, results: Mapping[str, Result]) -> dict[st
 
 
 def _counted(results: Iterable[Result]) -> list[Result]:
-    """Leave out nodes with other frozen tensors, unless there are no others."""
+    """Leave out nodes with other frozen tensors, unless only exceptions would remain."""
     usable = [result for result in results if result.metrics]
-    return [result for result in usable if not result.differing] or usable
+    alike = [result for result in usable if not result.differing]
+    return alike if speak_for(len(alike), len(usable)) else [r for r in usable if r.differing]
 
 
 def _mean(pairs: list[tuple[float, int]]) -> float:
     """Weigh values by examples; an unknown count, 0, weighs as one."""
-    total = sum(max(examples, 1) for _, examples in pairs)
+    weights = capped([max(examples, 1) for _, examples in pairs])
+    total = sum(weights)
     # Halved, because a sum of the largest floats may round up to an overflow.
-    mean = 2 * fsum(value / 2 * (max(examples, 1) / total) for value, examples in pairs)
+    mean = 2 * fsum(v / 2 * (weight / total) for (v, _), weight in zip(pairs, weights, strict=True))
     return min(max(mean, min(pairs)[0]), max(pairs)[0])

@@ -1,4 +1,4 @@
-"""Pools F1, AUC and R² for a decision, with a bound on each node's influence.
+"""Bounds each node's influence on a decision, and pools F1, AUC and R² within such bounds.
 
 These scores relate a model's errors to what there was to find. A node without events has no useful
 score of its own: its F1 is 0 for one false alarm and for 200. So the nodes' statistics are pooled,
@@ -18,7 +18,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import nan
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,11 +28,16 @@ from numpy.typing import NDArray
 from hetertrain.core.results.pooling import Floats, Kind, Statistic, sizes_of
 
 Flags = NDArray[np.bool_]
+Load = TypeVar("Load", int, float)
 SCORES = frozenset({Kind.F1, Kind.MACRO_F1, Kind.AUC, Kind.R2})
 WEIGHT_MEDIANS_MAX = 4
 """In a comparison, a node counts up to this many times the median node."""
 NODES_PER_TRIMMED = 50
 """One node may be an exception, and one more for each this many nodes."""
+CROWD_NODES = 10
+"""From this many nodes on, a single one is an exception, and no longer a part of the fleet."""
+WITNESSES_PER_TRIMMED = 5
+"""The fleet's exceptions may all claim events, as long as they are one in this many witnesses."""
 EXCEPTION_FACTOR = 1.5
 """An exception has more than this multiple of any ordinary node's load. Beyond that limit, its
 weight falls with the square, so a gross fault has almost no influence."""
@@ -82,7 +89,8 @@ class BoundedPool:
         return np.minimum(_within(loads, limits), self._trim(loads, witnesses))
 
     def _trim(self, loads: Floats, witnesses: Flags) -> Floats:
-        return _within(loads, EXCEPTION_FACTOR * self._usual(_ordinary_max, loads, witnesses)) ** 2
+        usual = self._usual(partial(_ordinary_max, num_nodes=len(loads)), loads, witnesses)
+        return _within(loads, EXCEPTION_FACTOR * usual) ** 2
 
     def _usual(self, pick: Callable[[Floats], float], loads: Floats, witnesses: Flags) -> Floats:
         """Return for each column the fleet's load or the witnesses', whichever is higher."""
@@ -99,12 +107,31 @@ def num_trimmed(num_nodes: int) -> int:
     return 1 + num_nodes // NODES_PER_TRIMMED
 
 
+def speak_for(num: int, num_nodes: int) -> bool:
+    """Tell whether ``num`` of so many nodes are more than exceptions, whose word changes nothing
+    for the others.
+    """
+    return num > max(num_nodes >= CROWD_NODES, num_nodes // NODES_PER_TRIMMED)
+
+
+def capped(loads: Sequence[Load]) -> list[Load]:
+    """Limit the largest magnitude in a crowd to ``WEIGHT_MEDIANS_MAX`` times the next one.
+
+    A limit in medians would also change the sums of sound fleets, whose nodes differ widely.
+    """
+    if len(loads) < CROWD_NODES:
+        return list(loads)
+    limit = WEIGHT_MEDIANS_MAX * sorted(abs(each) for each in loads)[-2]
+    return [min(max(each, -limit), limit) for each in loads]
+
+
 def _median(values: Floats) -> float:
     return float(np.sort(values)[(len(values) - 1) // 2])
 
 
-def _ordinary_max(loads: Floats) -> float:
-    return float(np.sort(loads)[max(len(loads) - 1 - num_trimmed(len(loads)), 0)])
+def _ordinary_max(loads: Floats, num_nodes: int) -> float:
+    trimmed = max(1, min(num_trimmed(num_nodes), len(loads) // WITNESSES_PER_TRIMMED))
+    return float(np.sort(loads)[max(len(loads) - 1 - trimmed, 0)])
 
 
 def _within(loads: Floats, limits: Floats | float) -> Floats:

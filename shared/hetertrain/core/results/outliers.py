@@ -15,6 +15,7 @@ from math import inf, isfinite, sqrt
 from statistics import median_high, median_low
 
 from hetertrain.core.results.evaluation import Headline, Result, compare_pooled, statistics_by_node
+from hetertrain.core.results.influence import capped
 from hetertrain.core.results.pooling import Kind
 
 AGREEMENT = "~agreement"
@@ -185,8 +186,8 @@ def error_ratio(headline: Headline, new: Mapping[str, Result], old: Mapping[str,
     if (measured := _errors(headline, [value for pair in finite for value in pair])) is None:
         return 0.0
     errors, least = measured
-    usual = max(sum(errors[1::2]), least * len(finite))
-    return sum(errors[::2]) / usual if 0 < usual < inf else 0.0
+    usual = max(sum(capped(errors[1::2])), least * len(finite))
+    return sum(capped(errors[::2])) / usual if 0 < usual < inf else 0.0
 
 
 def _judge(

@@ -144,6 +144,21 @@ class Statistic:
         is_whole = numbers[::2].sum() + numbers[1::2].sum() / 2 == self.count
         return len(numbers) in range(2, 2 * CLASSES_MAX + 1, 2) and bool(is_whole)
 
+    def scaled_to(self, count: int) -> Statistic:
+        """Return the statistic of a smaller ``count`` of such examples, to be pooled."""
+        if count == self.count:
+            return self
+        share = count / self.count
+        if self.sizes is None:
+            numbers = share * self.numbers
+            if self.kind is Kind.R2:
+                numbers[::3] = self.numbers[::3]
+            return Statistic(self.kind, count, self.argument, numbers)
+        sizes, argument = np.diff(np.rint(share * self.sizes.cumsum()), prepend=0), self.argument
+        if self.kind is Kind.AUC:
+            argument = count - round(share * (self.count - argument))
+        return Statistic(self.kind, count, argument, self.numbers[sizes > 0], sizes[sizes > 0])
+
     def admits(self, value: float) -> bool:
         """Tell whether the examples behind it may have this value of the metric."""
         if self.kind is Kind.QUANTILE:

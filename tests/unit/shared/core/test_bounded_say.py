@@ -3,8 +3,10 @@
 import sys
 from math import inf, nan
 
+import numpy as np
 import pytest
 
+from hetertrain import metrics
 from hetertrain.core.results.evaluation import Headline, Result, is_better, summarise
 
 MAE = Headline("mae", "min")
@@ -79,3 +81,29 @@ def test_a_mean_names_the_node_that_dominates_it(name, values, examples, without
 def test_nobody_dominates_an_ordinary_spread_or_a_pair(values):
     summary = summarise(results("mae", values).values())
     assert (summary.figures["mae"].dominant, summary.undominated) == ("", summary.metrics)
+
+
+@pytest.mark.parametrize(
+    "measure",
+    [
+        metrics.rmse,
+        metrics.r2,
+        metrics.f1,
+        metrics.auc,
+        lambda outputs, targets: metrics.f1(outputs, targets, "macro"),
+        lambda outputs, _targets: metrics.quantile(outputs, 0.3),
+    ],
+)
+@pytest.mark.parametrize(("copies", "counted"), [(3, 3), (4, 4), (500, 4)])
+def test_a_pooled_metric_is_exact_until_a_node_has_four_times_any_others_data(
+    measure, copies, counted
+):
+    usual, odd = [[0, 0, 1, 1], [0, 0, 1, 1]], [[1, 1, 1, 1], [1, 0, 0, 0]]
+    others = [np.tile(usual, 50 * size) for size in (1, 1, 1, 1, 1, 1, 2, 5, 10)]
+    found = summarise(
+        Result(node=f"car-{index}", metrics={"m": measure(*data).reading()})
+        for index, data in enumerate([*others, np.tile(odd, 500 * copies)])
+    )
+
+    expected = measure(*np.hstack([*others, np.tile(odd, 500 * counted)])).reading()
+    assert found.metrics["m"] == pytest.approx(expected)
