@@ -15,6 +15,7 @@ from statistics import median
 
 from hetertrain.core.rules.comparison import holds
 from hetertrain.ota.fleet_comparison import (
+    FEW_SHARE,
     PAIRED_VEHICLES_MIN,
     Difference,
     best_evidence,
@@ -119,10 +120,11 @@ class _Evidence:
         """Tell whether the release is clearly bad, by vehicles that are typical of the stage."""
         found, breaking = self.found, self._breaking
         num_tried = sum(each.has_tried for each in self._records.values())
+        awaits_pairs = 0 < found.unpaired < (1 - FEW_SHARE) * found.vehicles
         return (
             self._may_fail
             and not self._meets(EARLY_RADII * found.radius)
-            and found.unpaired in (0, found.vehicles)  # Else more pairs are about to arrive.
+            and not awaits_pairs
             and len(breaking) >= min(EARLY_VEHICLES, self._num_able // 2 + 1)
             and len(breaking) >= EARLY_SHARE * num_tried * len(self.used) / self.num_results
             and median(each.seconds for each in breaking) >= EARLY_TIME_SHARE * self._rule.seconds

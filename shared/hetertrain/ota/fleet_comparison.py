@@ -25,8 +25,9 @@ from hetertrain.ota.detections import Detections
 from hetertrain.ota.field_error import SIGMA_PER_DEVIATION
 from hetertrain.ota.shadow import NOISE_ERRORS, Paired, Reference, contrast_of, student
 
-PAIRED_VEHICLES_MIN = 5
-"""The pairs of this many vehicles are better evidence than any number of different drives."""
+PAIRED_VEHICLES_MIN, FEW_SHARE = 5, 0.1
+"""The pairs or counts of this many vehicles displace the others' weaker evidence, if they are more
+than this share of all. Any vehicle can claim to have them."""
 OUTLIER_SPREADS, VEHICLES_PER_OUTLIER = 4.0, 5
 """An outlier is this many robust standard deviations from the median vehicle. At most a fifth of
 the vehicles are outliers, or one of three or four."""
@@ -119,14 +120,16 @@ def best_evidence(results: Mapping[K, Paired]) -> dict[K, Paired]:
     """Select the comparisons to combine: only those with pairs, and only those with a detector's
     counts, wherever enough vehicles have them.
     """
-    found = dict(results)
+    found, few = dict(results), FEW_SHARE * len(results)
+    if sum(bool(each.counts) for each in found.values()) <= few:
+        found = {key: each.without_counts() for key, each in found.items()}
     for weaker in (
-        {key for key, each in results.items() if not (each.counts or each.has_failed)},
-        {key for key, each in results.items() if each.is_unpaired},
+        {key for key, each in found.items() if not (each.counts or each.has_failed)},
+        {key for key, each in found.items() if each.is_unpaired},
     ):
         better = {key: each for key, each in found.items() if key not in weaker}
         num = sum(not each.has_failed for each in better.values())
-        found = better if num >= min(PAIRED_VEHICLES_MIN, len(found) / 2) else found
+        found = better if num > few and num >= min(PAIRED_VEHICLES_MIN, len(found) / 2) else found
     return found
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from hetertrain.core.messages import ReleaseState
+from hetertrain.ota.detections import COSTS
 from hetertrain.ota.field_error import NO_WINDOW, Window
 from hetertrain.ota.phrases import codes_of, comparison_in, comparison_with
 from hetertrain.ota.release import WatchRule
@@ -82,6 +84,8 @@ class Record:
     def comparison(self, rule: WatchRule) -> Paired | None:
         """Return the vehicle's comparison for a canary period; an older agent's is translated."""
         stored, has_verdict = Paired.from_bytes(self.paired), self.is_good is not None
+        if stored and rule.metric not in COSTS:  # Only a detector's score follows from counts.
+            stored = None if stored.reference is Reference.LIMIT else stored.without_counts()
         if rule.limit is not None:
             return stored if stored and stored.reference is Reference.LIMIT else None
         if stored and stored.reference is not Reference.PHRASE and not stored.has_failed:
@@ -168,6 +172,12 @@ def _merged(old: Record, new: Record) -> Record:
     is_early = 0 <= now - written_at < REFRESH_SECONDS and gist(new) == gist(old)
     is_early = is_early and new.paired == old.paired
     return old if is_early or replace(new, heard_at=old.heard_at) == old else new
+
+
+def usual_metric(records: Iterable[Record], before: str = "") -> str:
+    """Return the metric that most vehicles report first. In a tie, ``before`` stays."""
+    firsts = Counter(next(iter(each.metrics)) for each in records if each.metrics)
+    return max((before, *firsts), key=firsts.__getitem__)
 
 
 def gist(record: Record) -> tuple[object, ...]:

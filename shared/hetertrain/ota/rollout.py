@@ -14,7 +14,7 @@ fail it (``stage_tally``), or the comparison breaks the rule (``canary``), the r
 everywhere, unless ``why_keep`` has a reason against that. Vehicles that disclose no verdict are not
 waited for, and never count as good. One whose owner declines the release leaves its place in a
 stage to another. An *unchecked* vehicle, which has nothing to compare the release with, counts only
-while no vehicle can compare.
+while hardly any vehicle can compare.
 
 A shadow reaches the first stage's vehicles, and stays until a user promotes it or takes it back.
 """
@@ -27,6 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, replace
 
 from hetertrain.core.messages import ReleaseState
+from hetertrain.core.results.influence import speak_for
 from hetertrain.labels import label
 from hetertrain.moved import forward_names
 from hetertrain.ota.field_error import FRESH_SECONDS, Window
@@ -233,19 +234,22 @@ def measured_vehicles(rollout: Rollout, earlier: Iterable[tuple[str, Record]]) -
 
 
 def _outranked(records: Mapping[str, Record], expected: Iterable[str]) -> set[str]:
-    """Return the vehicles that keep a release unchecked, if another is checking it or is
-    ``expected`` to.
+    """Return the vehicles that keep a release unchecked, if others are checking it or are
+    ``expected`` to, and those are more than exceptions.
     """
-    will_check = any(
-        (own := records.get(node)) is None
-        or not (own.is_unchecked or own.is_declined or own.is_failing or own.cannot_judge)
+    checking = {
+        node
         for node in expected
-    )
-    if not will_check and not any(
-        not each.is_unchecked
+        if (own := records.get(node)) is None
+        or not (own.is_unchecked or own.is_declined or own.is_failing or own.cannot_judge)
+    }
+    checking.update(
+        node
+        for node, each in records.items()
+        if not each.is_unchecked
         and (each.is_good is not None or (each.state == Standing.IN_USE and not each.is_failing))
-        for each in records.values()
-    ):
+    )
+    if not speak_for(len(checking), len(checking | records.keys())):
         return set()
     kept = (node for node, each in records.items() if each.is_good and not each.is_against)
     return {node for node in kept if records[node].is_unchecked}

@@ -116,6 +116,10 @@ class Paired:
         noise = hypot(new.noise, old.noise)
         return replace(self, value=new.score, active=old.score, noise=noise, counts=(new, old))
 
+    def without_counts(self) -> Paired:
+        """Return this comparison as one of means."""
+        return replace(self, counts=None) if self.counts else self
+
     @property
     def has_failed(self) -> bool:
         """Whether the new model has given too few finite results to be compared."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from math import ceil, log
 
+from hetertrain.core.results.influence import CROWD_NODES
 from hetertrain.ota.canary import OUTVOTING_VEHICLES, judge_stage
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.phrases import comparison_in, reworded
@@ -39,6 +40,8 @@ class Stage:
         against = sorted(node for node, each in records.items() if each.is_against)
         self.failed = [node for node in against if not (rule and is_excused(rule, records[node]))]
         self.recalling = [node for node in against if records[node].is_recalled]
+        if len(self.recalling) == 1 and rollout.num_vehicles >= CROWD_NODES:
+            self.recalling = []  # Until a second vehicle confirms it, it is an ordinary failure.
         num_judged = sum(bool(each.is_good) or each.is_against for each in records.values())
         counted = records.values() if rollout.state == Phase.ROLLING_OUT else ()
         self.num_unproven = sum(_is_unproven(rule, each) for each in counted) if rule else 0
@@ -76,18 +79,22 @@ class Stage:
         """Return how many more passes the stage needs: a share of its vehicles that disclose their
         verdicts. Those not heard yet are taken to disclose as often as the others.
         """
+        # A vehicle with a verdict has disclosed it, whatever state it claims.
         states = [
             record.state
             for record in self.records.values()
-            if record.state != Standing.REFUSED and not record.is_declined
+            if not (record.is_good or record.is_against or record.is_declined)
+            if record.state != Standing.REFUSED
         ]
-        num_open, num_failed = len(states) - states.count(Standing.UNDISCLOSED), len(self.failed)
+        num_failed = len(self.failed)
+        num_heard = len(states) + self.num_passed + self.num_unproven + num_failed
+        num_open = num_heard - states.count(Standing.UNDISCLOSED)
         needed, quorum = GOOD_SHARE * self.num_willing, self.quorum
-        if num_open < len(states):
+        if num_open < num_heard:
             # The last stage guards no further vehicles, and would only block the next release.
-            if self.rollout.is_last_stage and len(states) >= needed:
+            if self.rollout.is_last_stage and num_heard >= needed:
                 quorum = min(quorum, num_open)
-            needed = needed * num_open / len(states)
+            needed = needed * num_open / num_heard
         if num_failed > 1 and not self.rollout.is_last_stage:
             # A larger stage would dilute failures that may yet prove too many for this one.
             quorum = max(quorum, min(round(num_failed / WORSE_SHARE_MAX), self.num_able))

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.field_error import FRESH_SECONDS, FieldVerdict, Window, judge_field, summarise
 from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
-from hetertrain.ota.record import Record
+from hetertrain.ota.record import Record, usual_metric
 from hetertrain.ota.release import WatchRule
 from hetertrain.ota.rollout import fresh_windows, without_fallback
 from hetertrain.ota.rollout_state import Fleet, Rollout
@@ -88,8 +88,8 @@ def assess(
         origin: has the release's held-out figures.
     """
     rule = WatchRule.parse(rollout.watch) if rollout.watch else None
-    reported = (name for each in records.values() for name in each.metrics)
-    metric, sign = (rule.metric, rule.sign) if rule else (before.metric or next(reported, ""), "")
+    metric = rule.metric if rule else usual_metric(records.values(), before.metric)
+    sign = rule.sign if rule else ""
     is_replaced = any(each.job == rollout.job and each.state == Phase.COMPLETE for each in later)
     own = without_fallback(rollout, later, fleet) if rollout.state in OFFERED else []
     if rollout.state not in OFFERED or (is_replaced and not own):

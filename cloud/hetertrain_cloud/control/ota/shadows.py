@@ -13,9 +13,10 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.results.evaluation import denotes_error
 from hetertrain.ota import canary
+from hetertrain.ota.detections import COSTS
 from hetertrain.ota.fleet_comparison import best_evidence, difference_of, ratio_of
 from hetertrain.ota.lifecycle import Phase
-from hetertrain.ota.record import Record
+from hetertrain.ota.record import Record, usual_metric
 from hetertrain.ota.release import WatchRule
 from hetertrain.ota.rollout_state import Fleet
 from hetertrain.ota.shadow import Paired, Reference
@@ -51,9 +52,11 @@ def status_of(transaction: Transaction, release: Release) -> ShadowStatus | None
     if release.watch:
         metric = WatchRule.parse(release.watch).metric
     else:  # Applications may differ in their first metric; a gateway names none.
-        metric = next((name for each in records.values() for name in each.metrics), "")
+        metric = usual_metric(records.values())
         records = {n: r for n, r in records.items() if next(iter(r.metrics), metric) == metric}
     found = {n: paired for n, each in records.items() if (paired := Paired.from_bytes(each.paired))}
+    if metric and metric not in COSTS:
+        found = {node: each.without_counts() for node, each in found.items()}
     status = _status(best_evidence(found), fleet, metric, _worse(release, metric))
     return status.model_copy(update={"is_open": release.state == Phase.SHADOW})
 
@@ -158,7 +161,7 @@ def _shown(results: Collection[Paired], num_vehicles: int, worse: int) -> Differ
         ratio_with_outliers=None if found.overall is None else ratio_of(found.overall),
         lacks=lacks if verdict == "undecided" and found.radius else None,
         is_pooled=bool(sound) and all(each.counts for each in sound),
-        has_limit=any(each.reference is Reference.LIMIT for each in results),
+        has_limit=2 * sum(each.reference is Reference.LIMIT for each in results) > len(results),
     )
 
 

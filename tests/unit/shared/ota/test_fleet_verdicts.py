@@ -1,6 +1,7 @@
 """How the cloud decides on a release from its vehicles' heartbeats."""
 
 from dataclasses import replace
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -8,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hetertrain.core.messages import ReleaseState
-from hetertrain.ota.detections import COUNTS
+from hetertrain.ota.detections import COUNTS, Detections
 from hetertrain.ota.field_error import NO_WINDOW, Window
 from hetertrain.ota.phrases import codes_of
 from hetertrain.ota.probation import Trial
@@ -17,7 +18,7 @@ from hetertrain.ota.rollout import KEPT, fill_stage, hear, step, to_retire
 from hetertrain.ota.rollout_state import Rollout
 from hetertrain.ota.shadow import Paired
 from hetertrain.ota.stage_tally import are_too_many
-from hetertrain.ota.standing import ReasonCode
+from hetertrain.ota.standing import ReasonCode, Standing
 
 DIGEST = "1" * 64
 NAN = {"state": "taken_back", "is_good": False, "why": "mae was NaN or infinite in 3 of 3 reports"}
@@ -144,6 +145,41 @@ def test_false_alarms_without_events_count_unless_one_vehicle_has_all(watch, num
     assert fleet.add(7, detector(watch, (0, 0, 0), (0, 1, 0))).step() == state
 
 
+def counted(new, old):
+    own = Paired(0, 0, 0, 6 * 3600, 100).counted(Detections(*new), Detections(*old))
+    return {"is_good": True, "recent": NO_WINDOW + own.to_bytes()}
+
+
+@pytest.mark.parametrize("num", [1, 5])
+@pytest.mark.parametrize("claim", [((0, 0), (0, 0)), ((1, 9000), (1, 0)), ((1, 0), (1, 9000))])
+@pytest.mark.parametrize(("ratio", "state"), [(0.8, "complete"), (1.2, "taken_back")])
+def test_five_of_1000_decide_nothing_by_attaching_counts_or_pairs(num, claim, ratio, state):
+    f1, quiet = "f1 >= 0.95 * current for 2h", counted((0, 0), (0, 0))
+    rare = counted((10, 10 * ratio**4), (10, 10))
+    fleets = (
+        Fleet(1000).add(1000 - num, paired(ratio, 6)),
+        Fleet(1000).add(1000 - num, *older(ratio)),
+        Fleet(1000, f1).add(1000 - num, paired(1 / ratio, 6)),
+        Fleet(1000, f1).add(30, rare).add(970 - num, quiet),
+    )
+    assert [each.add(num, counted(*claim)).step() for each in fleets] == [state] * 4
+
+
+@pytest.mark.parametrize("watch", ["", "mae <= 1.05 * current for 2h"])
+def test_no_first_heartbeat_ends_a_stage_of_ten(watch):
+    for state, is_good, code in product(Standing, (None, True, False), (0, *ReasonCode)):
+        said = {"state": state, "is_good": is_good, "codes": int(code)}
+        assert Fleet(10, watch).add(1, said).step() == "rolling_out", said
+
+
+def test_two_vehicles_that_remember_a_rollback_repeat_it():
+    assert Fleet(100).add(2, {"state": "refused", "why": RECALLED}).step() == "taken_back"
+
+
+def test_counts_mean_nothing_to_a_rule_on_a_mean():
+    assert Fleet(5).add(4, paired(0.8, 6)).add(1, counted((0, 0), (0, 0))).step() == "complete"
+
+
 def test_discarded_shadows_do_not_retire_a_recall():
     recalled = replace(Fleet(1).rollout, state="taken_back")
     shadow = replace(recalled, frame=b"", shadow_frame=b"m")
@@ -171,7 +207,7 @@ def test_a_parked_vehicle_is_no_evidence_for_a_bad_model(heartbeats):
 
 @pytest.mark.parametrize(("old", "new"), [(1.8, 1.0), (0.8, 1.15)])
 def test_five_vehicles_first_minutes_of_pairs_do_not_outvote_the_rest(old, new):
-    assert Fleet(300).add(295, *older(old)).add(5, paired(new, 0.1)).step() == "rolling_out"
+    assert Fleet(45).add(40, *older(old)).add(5, paired(new, 0.1)).step() == "rolling_out"
 
 
 def test_no_healthy_vehicle_turns_a_few_gross_misses_into_a_rollback():
