@@ -48,7 +48,7 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.node.moment_share import is_outdated
-from hetertrain.core.pacing.turns import QUIET_SECONDS
+from hetertrain.core.pacing.turns import NUMBER_MAX, QUIET_SECONDS
 from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
 from hetertrain.core.private import Call
 from hetertrain.core.reasons import Code, reasons_in, refusal_in
@@ -589,7 +589,10 @@ class Uplink:
                 raise FrameError("direction", f"{type(message).__name__} is not for a node")
 
     def _handle_invitation(self, invitation: Invitation) -> None:
-        if self.invitation is None or invitation.number > self.invitation.number:
+        # The greatest number has no successor, so it must not keep a forgery in force.
+        if self.invitation is None or invitation.number > min(
+            self.invitation.number, NUMBER_MAX - 1
+        ):
             self.invitation, self.state = invitation, replace(self.state, mode=invitation.mode)
             self._heartbeat.answered()
             self._note_return()

@@ -7,7 +7,8 @@ import pytest
 from paho.mqtt.client import topic_matches_sub
 
 from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Invitation, Mode, Outcome, Verdict
+from hetertrain.core.messages import Invitation, Mode, Need, Outcome, Verdict
+from hetertrain.core.pacing.turns import NUMBER_MAX, Turns
 from hetertrain.core.tiers import TIERS
 from hetertrain.link.upstream import Upstream
 from hetertrain.logging import silent_logger
@@ -16,6 +17,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.files import FileRequest
 from hetertrain.wire.node.uplink import Uplink
+from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.control.broker.acl import cloud_acl
 from hetertrain_cloud.control.broker.leases import Leases
 from hetertrain_edge.relay.cell_inboxes import CellInboxes
@@ -51,6 +53,20 @@ def test_a_vehicle_obeys_only_its_present_gateway(cell, topic, is_retained, obey
         car.take(mqtt.Received(topic, pack(message), is_retained=is_retained), 1.0)
     assert (OF_DEPOT in car.uplink.subscriptions) is (cell == "depot")
     assert (car.uplink.invitation is not None, not car.uplink.offered_bytes) == (obeys, obeys)
+
+
+@pytest.mark.parametrize("number", [1000, NUMBER_MAX - 1, NUMBER_MAX])
+def test_the_cloud_corrects_a_forged_invitation_whatever_its_number(number):
+    car = Uplink(make_state("car", need=Need.LEARNING), TIERS["t2"], is_connected=True)
+    cloud, modes = Downlink("fleet", "cloud", turns=Turns(8)), []
+    for now in range(6):
+        if now == 3:
+            car.received(GENERAL, pack(Invitation(number=number, mode=Mode.REST)), now)
+        modes.append(car.state.mode)
+        for up in car.beat(now).send:
+            for down in cloud.received(up.topic, up.frame, now).send:
+                car.received(down.topic, down.frame, now)
+    assert modes[2] == modes[5] != modes[3]
 
 
 def test_a_vehicle_falls_back_if_the_brokers_rights_lack_its_cells_inbox():
