@@ -453,6 +453,9 @@ class GatewayDriver:
             self._machine_wakes_at = now + 1.0
             return  # There is no version yet to work on, or nothing to write it down.
         self.machine.left_out = self.turns.left_out
+        self.machine.is_flooded = isinstance(event, Update) and self.turns.is_flooding(
+            event.node, now
+        )
         self._apply(self.machine.handle(event, now), self.machine, now)
 
     def _apply(self, ready: Ready, machine: Gateway, now: float) -> None:

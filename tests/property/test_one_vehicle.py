@@ -24,6 +24,7 @@ DECISIONS = (
     training.lengthens_the_period,
     training.drops_momentum,
     training.moves_the_model_up,
+    training.moves_the_model_up_in_turns,
     training.raises_the_limits_of_updates,
     training.raises_the_second_moment,
     training.fixes_batch_norm,

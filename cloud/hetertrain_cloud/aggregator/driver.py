@@ -513,6 +513,7 @@ class JobDriver:
             return
         if isinstance(event, Content):
             self.machine.left_out = self.turns.left_out
+            self.machine.is_flooded = self.turns.is_flooding(event.node, now)
             self._adapt_weights()
         # Agents of 0.2.0, which take no turns, may be behind a gateway, and need synchronisations.
         self.machine.skips_syncs = self.turns.is_apart and not self.machine.members.older

@@ -77,7 +77,7 @@ EXPLANATIONS: dict[str, Explanation] = {
         "Update the gateway's software. If it persists, do not trust it: revoke it.",
     ),
     "share": Explanation(
-        "The node added far more to one version than others do: it sends too much, too often.",
+        "The node added far more to one version than others do, or kept sending without a turn.",
         "The node keeps its work, damped, and resends it. If it persists, something is flooding "
         "under its identity: revoke it.",
     ),

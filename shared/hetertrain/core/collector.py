@@ -7,7 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from hetertrain import codec
-from hetertrain.core.aggregation.gate import Gate, Seen, quarantine
+from hetertrain.core.aggregation.gate import Gate, Seen, quarantine, reject
 from hetertrain.core.aggregation.newest_work import NewestWork
 from hetertrain.core.aggregation.norm_budget import NormBudget
 from hetertrain.core.exclusions import LEFT_OUT
@@ -33,6 +33,8 @@ class Collector:
     norm_budget: NormBudget = field(default_factory=NormBudget)
     left_out: frozenset[str] = frozenset()
     """Nodes whose updates are refused. The driver sets it after a replay, which merges them all."""
+    is_flooded: bool = False
+    """Whether the next update's node is far ahead of its turns. The driver sets it likewise."""
 
     @property
     def gather_share(self) -> float:
@@ -51,6 +53,8 @@ class Collector:
             return delta
         if update.node in self.left_out:
             return quarantine(update, Reason.LEFT_OUT, LEFT_OUT)  # A rejected one would come again.
+        if self.is_flooded:
+            return reject(update, Reason.SHARE, "the node sends updates without having a turn")
         usual = self.statistics[update.base_version]
         newest = self.statistics.get(version, usual)
         return self.norm_budget.refuse(update, delta, usual, newest, self.recipe) or delta

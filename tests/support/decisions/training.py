@@ -1,6 +1,8 @@
 """Decisions from heartbeats and updates. Each function returns what was decided."""
 
+import tempfile
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
@@ -17,12 +19,14 @@ from hetertrain.core.pacing.budget import Budget
 from hetertrain.core.pacing.period import TIMINGS, Period
 from hetertrain.core.pacing.progress import Evidence
 from hetertrain.core.pacing.turns import Turns
+from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.recipe import DAY, RECIPE
 from hetertrain.core.results.collapse import collapse_warnings
 from hetertrain.core.tiers import TIERS
 from hetertrain.wire import topics
 from hetertrain.wire.server.downlink import Downlink
 from tests.support.builders import make_aggregator, make_state, make_update
+from tests.support.cloud.job_driver import LAYOUT, start
 from tests.support.decisions.liar import CARS, HONEST, NAME
 
 USUAL = {"invitation": 0, "need": Need.LEARNING, "awaits": NO_UPDATE, "heartbeat_seconds": 3600}
@@ -202,6 +206,23 @@ def drops_momentum(liar, are_older):
 
 def moves_the_model_up(liar, is_up):
     return _merged(liar, 0.01 if is_up else -0.01).machine.checkpoint.vector.min() > 0
+
+
+def moves_the_model_up_in_turns(liar, is_up):
+    """The others are parked, so each of the liar's updates would make a version."""
+    with tempfile.TemporaryDirectory() as folder:
+        driver, lie = start(Path(folder), policy=SYNC_PRESETS["sap"]), false_update(liar)
+        driver.turns.steps = 8
+        driver.turns.expect(CARS, 0.0)
+        updates = [make_update(car, 0, 0.01 if is_up else -0.01) for car in HONEST]
+        strongest = make_update(NAME, 0, -9.0 if is_up else 9.0, examples=1 << 30)
+        for seq, update in enumerate(updates + [liar.pick(lie, strongest) for _ in range(100)]):
+            base = driver.machine.checkpoint.version
+            sent = replace(update, seq=seq, base_version=base, layout=LAYOUT.digest, run_id="run")
+            driver._take_cell(sent, seq)
+            driver.tick(seq)
+        driver.close(1000.0)
+    return driver.machine.checkpoint.vector.min() > 0
 
 
 def raises_the_limits_of_updates(liar, are_larger):

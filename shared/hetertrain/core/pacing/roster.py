@@ -77,6 +77,8 @@ class Member:
     admitted_at: float = -inf
     """When it last got one of a large fleet's turns. A node that abandons each one would otherwise
     stay first in line, and take them all."""
+    ahead_until: float = -inf
+    """When its updates since that turn would have been due, at one for each interval of turns."""
 
 
 @dataclass(slots=True)

@@ -39,6 +39,8 @@ STUCK_SECONDS = 600.0
 HEARTBEATS_PER_SECOND, QUIET_SECONDS = 200, 240.0
 REVIEW_SECONDS, REVIEW_NODES = 0.25, 500
 """A review walks over the nodes that are online, so a larger cell has fewer."""
+EXTRA_UPDATES = 3
+"""A node may be this many updates ahead of its turns."""
 NUMBER_MAX, NUMBER_LEAD_MAX = (1 << 61) - 1, 1 << 16
 """The greatest number of an invitation, and how far it may be ahead of the node's own."""
 
@@ -306,10 +308,27 @@ class Turns:
                 member.relayed_at = at
                 continue
             member.worked_at, member.is_outdated = at, False
+            if not is_relayed:
+                member.ahead_until = max(member.ahead_until, at) + self._interval_of(node)
             if (guest := self._guests.get(node)) is not None:
                 guest.moved_at, guest.num_updates = at, guest.num_updates + 1
         if self.steps:
             self.wake_at = min(self.wake_at, max(at, self._review_after))
+
+    def is_flooding(self, node: str, now: float) -> bool:
+        """Tell whether a node of a large, mostly offline fleet sends updates far beyond its turns.
+
+        Each would make a version, and so renew the node's share. A few are allowed, because a
+        vehicle may bring work from another cell or trip.
+        """
+        member, interval = self.roster.members.get(node), self._interval_of(node)
+        return bool(member and interval and member.ahead_until > now + EXTRA_UPDATES * interval)
+
+    def _interval_of(self, node: str) -> float:
+        """Return the seconds between a node's turns, or 0 if its updates may come at any rate."""
+        if not self.is_large or self._meeting.is_together or node in self._unscheduled:
+            return 0.0
+        return algorithm.turn_interval(self.fleet_size, self._rules)
 
     def takes_turn(self, node: str) -> bool:
         """Tell whether a node is invited for one update only."""
@@ -485,7 +504,8 @@ class Turns:
         member = self.roster.members.get(guest.state.node)
         must_vote = self._plateau_at is not None and member is not None and member.is_outdated
         if must_vote or self._admission.admit(now):
-            self._member(guest.state.node, now).admitted_at = now
+            member = self._member(guest.state.node, now)
+            member.admitted_at, member.ahead_until = now, -inf
             return True
         self.wake_at = min(self.wake_at, self._admission.opens_at)
         return False
