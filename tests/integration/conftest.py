@@ -11,7 +11,7 @@ import pytest
 
 from hetertrain_lab.demo.monitor import Monitor
 from tests.support.cloud.control import Bench, control_plane
-from tests.support.cloud.routes import route
+from tests.support.cloud.depot import route
 from tests.support.fixtures import bench, broker
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.postgres import Postgres

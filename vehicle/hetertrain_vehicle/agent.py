@@ -152,6 +152,7 @@ class Agent:
         )
         self._gate, self._admission = PackageGate(settings, self._downloads, ledger), Admission()
         self._releases = Releases(settings, self._downloads, self._run_on_disk, self._log)
+        self._state_signer = StateSigner(settings.node)
         if choice is None:  # A choice stores the assignment itself, and outlives this agent.
             self._assignment = StoredAssignment(settings, self._log)
         takes_code = bool(choice and settings.fleet_key and not choice.owner_settings.task)
@@ -225,7 +226,7 @@ class Agent:
         self._questions = Questions(settings, start, keys, self._log, self._evaluations)
         self._trainer.driver = self._driver
         self._driver.on_order = self._take_order
-        self._state_signer = StateSigner(settings.node, self._driver.uplink.sign)
+        self._state_signer.sign = self._driver.uplink.signer
         self._driver.await_trainer()
         self._driver.recover(self._host.monotonic(), self._host.new_writer(self._mailbox.put))
         self._stop_renewer = settings.start_renewer()

@@ -69,7 +69,7 @@ class Fleet(Body):
     month_nodes: int = Field(
         0,
         description="nodes that have reported traffic this month; vehicles in a private job or "
-        "behind a gateway's own broker do not",
+        "behind the own broker of a gateway up to 0.7.0 do not",
     )
 
 

@@ -152,7 +152,8 @@ class Reconciler:
             self._plane.forget_expired()
             self._plane.forget_files()
             history.record(self._plane)
-        reports = self._live.pop_reports()  # Before the next two calls store what they contain.
+        # Gateways' reports are acknowledged once the next two calls have stored their content.
+        reports = self._live.pop_reports() if self._ledger.is_due else {}
         self.orders.assign(self._reconcile)
         self._ledger.review()
         for gateway, number in reports.items():

@@ -302,7 +302,7 @@ class NodeState(_KeepsPeer):
     over_budget: Count = field(default=0, metadata=SPARSE)
     """In a gateway's heartbeat, how many nodes that can train are idle because of the job's
     budget."""
-    deferring: Count = field(default=0, metadata=URGENT)
+    deferring: Count = field(default=0, metadata=SPARSE | URGENT)
     """How many of the nodes that can train let the cloud decide whether they still improve. A
     vehicle does so if it sends ``Update.progress``, and has not much new data."""
     skipped_batches: Count = field(default=0, metadata=SPARSE | FIGURE)

@@ -42,6 +42,8 @@ class Record:
     """The release has no rule, or the rule's ``current`` has no value in this vehicle."""
     paired: bytes | None = None
     """Its last ``shadow.Paired``."""
+    relayed_by: str = ""
+    """The gateway on whose word the record rests, or empty if it is surely the vehicle's."""
 
     @property
     def is_recalled(self) -> bool:
@@ -128,6 +130,7 @@ def after_heartbeat(
         is_unchecked=not rule
         or (not paired and _is_unchecked(rule, old, codes, is_first=is_first)),
         paired=paired or (old.paired if old else None),
+        relayed_by=old.relayed_by if old else "",
     )
     new = new if old is None else _merged(old, new)
     own = new.comparison(rule) if rule and new is not old else None

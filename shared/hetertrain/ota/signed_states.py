@@ -34,6 +34,8 @@ class SignedStates:
     states: States
     signed_at: int
     """The vehicle's time, in seconds since 1970."""
+    lacks_recent: bool
+    """Whether the signature also covers windows or comparisons that ``states`` lacks."""
 
 
 def without_signature(states: Sequence[ReleaseState]) -> States:
@@ -76,11 +78,10 @@ def verified(
     missing = {
         name: empty
         for index, (name, empty) in enumerate(_OPTIONAL.items())
-        if any(getattr(each, name) for each in states)
         if not digests.startswith(_digest(node, entry.reports, states, name), index * _DIGEST_BYTES)
     }
     kept = [replace(each, **missing) for each in states] if missing else states
-    return SignedStates(tuple(kept), entry.reports)
+    return SignedStates(tuple(kept), entry.reports, "recent" in missing)
 
 
 def _digest(node: str, at: int, states: Sequence[ReleaseState], name: str) -> bytes:
@@ -98,9 +99,9 @@ def _covered(node: str, at: int, states: Sequence[ReleaseState], digests: bytes)
 class StateSigner:
     """Signs a vehicle's states whenever they change, without waiting for a slow key."""
 
-    def __init__(self, node: str, sign: Sign | None) -> None:
-        """Without ``sign``, the states stay unsigned."""
-        self._node, self._sign = node, sign
+    def __init__(self, node: str, sign: Sign | None = None) -> None:
+        """While ``sign`` is None, the states stay unsigned."""
+        self._node, self.sign = node, sign
         self._wanted: tuple[States, int] | None = None
         """The states that are being signed, or were signed last, and their time."""
         self._signed: States = ()
@@ -109,13 +110,13 @@ class StateSigner:
 
     def signed(self, states: States, wall_seconds: float, now: float) -> States:
         """Return ``NodeState.releases``: these states, or earlier ones until the key has signed."""
-        if self._sign is None:
+        if self.sign is None:
             return states
         if self._wanted is None or (not self._is_pending and self._is_due(states, now)):
             self._wanted, self._is_pending = (states, max(0, int(wall_seconds))), True
         if self._is_pending:
             try:
-                self._signed = with_signature(self._node, *self._wanted, self._sign)
+                self._signed = with_signature(self._node, *self._wanted, self.sign)
                 self._is_pending = False
             except SignaturePendingError:
                 self._figures_at = now + REFRESH_SECONDS  # Figures must not keep a TPM busy.

@@ -1,77 +1,61 @@
-"""A gateway with its own broker in virtual time, and a fixture that relays heartbeats."""
+"""An aggregator that takes updates directly and through gateways."""
 
-from __future__ import annotations
-
+import json
 from dataclasses import replace
+from itertools import count
 
-import pytest
-
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.tiers import TIERS
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.cell_status import StatusTaken, expanded
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain_cloud.control.nodes import reported_cell
-from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_edge.relay.cell_report import CellReport
-from tests.support.builders import make_state
+from hetertrain import codec
+from hetertrain.core.aggregation.relay import bundle_of, sums_of
+from hetertrain.core.aggregation.update import Partial
+from hetertrain.core.events import Tick
+from hetertrain.core.frames import pack
+from hetertrain.core.policy import SYNC_PRESETS
+from tests.support.builders import SIZE, make_aggregator, seen
 
 
-class Depot:
-    """The parts of a gateway that hear and report its cell."""
+class Cloud:
+    """An aggregator that cuts only when it is told to."""
 
-    def __init__(self, name="depot", job="fleet", tier="t4", first_number=100):
-        self.name, self.downlink = name, Downlink(job, name)
-        self.uplink = Uplink(make_state(name, role="edge", job=job), TIERS[tier])
-        self.uplink.is_connected = True
-        self.report = CellReport(self.downlink, first_number)
+    def __init__(self, form):
+        self.form, self.numbers, self.now = form, count(1), 0.0
+        self.policy = replace(SYNC_PRESETS["sap"], sync_seconds=None, max_lag=3)
+        self.machine, self.journal, self.statistics = make_aggregator(self.policy), [], {}
+        self.copied = []
+        self.handle(seen("crowd", 1000))
 
-    def hear(self, state, now, *, frame=None, is_retained=False):
-        state = replace(state, cell=self.name, job=self.downlink.job)
-        topic, frame = topics.state(state.node, state.job, self.name), frame or pack(state)
-        self.report.handle_south(mqtt.Received(topic, frame, is_retained=is_retained), now)
-        self.downlink.received(topic, frame, now)
+    def handle(self, event):
+        ready = self.machine.handle(event, self.now)
+        self.journal += ready.persist
+        self.copied += [work.node for work in ready.copied]
+        self.statistics |= self.machine.statistics
+        return ready
 
-    def told(self, now):
-        """Return the parts of the report that is due, if any."""
-        return [unpack(each.frame) for each in self.report.tick(self.uplink, now)]
+    def send(self, via, *updates):
+        if via == "direct":
+            return self.handle(*updates).verdict
+        head, partial = (via, next(self.numbers), None), Partial()
+        if self.form == "bundle":
+            return self.handle(bundle_of(*head, [*map(pack, updates)], "", self.statistics)).verdict
+        for each in updates:
+            partial.add(each, codec.parse(each.payload, SIZE), self.statistics[each.base_version])
+        saved_on = tuple((u.node, u.seq, u.saved_on) for u in updates if u.saved_on is not None)
+        return self.handle(replace(sums_of(*head, partial), saved_on=saved_on)).verdict
 
-    def reconnect(self, now):
-        """Return the parts of the report that a new connection brings."""
-        self.uplink.is_connected = False
-        self.told(now)
-        self.uplink.is_connected = True
-        return self.told(now)
+    def merges(self, via, *updates):
+        before = len(self.machine.open.contributions)
+        self.send(via, *updates)
+        return len(self.machine.open.contributions) - before
 
-    def acknowledge(self, number):
-        frame = pack(StatusTaken(number=number))
-        assert self.report.handle_north(mqtt.Received(topics.inbox(self.name), frame))
-
-    def deliver(self, live, *, is_acknowledged=True):
-        """Connect, and give a report to the control plane."""
-        live.see(self.uplink.state)
-        for part in self.reconnect(live.clock()):
-            live.on_relayed(part, expanded(part.payload))
-        if is_acknowledged:
-            self.acknowledge(live.pop_reports()[self.name])
-
-
-@pytest.fixture(params=["direct", "gateway"])
-def route(request, monkeypatch):
-    """Run a test twice. The second time, a gateway relays each vehicle of the cloud's cell."""
-    see, depots = LiveFleet.see, {}
-
-    def relay(live, state, *more, **named):
-        if state.role != "vehicle" or state.cell != topics.CLOUD_CELL:
-            return see(live, state, *more, **named)
-        depot = depots.setdefault((live, state.node), Depot(f"gateway-of-{state.node}"))
-        depot.downlink.job = state.job
-        depot.hear(state, live.clock())
-        return depot.deliver(live)
-
-    if request.param == "gateway":
-        monkeypatch.setattr(reported_cell, "REPORT_SECONDS_MIN", 0)
-        monkeypatch.setattr(LiveFleet, "see", relay)
-    return request.param
+    def restart(self):
+        """Cut, compare with a replay of the journal, and go on from a snapshot."""
+        self.now += 1000
+        assert self.handle(Tick()).new_version
+        again = make_aggregator(self.policy)
+        for record in self.journal:
+            again.replay(record)
+        assert again.checkpoint.digest() == self.machine.checkpoint.digest()
+        snapshot = json.loads(json.dumps(self.machine.snapshot()))
+        self.machine = replace(make_aggregator(self.policy), checkpoint=again.checkpoint)
+        self.machine.optimizer.state = again.optimizer.state
+        self.machine.restore(snapshot)
+        self.handle(seen("crowd", 1000))

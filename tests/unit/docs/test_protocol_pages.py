@@ -81,6 +81,7 @@ def test_the_page_has_the_topics_and_tiers() -> None:
         topics.files("NODE", "CELL"),
         topics.log("NODE"),
         topics.inbox("NODE"),
+        topics.inbox("NODE", "CELL"),
         topics.down("JOB", "CELL", "TIER"),
         topics.sync("JOB", "CELL"),
         topics.order("JOB"),

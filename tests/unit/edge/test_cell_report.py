@@ -29,7 +29,7 @@ from hetertrain_edge.relay import cell_report
 from hetertrain_edge.relay.cell_report import CHANGED_SECONDS, REPEAT_SECONDS
 from hetertrain_edge.relay.saved_statuses import FILE, SavedStatuses
 from tests.support.builders import make_state
-from tests.support.cloud.routes import Depot
+from tests.support.cloud.depot import Depot
 
 ON_TRIAL = ReleaseState(release="a" * 64, state="in_use")
 FAILED = replace(ON_TRIAL, state="taken_back", is_good=False)

@@ -253,13 +253,11 @@ class Node(Table):
     share: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """A vehicle's place among the jobs (``control.nodes.share``); None: it never had one."""
     route: Mapped[str | None] = mapped_column(_NAME)
-    """An older agent's usual route (``control.ota.speakers``): a gateway, or empty if direct."""
-    route_at: Mapped[datetime | None] = mapped_column(UtcTime)
-    """When it last used that route."""
+    """A vehicle's usual route (``control.ota.speakers``): a gateway, or empty if direct."""
+    contested_at: Mapped[datetime | None] = mapped_column(UtcTime)
+    """When another gateway first relayed it since it last used that route."""
     signed_at: Mapped[datetime | None] = mapped_column(UtcTime)
     """The time of its newest signed report on releases. It is None if the agent does not sign."""
-    relayed_by: Mapped[str | None] = mapped_column(_NAME)
-    """The last gateway whose unsigned report on its releases has counted."""
     ignored_at: Mapped[datetime | None] = mapped_column(UtcTime)
     """When a verdict in its name was ignored, unless a report of its own has counted since."""
     revision: Mapped[int] = mapped_column(default=1)
@@ -570,6 +568,7 @@ class ReleaseVerdict(Table):
     recent: Mapped[bytes | None] = mapped_column(LargeBinary)
     recent_at: Mapped[datetime | None] = mapped_column(UtcTime)
     is_unchecked: Mapped[bool] = mapped_column(default=False, server_default=false())
+    relayed_by: Mapped[str] = mapped_column(_NAME, default="", server_default="")
     paired: Mapped[bytes | None] = mapped_column(LargeBinary)
 
 

@@ -232,7 +232,7 @@ def _begin(node: Node, claim: Claim, public_key: str, request_pem: str) -> None:
     node.role, node.claim = claim.role, claim.id
     node.public_key, node.request = public_key, request_pem
     node.state, node.certificate, node.expires_at = "pending", None, None
-    node.signed_at = node.route = node.route_at = None
+    node.signed_at = node.route = None
 
 
 def renew(change: Change, authority: Authority, request_pem: str) -> Enrolled:

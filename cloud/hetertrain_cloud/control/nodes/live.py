@@ -43,8 +43,6 @@ ONLINE_SECONDS = 20.0
 DIRECT_SECONDS = 8.0
 """A gateway's report counts more than a node's own heartbeat if that is this much older."""
 STATUS_SECONDS_MAX = 5.0
-ROUTE_SECONDS = 6 * 3600.0
-"""The route of a vehicle that stays online without releases is confirmed this often."""
 NODES_MAX = 1_000_000
 UNNUMBERED = -1
 LEFT_MAX = 256
@@ -274,8 +272,10 @@ class LiveFleet:
                     continue
                 if (state := _read(report, entry)) is None:
                     cell.unusable.add(entry.node)
-                else:
+                elif state.job == report.job:
                     self._relay(state, entry, now)
+                else:  # It is from before the gateway's job changed, so only its verdicts count.
+                    self.release_news.add(replace(state, job=report.job), report.cell, is_late=True)
             if self._end(report, cell):
                 self._reports[report.cell] = report.number
 
@@ -501,7 +501,7 @@ class LiveFleet:
 
 def _route(seen: Seen) -> object:
     """Return a value that changes whenever a vehicle's usual route needs an update."""
-    return seen.via, seen.state.is_online, seen.at // ROUTE_SECONDS
+    return seen.via, seen.state.is_online
 
 
 def _topic_of(state: NodeState) -> str:
@@ -531,18 +531,14 @@ def _budget(state: NodeState, before: Seen | None) -> tuple[float | None, float 
 def _read(report: CellStatus, entry: Relayed) -> NodeState | None:
     """Return a relayed heartbeat, or None if it is malformed or names another vehicle.
 
-    Its role, job and cell come from the route, which the broker has verified.
+    Its role and cell come from the route, which the broker has verified.
     """
     try:
         state = unpack_as(NodeState, entry.frame)
     except FrameError:
         return None
-    if (state.role, state.job, state.cell) != ("vehicle", report.job, report.cell):
-        # It may be from before the gateway's job changed, and then says nothing about this job.
-        is_online = state.is_online and state.job == report.job
-        state = replace(
-            state, role="vehicle", job=report.job, cell=report.cell, is_online=is_online
-        )
+    if (state.role, state.cell) != ("vehicle", report.cell):
+        state = replace(state, role="vehicle", cell=report.cell)
     return _with_software(state, entry.frame) if state.node == entry.node else None
 
 

@@ -95,7 +95,7 @@ def assess(
     if rollout.state not in OFFERED or (is_replaced and not own):
         return FieldStatus(state="ended", metric=metric, has_decayed=before.has_decayed)
     windows = fresh_windows(rollout, fleet, records, now.timestamp())
-    if rule is None:  # Applications may differ in their first metric; a gateway names none.
+    if rule is None:  # Applications may differ in their first metric; old gateways name none.
         windows = {
             n: w for n, w in windows.items() if next(iter(records[n].metrics), metric) == metric
         }

@@ -51,7 +51,7 @@ def status_of(transaction: Transaction, release: Release) -> ShadowStatus | None
     records = {n: each for n, each in _records_of(transaction, release).items() if n in fleet}
     if release.watch:
         metric = WatchRule.parse(release.watch).metric
-    else:  # Applications may differ in their first metric; a gateway names none.
+    else:  # Applications may differ in their first metric; old gateways name none.
         metric = usual_metric(records.values())
         records = {n: r for n, r in records.items() if next(iter(r.metrics), metric) == metric}
     found = {n: paired for n, each in records.items() if (paired := Paired.from_bytes(each.paired))}

@@ -2,8 +2,9 @@
 
 A signed report counts on any route. Once a vehicle has signed, nothing unsigned counts in its name,
 whatever version a heartbeat states. An older agent's report counts only by its *usual route*: the
-direct one if it has used that within a week, and otherwise its first gateway, until that relays
-nothing from it for a week. The shard that the cloud has sent it to is a usual route too.
+direct one once it has used that, or else its first gateway, or the shard that it ranks first.
+Another gateway takes over a week after it first relays the vehicle, unless the usual route is used
+meanwhile. The week does not begin earlier, or one message could speak for all cars on holiday.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from hetertrain_cloud.control.ota.releases import IS_VEHICLE
 
 DIRECT = ""
 ROUTE_TIME = timedelta(seconds=RECIPE.schedule.fleet_seconds)
-STAMP_TIME = timedelta(hours=1)
-"""A time in a vehicle's row is renewed only after this long, to spare the database."""
+CLOCK_LEAD_MAX = timedelta(days=1)
+"""A signature's time that is further ahead does not show that the report is new."""
 
 
 @dataclass
@@ -39,9 +40,8 @@ class Speaker:
     """What is stored about the source of one vehicle's reports. ``Node`` explains the fields."""
 
     route: str | None
-    route_at: datetime | None
+    contested_at: datetime | None
     signed_at: datetime | None
-    relayed_by: str | None
     ignored_at: datetime | None
 
 
@@ -50,6 +50,10 @@ class Statement(NamedTuple):
 
     states: States
     is_current: bool
+    relayed_by: str = ""
+    """The gateway on whose word they rest, or empty if they are signed or came directly."""
+    lacks_recent: bool = False
+    """Whether the vehicle has signed windows or comparisons that this heartbeat lacks."""
 
 
 class Speakers:
@@ -76,30 +80,42 @@ class Speakers:
         node, releases = heard.state.node, heard.state.releases
         speaker, certificate = self.by_node[node], self._rows[node][1] or ""
         if signed := verified(node, releases, partial(is_signed_by, certificate)):
-            # A clock that is ahead must not make the vehicle's later reports look like replays.
-            at = datetime.fromtimestamp(min(signed.signed_at, int(self._now.timestamp())), UTC)
-            speaker.signed_at = max(at, speaker.signed_at or at)
-            return Statement(signed.states, heard.is_current and at == speaker.signed_at)
+            is_current = heard.is_current and self._is_newest(speaker, heard, signed.signed_at)
+            speaker.signed_at = speaker.signed_at or datetime.fromtimestamp(0, UTC)
+            return Statement(signed.states, is_current, lacks_recent=signed.lacks_recent)
         if speaker.signed_at is not None or not self._is_usual(speaker, heard):
             return None
-        if heard.via and releases:
-            speaker.relayed_by = heard.via
-        return Statement(without_signature(releases), heard.is_current)
+        return Statement(without_signature(releases), heard.is_current, heard.via)
+
+    def _is_newest(self, speaker: Speaker, heard: Heard, seconds: int) -> bool:
+        """Tell a signed report from a replay. Its usual route is believed, since clocks jump."""
+        is_usual, before = self._is_usual(speaker, heard), speaker.signed_at
+        if seconds > (self._now + CLOCK_LEAD_MAX).timestamp():
+            return is_usual
+        at = datetime.fromtimestamp(seconds, UTC)
+        if is_usual or before is None or at > before:
+            speaker.route, speaker.contested_at = self._shards.get(heard.via, heard.via), None
+            speaker.signed_at = at
+        return at == speaker.signed_at
 
     def _is_usual(self, speaker: Speaker, heard: Heard) -> bool:
         """Tell whether a heartbeat came by its vehicle's usual route, and update that route."""
         route = self._shards.get(heard.via, heard.via)
-        age = self._now - speaker.route_at if speaker.route_at else timedelta.max
-        if route not in (DIRECT, speaker.route):
-            is_home = any(s.name == route for s in ranked(self._listed, heard.state.node)[:1])
-            has_cell = heard.state.job != topics.NO_JOB or heard.via in self._shards
-            if not is_home and not (has_cell and age > ROUTE_TIME):
-                return False
+        if route not in (DIRECT, speaker.route) and not self._takes_over(speaker, heard, route):
+            return False
         # A retained farewell may be of any age, but it is the best evidence until there is another.
-        is_evidence = heard.is_current or speaker.route is None
-        if is_evidence and (route != speaker.route or age > STAMP_TIME):
-            speaker.route, speaker.route_at = route, self._now
+        if heard.is_current or speaker.route is None:
+            speaker.route, speaker.contested_at = route, None
         return True
+
+    def _takes_over(self, speaker: Speaker, heard: Heard, route: str) -> bool:
+        if any(shard.name == route for shard in ranked(self._listed, heard.state.node)[:1]):
+            return True
+        if heard.state.job == topics.NO_JOB and heard.via not in self._shards:
+            return False  # Such a gateway has no vehicles.
+        if heard.is_current:
+            speaker.contested_at = speaker.contested_at or self._now
+        return speaker.route is None or self._now - (speaker.contested_at or self._now) > ROUTE_TIME
 
     def changes(self) -> list[dict[str, object]]:
         """Return the argument of ``write``, which is empty if nothing has changed."""
@@ -118,19 +134,15 @@ def write(transaction: Transaction, changes: list[dict[str, object]]) -> None:
         )
 
 
-def behind_revoked(transaction: Transaction) -> list[str]:
-    """Name the vehicles whose usual route or unsigned reports are a revoked gateway's."""
-    query = select(Node.name).where(Node.state == "revoked", Node.role == GATEWAY_ROLE)
-    if not (revoked := transaction.scalars(query).all()):
-        return []
-    is_behind = Node.route.in_(revoked) | Node.relayed_by.in_(revoked)
-    return list(transaction.scalars(select(Node.name).where(is_behind)))
+def expelled_gateways(transaction: Transaction) -> dict[str, bool]:
+    """Return the revoked and the decommissioned gateways, each with whether it was revoked."""
+    is_expelled = Node.state.in_(("revoked", "decommissioned"))
+    query = select(Node.name, Node.state).where(is_expelled, Node.role == GATEWAY_ROLE)
+    return {name: state == "revoked" for name, state in transaction.execute(query)}
 
 
-def free(transaction: Transaction, names: Collection[str]) -> None:
-    """Forget these vehicles' gateways, so that their next gateway becomes their usual route."""
-    rows = update(Node).where(Node.name.in_(names))
-    transaction.connection().execute(rows.values(relayed_by=None))
+def free(transaction: Transaction, gateways: Collection[str]) -> None:
+    """Let the next gateway of these gateways' vehicles become their usual route at once."""
     transaction.connection().execute(
-        rows.where(Node.route != DIRECT).values(route=None, route_at=None)
+        update(Node).where(Node.route.in_(gateways)).values(route=None)
     )

@@ -44,6 +44,11 @@ class Ledger:
         self._starting: dict[str, dict[str, datetime]] = {}
         """By job and vehicle, since when it has been starting."""
 
+    @property
+    def is_due(self) -> bool:
+        """Whether ``review`` would store the reports now."""
+        return self._live.clock() >= self._due_at
+
     def review(self, *, is_last: bool = False) -> None:
         """Store what vehicles have reported, and count again. A failed call can be repeated."""
         if (began := self._live.clock()) < self._due_at and not is_last:

@@ -7,25 +7,27 @@ The upkeep thread owns it, and is the only writer of verdicts and field errors b
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache, partial
+from dataclasses import replace
+from functools import cache
 from math import inf
 
 from sqlalchemy import delete, select
-from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import ReleaseState
 from hetertrain.ota import rollout as machine
+from hetertrain.ota.detections import COSTS
 from hetertrain.ota.lifecycle import OFFERED, Phase
+from hetertrain.ota.phrases import codes_of
 from hetertrain.ota.record import Record
 from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
 from hetertrain.ota.rollout_state import Fleet, Labels, Rollout
-from hetertrain.ota.standing import PRESENT
+from hetertrain.ota.standing import PRESENT, ReasonCode
 from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.nodes.release_news import Heard
 from hetertrain_cloud.control.ota import field, releases, shadows, speakers, verdicts
-from hetertrain_cloud.control.ota.speakers import Speakers
+from hetertrain_cloud.control.ota.speakers import Speakers, Statement
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.field import FieldStatus
 
@@ -54,6 +56,7 @@ class Rollouts:
         self._records: dict[str, dict[str, Record]] = {}
         """By vehicle and digest."""
         self._is_loaded = False
+        self._expelled: dict[str, bool] = {}
         self._orders: dict[str, tuple[Labels, VehicleOrder]] = {}
         self._fields: dict[str, FieldStatus] = {}
         """By release, as they are stored."""
@@ -78,7 +81,7 @@ class Rollouts:
             heard = {node: self._after(node, news[node], sources) for node in sources.by_node}
             changed = {n: each for n, each in heard.items() if each != self._records.get(n, {})}
             if (changes := sources.changes()) or changed:
-                self._store(changed, partial(speakers.write, changes=changes))
+                self._store(changed, changes)
         queue.forget(news)
 
     def _after(self, node: str, news: Sequence[Heard], sources: Speakers) -> dict[str, Record]:
@@ -90,40 +93,70 @@ class Rollouts:
         )
         for heard in news:
             if (own := sources.own(heard)) is not None:
-                records = machine.hear(
-                    records, own.states, self._rollouts, now.timestamp(), is_online=own.is_current
-                )
+                records = self._with(records, own, now.timestamp())
                 speaker.ignored_at = None if own.is_current else speaker.ignored_at
             elif any(self._is_new_verdict(each, records) for each in heard.state.releases):
                 speaker.ignored_at = now.replace(minute=0, second=0, microsecond=0)  # Few writes.
         return records
+
+    def _with(self, before: dict[str, Record], own: Statement, now: float) -> dict[str, Record]:
+        """Return a vehicle's records after one statement, and note whose word each rests on."""
+        states = [
+            replace(each, is_good=None)
+            if own.lacks_recent and self._needs_counts(each, before)
+            else each
+            for each in own.states
+        ]
+        after = machine.hear(before, states, self._rollouts, now, is_online=own.is_current)
+        for said in states:
+            if (record := after.get(said.release)) and record.relayed_by != own.relayed_by:
+                # A verdict or a recall outlasts later reports, so its source must too.
+                recalls = ReasonCode.RECALLED in codes_of(said.why, said.codes)
+                if (said.is_good, recalls) == (record.is_good, record.is_recalled):
+                    after[said.release] = replace(record, relayed_by=own.relayed_by)
+        return after
+
+    def _needs_counts(self, said: ReleaseState, records: Mapping[str, Record]) -> bool:
+        """Tell whether a detector's pass must wait for its counts, by which the fleet decides."""
+        rollout, known = self._rollouts.get(said.release), records.get(said.release)
+        is_detector = rollout is not None and rollout.rule and rollout.rule.metric in COSTS
+        return bool(is_detector and said.is_good and not (known and known.paired))
 
     def _is_new_verdict(self, said: ReleaseState, records: Mapping[str, Record]) -> bool:
         known, rollout = records.get(said.release), self._rollouts.get(said.release)
         is_open = rollout is not None and not rollout.is_retired
         return is_open and said.is_good not in (None, known and known.is_good)
 
-    def _drop_forgeable(self) -> None:
+    def _drop_forgeable(self, expelled: dict[str, bool]) -> None:
         """Drop the records that a revoked gateway may have forged. Vehicles report theirs again.
 
         Those of a release that was rolled back stay, since its vehicles must be told.
         """
-        with self._plane.database.read() as transaction:
-            names = speakers.behind_revoked(transaction)
+        if expelled == self._expelled:
+            return
         ended = {
             d for d, r in self._rollouts.items() if r.is_retired or r.state == Phase.TAKEN_BACK
         }
-        for start in range(0, len(names), BATCH):
-            kept = {
-                node: {d: each for d, each in self._records.get(node, {}).items() if d in ended}
-                for node in names[start : start + BATCH]
-            }
-            self._store(kept, partial(speakers.free, names=kept))
+        kept = [
+            (
+                node,
+                {d: r for d, r in records.items() if d in ended or not expelled.get(r.relayed_by)},
+            )
+            for node, records in self._records.items()
+            if any(expelled.get(each.relayed_by) for each in records.values())
+        ]
+        for start in range(0, len(kept), BATCH):
+            self._store(dict(kept[start : start + BATCH]))
+        with self._plane.database.begin() as transaction:
+            speakers.free(transaction, expelled)
+        self._expelled = expelled
 
     def advance(self) -> None:
         """Assess field errors, begin next stages, take releases back, and retire old ones."""
+        with self._plane.database.read() as transaction:  # First, as their reports may be queued.
+            expelled = speakers.expelled_gateways(transaction)
         self.hear()
-        self._drop_forgeable()
+        self._drop_forgeable(expelled)
         fleet = cache(self._read_fleet)
         by_digest: dict[str, dict[str, Record]] = {digest: {} for digest in self._rollouts}
         for node, records in self._records.items():
@@ -238,9 +271,9 @@ class Rollouts:
         self.revision += 1
 
     def _store(
-        self, changed: dict[str, dict[str, Record]], also: Callable[[Transaction], None]
+        self, changed: dict[str, dict[str, Record]], sources: Sequence[dict[str, object]] = ()
     ) -> None:
-        """Store vehicles' records, and make another change in the same transaction."""
+        """Store vehicles' records, together with the result of ``Speakers.changes``."""
         rows = {}
         with self._plane.database.begin() as transaction:
             query = select(Node.name).where(releases.IS_VEHICLE, Node.name.in_(changed))
@@ -251,7 +284,7 @@ class Rollouts:
                     if old.get(digest) != new.get(digest):
                         rows[self._rollouts[digest].name, node] = new.get(digest)
             verdicts.write(transaction, rows)
-            also(transaction)
+            speakers.write(transaction, list(sources))
         for node in nodes:
             self._records[node], self._has_news = changed[node], True
             if (told := self._orders.get(node)) and told[1] != self._order(node, told[0]):

@@ -465,13 +465,22 @@ class Uplink:
         Raises:
             SignaturePendingError: ask again after ``POLL_SECONDS``.
         """
+        return signed(message, self.state.job, self.state.cell, self.signer)
+
+    @property
+    def signer(self) -> Sign | None:
+        """Signs as ``sign`` does, and lets heartbeats report a key that fails."""
+        return self.sign and self._sign
+
+    def _sign(self, data: bytes) -> tuple[bytes, bytes]:
+        assert self.sign is not None, "``signer`` has checked"
         try:
-            message = signed(message, self.state.job, self.state.cell, self.sign)
+            made = self.sign(data)
         except SignaturePendingError as pending:
             self._sign_failure = str(pending)
             raise
         self._sign_failure = ""
-        return message
+        return made
 
     def _fetch(self, now: float) -> float:
         """Send the requests of a catch-up and of evaluations; return when to go on."""

@@ -23,7 +23,7 @@ from hetertrain_cloud.control.broker.leases import Leases
 from hetertrain_edge.relay.cell_inboxes import CellInboxes
 from tests.support.builders import make_state
 from tests.support.cloud.control import enrol, say
-from tests.support.cloud.routes import Depot
+from tests.support.cloud.depot import Depot
 
 GENERAL, OF_DEPOT = topics.inbox("car"), topics.inbox("car", "depot")
 

@@ -15,8 +15,8 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case, explain
 from tests.support.builders import make_state
+from tests.support.cloud.depot import route
 from tests.support.cloud.diagnosis import CHARGING, NOW, TRAINS, case, job, says
-from tests.support.cloud.routes import route
 from tests.support.nodes.vehicle import Wire, at_work
 
 __all__ = ["route"]

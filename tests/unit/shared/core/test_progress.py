@@ -15,7 +15,7 @@ from hetertrain.core.node.plateau import Plateau
 from hetertrain.core.pacing.progress import Evidence, Progress
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.recipe import DAY, RECIPE
-from tests.support.builders import make_update
+from tests.support.builders import make_state, make_update
 from tests.support.cloud.job_driver import LAYOUT, start
 from tests.support.nodes.schedule import Cell
 
@@ -75,6 +75,7 @@ def test_a_flood_of_one_cars_uninvited_updates_ends_no_window(tmp_path):
     driver.turns.steps, progress = 8, driver.turns.progress
     driver.turns.expect(cars, 0.0)
     passes(progress, 100, 0.95 ** np.arange(5))
+    driver.turns.on_heartbeat(make_state("0"), 0.0)  # It takes no turns, so all its updates count.
     before = progress.window, progress.best
 
     for seq in range(250):

@@ -277,6 +277,7 @@ def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
     }
     assert rights.subscribe == {
         "ht/1/node/car-1/in",
+        "ht/1/node/car-1/in/+",
         "ht/1/node/car-1/jobs",
         "ht/1/node/car-1/state",
         "ht/1/node/car-1/state/+/+",

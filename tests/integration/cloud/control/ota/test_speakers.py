@@ -19,8 +19,8 @@ from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.server.listener import Listener
 from tests.support.builders import make_state
 from tests.support.cloud.control import enrol
+from tests.support.cloud.depot import Depot
 from tests.support.cloud.rollouts import Cloud
-from tests.support.cloud.routes import Depot
 
 CARS = [f"car-{index}" for index in range(6)]
 DIRECT = ""
@@ -95,10 +95,16 @@ def test_a_retained_farewell_protects_a_car_that_has_not_driven_since_the_upgrad
     assert fleet.hear("depot", lambda _: (fleet.bad,)) == "rolling_out"
 
 
-def test_a_gateway_with_a_job_becomes_the_usual_route_after_a_week(fleet):
-    fleet.hear(DIRECT)
-    fleet.bench.clock.move(days=7)
+def test_a_gateway_without_a_job_is_no_route(fleet):
     assert fleet.hear("other", lambda _: (fleet.bad,), job="none") == "rolling_out"
+
+
+def test_another_gateway_takes_over_only_after_a_week_of_its_own_without_the_usual_route(fleet):
+    for _ in range(2):
+        fleet.hear(DIRECT)
+        fleet.bench.clock.move(days=30)
+        assert fleet.hear("depot", lambda _: (fleet.bad,)) == "rolling_out"
+    fleet.bench.clock.move(days=7)
     assert fleet.hear("depot", lambda _: (fleet.good,)) == "complete"
 
 
@@ -144,13 +150,32 @@ def test_changed_pairs_metrics_and_codes_do_not_count(fleet):
     ] * len(CARS)
 
 
-def test_a_replay_does_not_replace_a_newer_report_even_after_a_clock_was_ahead(fleet):
-    earlier = {car: fleet.signed(car, replace(fleet.trial, state="damaged")) for car in CARS}
-    fleet.hear(DIRECT, lambda car: fleet.signed(car, seconds=1 << 50))
-    fleet.hear(DIRECT, lambda car: fleet.signed(car, fleet.trial))
+@pytest.mark.parametrize("lead_seconds", [0, 1 << 50])
+def test_another_gateways_replay_does_not_replace_a_newer_report(fleet, lead_seconds):
+    damaged = replace(fleet.trial, state="damaged")
+    earlier = {car: fleet.signed(car, damaged, seconds=lead_seconds) for car in CARS}
+    fleet.hear("other", earlier.get)
+    fleet.hear("depot", lambda car: fleet.signed(car, fleet.trial))
     fleet.restart()
     fleet.hear("other", earlier.get)
     assert {each.state for each in fleet.records()} == {"in_use"}
+
+
+def test_a_vehicle_whose_clock_jumps_is_still_heard(fleet):
+    for seconds, state in ((3600, "downloading"), (-3600, "ready"), (1 << 50, "in_use")):
+        said = {
+            c: fleet.signed(c, replace(fleet.trial, state=state), seconds=seconds) for c in CARS
+        }
+        fleet.hear("depot", said.get)
+        assert {each.state for each in fleet.records()} == {state}
+
+
+def test_a_detectors_pass_does_not_count_without_the_counts_that_were_signed_with_it(fleet):
+    fleet.take_back(1)
+    fleet.release("f1 >= 0.8 for 5s", share=1.0)
+    bare = replace(fleet.good, release=fleet.digests[2])
+    fleet.hear("depot", lambda car: (bare, fleet.signed(car, replace(bare, recent=b"counts"))[-1]))
+    assert [each.is_good for each in fleet.records()] == [None] * len(CARS)
 
 
 @pytest.mark.parametrize("signs", [True, False])
@@ -170,6 +195,15 @@ def test_a_revocation_drops_what_the_gateway_has_vouched_for(fleet):
     fleet.rollouts.advance()
     assert not fleet.records()
     assert fleet.hear("other", lambda _: (fleet.good,)) == "complete"
+
+
+def test_a_revocation_drops_a_forgery_that_later_reports_carried_but_no_signed_verdict(fleet):
+    fleet.hear("depot", lambda car: (fleet.good,) * (car in CARS[:2]))
+    fleet.hear(DIRECT, lambda car: fleet.signed(car, fleet.good if car == CARS[0] else fleet.trial))
+    fleet.restart()
+    assert fleet.client.post("/api/v1/nodes/depot/revoke").is_success
+    fleet.rollouts.advance()
+    assert [each.is_good for each in fleet.records()].count(True) == 1
 
 
 def test_a_slow_key_delays_a_verdict_but_is_not_kept_busy_by_figures():

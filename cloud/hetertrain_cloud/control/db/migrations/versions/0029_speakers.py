@@ -13,9 +13,10 @@ depends_on = None
 
 def upgrade() -> None:
     """Add the columns and the table, which the next heartbeats fill."""
-    for name in ("route", "relayed_by"):
-        op.add_column("node", sa.Column(name, sa.String(64)))
-    for name in ("route_at", "signed_at", "ignored_at"):
+    relayed_by = sa.Column("relayed_by", sa.String(64), nullable=False, server_default="")
+    op.add_column("release_verdict", relayed_by)
+    op.add_column("node", sa.Column("route", sa.String(64)))
+    for name in ("contested_at", "signed_at", "ignored_at"):
         op.add_column("node", sa.Column(name, sa.DateTime(timezone=True)))
     op.create_table(
         "inbox_lease",

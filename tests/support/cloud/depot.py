@@ -1,0 +1,77 @@
+"""A gateway with its own broker in virtual time, and a fixture that relays heartbeats."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from hetertrain.core.frames import pack, unpack
+from hetertrain.core.tiers import TIERS
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.cell_status import StatusTaken, expanded
+from hetertrain.wire.node.uplink import Uplink
+from hetertrain.wire.server.downlink import Downlink
+from hetertrain_cloud.control.nodes import reported_cell
+from hetertrain_cloud.control.nodes.live import LiveFleet
+from hetertrain_edge.relay.cell_report import CellReport
+from tests.support.builders import make_state
+
+
+class Depot:
+    """The parts of a gateway that hear and report its cell."""
+
+    def __init__(self, name="depot", job="fleet", tier="t4", first_number=100):
+        self.name, self.downlink = name, Downlink(job, name)
+        self.uplink = Uplink(make_state(name, role="edge", job=job), TIERS[tier])
+        self.uplink.is_connected = True
+        self.report = CellReport(self.downlink, first_number)
+
+    def hear(self, state, now, *, frame=None, is_retained=False):
+        state = replace(state, cell=self.name, job=self.downlink.job)
+        topic, frame = topics.state(state.node, state.job, self.name), frame or pack(state)
+        self.report.handle_south(mqtt.Received(topic, frame, is_retained=is_retained), now)
+        self.downlink.received(topic, frame, now)
+
+    def told(self, now):
+        """Return the parts of the report that is due, if any."""
+        return [unpack(each.frame) for each in self.report.tick(self.uplink, now)]
+
+    def reconnect(self, now):
+        """Return the parts of the report that a new connection brings."""
+        self.uplink.is_connected = False
+        self.told(now)
+        self.uplink.is_connected = True
+        return self.told(now)
+
+    def acknowledge(self, number):
+        frame = pack(StatusTaken(number=number))
+        assert self.report.handle_north(mqtt.Received(topics.inbox(self.name), frame))
+
+    def deliver(self, live, *, is_acknowledged=True):
+        """Connect, and give a report to the control plane."""
+        live.see(self.uplink.state)
+        for part in self.reconnect(live.clock()):
+            live.on_relayed(part, expanded(part.payload))
+        if is_acknowledged:
+            self.acknowledge(live.pop_reports()[self.name])
+
+
+@pytest.fixture(params=["direct", "gateway"])
+def route(request, monkeypatch):
+    """Run a test twice. The second time, a gateway relays each vehicle of the cloud's cell."""
+    see, depots = LiveFleet.see, {}
+
+    def relay(live, state, *more, **named):
+        if state.role != "vehicle" or state.cell != topics.CLOUD_CELL:
+            return see(live, state, *more, **named)
+        depot = depots.setdefault((live, state.node), Depot(f"gateway-of-{state.node}"))
+        depot.downlink.job = state.job
+        depot.hear(state, live.clock())
+        return depot.deliver(live)
+
+    if request.param == "gateway":
+        monkeypatch.setattr(reported_cell, "REPORT_SECONDS_MIN", 0)
+        monkeypatch.setattr(LiveFleet, "see", relay)
+    return request.param
