@@ -157,7 +157,7 @@ def _is_unchecked(
 
 def _merged(old: Record, new: Record) -> Record:
     now = new.heard_at
-    if new.recent in (None, old.recent):
+    if old.recent and new.recent in (None, old.recent):
         new = replace(new, recent=old.recent, recent_at=old.recent_at)
     if not new.metrics:
         new = replace(new, metrics=old.metrics, reports=max(old.reports, new.reports))
@@ -174,7 +174,8 @@ def _merged(old: Record, new: Record) -> Record:
     written_at = old.heard_at if new.recent == old.recent else old.recent_at or -math.inf
     is_early = 0 <= now - written_at < REFRESH_SECONDS and gist(new) == gist(old)
     is_early = is_early and new.paired == old.paired
-    return old if is_early or replace(new, heard_at=old.heard_at) == old else new
+    is_same = new.reports == old.reports and replace(new, heard_at=old.heard_at) == old
+    return old if is_early or is_same else new
 
 
 def usual_metric(records: Iterable[Record], before: str = "") -> str:

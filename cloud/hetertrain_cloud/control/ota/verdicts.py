@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from datetime import UTC, datetime
 
-from sqlalchemy import ColumnElement, RowMapping, delete, func, insert, select, tuple_
+from sqlalchemy import ColumnElement, RowMapping, delete, func, insert, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.record import Record
@@ -41,8 +41,10 @@ def has_code(codes: ReasonCode) -> ColumnElement[bool]:
 
 def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | None]) -> None:
     """Replace records, by release and vehicle; None deletes one."""
-    key = tuple_(ReleaseVerdict.release, ReleaseVerdict.node)
-    transaction.execute(delete(ReleaseVerdict).where(key.in_(list(records))))
+    connection = transaction.connection()  # It spares the ORM's work on each row.
+    for name in sorted({release for release, _ in records}):
+        is_named = ReleaseVerdict.node.in_([node for release, node in records if release == name])
+        connection.execute(delete(ReleaseVerdict).where(ReleaseVerdict.release == name, is_named))
     rows = [
         {name: getattr(record, name) for name in _FIELDS}
         | {name: _moment(getattr(record, name)) for name in TIMES}
@@ -52,7 +54,7 @@ def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | N
         if record is not None
     ]
     if rows:
-        transaction.execute(insert(ReleaseVerdict), rows)
+        connection.execute(insert(ReleaseVerdict), rows)
 
 
 def _moment(seconds: float | None) -> datetime | None:
