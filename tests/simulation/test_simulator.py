@@ -50,7 +50,6 @@ def digests(result: Result) -> tuple[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("settles_soon")
 def test_a_seed_gives_the_same_bytes_again_and_in_another_process() -> None:
     scenario = parse_scenario(FLEET)
     first = simulate(scenario, 1)

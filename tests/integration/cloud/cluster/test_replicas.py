@@ -228,6 +228,8 @@ def make_old(database: Database) -> None:
         transaction.execute(text("ALTER TABLE claim DROP COLUMN cell_hosts"))
         transaction.execute(text("ALTER TABLE node DROP software, DROP share"))
         transaction.execute(text("ALTER TABLE node DROP inventory, DROP inventory_digest"))
+        for column in ("route", "contested_at", "signed_at", "ignored_at"):
+            transaction.execute(text(f"ALTER TABLE node DROP {column}"))
         transaction.execute(text("DROP INDEX ix_node_public_key"))
         transaction.execute(text("ALTER TABLE login_session DROP authenticated_at"))
         of_sso = "issuer subject sso_grant confirmed_at rechecked_at recheck_error"
@@ -235,7 +237,7 @@ def make_old(database: Database) -> None:
             transaction.execute(text(f"ALTER TABLE user_account DROP {column}"))
         for column in ("field", "model", "shadow_frame", "facts"):
             transaction.execute(text(f"ALTER TABLE model_release DROP {column}"))
-        for column in ("recent", "recent_at", "is_unchecked", "paired", "codes"):
+        for column in ("recent", "recent_at", "is_unchecked", "paired", "codes", "relayed_by"):
             transaction.execute(text(f"ALTER TABLE release_verdict DROP {column}"))
         added = "earlier_code assigned_code code_failure excluded included yields yields_at"
         for column in (*added.split(), "declaration", "parent", "tally", "libraries"):
