@@ -42,6 +42,10 @@ class Clip:
     num_damaged: int = 0
     """The number of further frames that were already found damaged when the clip was indexed."""
     warnings: tuple[str, ...] = ()
+    table: Path | None = None
+    """The table that names the frames, and has given them their times."""
+    rows: NDArray[np.int64] | None = None
+    """Each frame's row in that table."""
     _lost: set[int] = field(default_factory=set)
     _cause: str = ""
 

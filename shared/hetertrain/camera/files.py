@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
-import math
-import os
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
-from numbers import Real
 from pathlib import Path
 
+import numpy as np
+
 from hetertrain.camera.clip import Clip, cause_of
-from hetertrain.camera.names import NO_TIME, series_of, time_in
+from hetertrain.camera.tables import ImageTables
+from hetertrain.camera.timing import ImageTimes, TimeOf, given_time, warnings_of
 from hetertrain.errors import LogError, SettingsError, install_advice
 from hetertrain.logs.cache import Cache
+from hetertrain.logs.folders import normalised, walk
+from hetertrain.logs.name_times import IMAGES, NamedTimes, times_in
+from hetertrain.logs.trips import Trips
 from hetertrain.skipped import Skipped
 from hetertrain.text import many
 
-VIDEOS, IMAGES = (".mp4", ".mov", ".mkv"), (".jpg", ".jpeg", ".png", ".webp")
+VIDEOS = (".mp4", ".mov", ".mkv")
 SUFFIXES = (*VIDEOS, *IMAGES, ".mcap")
 _OTHER_VIDEOS = (".avi", ".ts", ".h264", ".h265", ".hevc", ".mjpeg")
+_OTHER_IMAGES = (".bmp", ".dng", ".exr", ".heic", ".pfm", ".pgm", ".ppm", ".tif", ".tiff")
 FILES_MAX = 2_000_000
 INDEX_FORMAT = 2
 """Raise it when a file would be indexed differently."""
-
-TimeOf = Callable[[Path], float | None]
 
 
 class CameraFiles:
@@ -35,55 +36,69 @@ class CameraFiles:
         """``camera`` and ``time_of`` are the arguments of ``read_frames``."""
         self.clips: list[Clip] = []
         self.skipped: list[Skipped] = []
+        self.left_out: list[Skipped] = []
+        """The folders that are linked or unreadable."""
+        self._is_of_node = is_of_node
         self._pattern, self._time_of = f"*{camera.lower()}*", time_of
         self._indexes = Cache(("frames", INDEX_FORMAT), (), is_of_node=is_of_node)
 
-    def add(self, root: Path, on_progress: Callable[[float], None] = lambda _: None) -> None:
+    def add(
+        self,
+        root: Path,
+        get_trips: Callable[[], Trips | None],
+        on_progress: Callable[[float], None] = lambda _: None,
+    ) -> None:
         """Index a file, or those below a folder that are not hidden, and report the share done.
+
+        ``get_trips`` is called only if there are images, which the trips' tables may name.
 
         Raises:
             SettingsError: a library is missing, or there are more than ``FILES_MAX`` files.
         """
-        listing = _listing(root.absolute())
+        listing, paths = _listing(normalised(root), self.left_out.append)
+        stored = {folder: set(own) for folder, _, names in listing if (own := _of(names, IMAGES))}
+        given = (paths, get_trips()) if stored else ([], None)
+        tables = ImageTables(*given, stored, is_of_node=self._is_of_node)
         done, total = 0, sum(len(names) for _, _, names in listing)
-        paths = (prefix + name for _, prefix, names in listing for name in names)
-        videos = {p[:-4] for p in paths if p.lower().endswith(VIDEOS) and self._is_chosen(p)}
+        found = (prefix + name for _, prefix, names in listing for name in _of(names, VIDEOS))
+        videos = {name.rpartition(".")[0] for name in found if self._is_chosen(name)}
         for folder, prefix, names in listing:
-            series = defaultdict[str, list[str]](list)
-            for name in names:
-                done += 1
+            chosen = [name for name in names if self._is_chosen(prefix + name)]
+            own = _of(chosen, (*VIDEOS, *_OTHER_VIDEOS))
+            starts = {name: e for e in times_in(own, are_images=False) for name in e.times}
+            for count, name in enumerate(sorted(own + _of(names, (".mcap",))), done + 1):
                 if name.lower().endswith(".mcap"):
                     self._add_mcap(folder / name, prefix + name)
-                elif not self._is_chosen(prefix + name):
-                    continue
-                elif not name.lower().endswith(IMAGES):
-                    self._add_video(folder / name, prefix + name)
-                elif not (videos and _is_thumbnail(prefix + name, videos)):
-                    series[series_of(name)].append(name)
+                else:
+                    self._add_video(folder / name, prefix + name, starts.get(name))
                 if self.clips:  # MCAP files may have only signals.
-                    on_progress(done / total)
-            for pattern, own in series.items():
-                self._add_images(folder, prefix + pattern, own)
+                    on_progress(count / total)
+            chosen = [n for n in chosen if not (videos and _is_thumbnail(prefix + n, videos))]
+            self._add_images(folder, prefix, chosen, tables)
+            done += len(names)
+            if self.clips:
+                on_progress(done / total)
         self.clips.sort(key=lambda clip: clip.times[0])
 
     def _is_chosen(self, name: str) -> bool:
         return fnmatchcase(name.lower(), self._pattern)
 
-    def _time(self, folder: Path, name: str, *, is_image: bool) -> float | None:
-        if self._time_of is None or (time := self._time_of(folder / name)) is None:
-            return time_in(name, is_image=is_image)
-        if not isinstance(time, Real) or not math.isfinite(time):
-            raise SettingsError(f"time_of must return seconds or None, not {time!r:.60}")
-        return float(time)
-
-    def _add_video(self, path: Path, name: str) -> None:
-        start = self._time(path.parent, path.name, is_image=False)
+    def _add_video(self, path: Path, name: str, named: NamedTimes | None) -> None:
+        try:
+            time, warnings = given_time(self._time_of, path), tuple[str, ...]()
+        except LogError as error:
+            self._skip(path, str(error), 0)
+            return
+        if time is None and named is not None:
+            time, warnings = named.times[path.name], warnings_of(named)
         with self._skipping(path):
             if path.suffix.lower() in _OTHER_VIDEOS:
                 raise LogError("its format is not supported: record MP4 or MKV")
             from hetertrain.camera import video
 
-            self.clips.append(video.clip_of(_regular(path), name, start, self._indexes))
+            clip = video.clip_of(_regular(path), name, time, self._indexes)
+            clip.warnings += warnings
+            self.clips.append(clip)
 
     def _add_mcap(self, path: Path, name: str) -> None:
         with self._skipping(path):
@@ -92,16 +107,23 @@ class CameraFiles:
             clips = mcap_images.clips_of(_regular(path), name, self._indexes)
             self.clips += [clip for clip in clips if self._is_chosen(clip.name)]
 
-    def _add_images(self, folder: Path, name: str, names: list[str]) -> None:
-        found = ((each, self._time(folder, each, is_image=True)) for each in names)
-        times = {each: time for each, time in found if time is not None}
-        if untimed := [each for each in names if each not in times]:
-            self._skip(folder / untimed[0], NO_TIME, len(untimed))
-        if times:
+    def _add_images(self, folder: Path, prefix: str, names: list[str], tables: ImageTables) -> None:
+        if others := _of(names, _OTHER_IMAGES):
+            reason = "its format is not supported: convert it to PNG"
+            self._skip(folder / others[0], reason, len(others))
+        found = ImageTimes(folder, _of(names, IMAGES), self._time_of, tables)
+        for lost, reason in found.lost:
+            self._skip(folder / lost[0], reason, len(lost))
+        for pattern, times, warnings, listed in found.series:
             with self._skipping(folder / next(iter(times)), len(times)):
                 from hetertrain.camera import images
 
-                self.clips.append(images.clip_of(folder, name, times))
+                clip = images.clip_of(folder, prefix + pattern, times)
+                clip.warnings += warnings
+                if listed is not None:
+                    rows = [listed.rows[each][1] for each in sorted(times, key=times.__getitem__)]
+                    clip.table, clip.rows = listed.table, np.array(rows)
+                self.clips.append(clip)
 
     @contextmanager
     def _skipping(self, path: Path, num_images: int = 0) -> Iterator[None]:
@@ -120,19 +142,25 @@ class CameraFiles:
         self.skipped.append(Skipped(str(path), reason=reason, frames=num_images))
 
 
-def _listing(root: Path) -> list[tuple[Path, str, list[str]]]:
-    """Return each folder, its path below ``root`` with a slash, and its camera files' names."""
-    listing, count, suffixes = [], 0, (*SUFFIXES, *_OTHER_VIDEOS)
+def _listing(
+    root: Path, on_left_out: Callable[[Skipped], None]
+) -> tuple[list[tuple[Path, str, list[str]]], list[Path]]:
+    """Return each folder with its path below ``root`` and its camera files, and the other files."""
+    listing, others, count = [], [], 0
+    suffixes = (*SUFFIXES, *_OTHER_VIDEOS, *_OTHER_IMAGES)
     if root.is_file():
-        return [(root.parent, "", [root.name])] * root.name.lower().endswith(suffixes)
-    for parent, folders, names in os.walk(root):
-        folders[:] = sorted(name for name in folders if not name.startswith("."))
-        own = sorted(n for n in names if not n.startswith(".") and n.lower().endswith(suffixes))
-        if (count := count + len(own)) > FILES_MAX:
+        return [(root.parent, "", _of([root.name], suffixes))], []
+    for folder, names in walk(root, on_left_out):
+        if (count := count + len(own := _of(names, suffixes))) > FILES_MAX:
             raise SettingsError(f"{root} has over {FILES_MAX:,} camera files: read a subfolder")
-        prefix = "".join(f"{part}/" for part in Path(parent).relative_to(root).parts)
-        listing.append((Path(parent), prefix, own))
-    return listing
+        prefix = "".join(f"{part}/" for part in folder.relative_to(root).parts)
+        listing.append((folder, prefix, own))
+        others += [folder / name for name in sorted(set(names).difference(own))]
+    return listing, others
+
+
+def _of(names: list[str], suffixes: tuple[str, ...]) -> list[str]:
+    return [name for name in names if name.lower().endswith(suffixes)]
 
 
 def _is_thumbnail(name: str, videos: set[str]) -> bool:

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-import os
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.camera.clip import Clip
+from hetertrain.errors import LogError
+from hetertrain.logs.folders import common_length, normalised
+from hetertrain.logs.samples import Found, logs_of
 from hetertrain.logs.split import DATED_SECONDS
-from hetertrain.logs.trips import Rows, Trips
+from hetertrain.logs.trips import Rows, Trip, Trips, samples_of
+from hetertrain.signals.timing import ROUNDING_SECONDS
 
-NO_TRIP = -1
+NO_TRIP, _DISPUTED = -1, -2
 REMEDY = "If the camera's clock differs from the logger's, as local time does, pass offset_seconds."
 OUTSIDE = f"Its frames lie outside all signals, and are left out. {REMEDY}"
 PARTLY_OUTSIDE = f"Over a minute of its frames lies outside all signals, and is left out. {REMEDY}"
@@ -27,34 +32,38 @@ class Labeller:
     """Looks up the signals of frames in a set of trips."""
 
     def __init__(self, trips: Trips) -> None:
-        self._trips = trips
+        self._trips, self._paths = trips, [normalised(trip.path) for trip in trips]
+        self._logs = {*logs_of(trips), *self._paths}
         self._starts = np.array([trip.start for trip in trips])
-        self._ends = self._starts + np.array([len(trip) for trip in trips]) / trips.rate
+        self._begins, self._ends = np.array([*map(_span, trips)]).reshape(-1, 2).T
 
-    def label(self, path: Path, times: Times) -> tuple[NDArray[np.int32], Rows, tuple[str, ...]]:
+    def label(self, clip: Clip, offset: float) -> tuple[NDArray[np.int32], Rows, tuple[str, ...]]:
         """Return the trip's index or ``NO_TRIP`` for each frame, the signals, and any warnings.
 
-        Where trips overlap, the one whose log is closest to ``path`` in the folder tree is used.
+        Where trips overlap, a frame's own row wins, and then the closest log in the folder tree.
         """
+        times, warnings = clip.times + offset, set[str]()
         owners, best = np.full(len(times), NO_TRIP, np.int32), np.full(len(times), -1)
         labels = np.full((len(times), len(self._trips.signals)), np.nan, np.float32)
-        for closeness, number in self._candidates(path, times):
-            values = self._trips[number].at(times)
-            is_known = ~np.isnan(values[:, 0])
-            owners[is_known & (best == closeness) & (values != labels).any(1)] = NO_TRIP
-            is_new = is_known & (best < closeness)
-            owners[is_new], labels[is_new], best[is_new] = number, values[is_new], closeness
+        for closeness, number in self._candidates(clip, times):
+            rows = clip.rows if self._paths[number] == clip.table and not offset else None
+            values, is_own_row = _look_up(self._trips[number], times, rows, warnings)
+            is_known = ~np.isnan(values[:, 0]) | is_own_row
+            # The end of a log gives way to the log that continues it.
+            ranks = (
+                4 * closeness + 2 * is_own_row + (times <= self._ends[number] + ROUNDING_SECONDS)
+            )
+            owners[is_known & (best == ranks) & (values != labels).any(1)] = _DISPUTED
+            is_new = is_known & (best < ranks)
+            owners[is_new], labels[is_new], best[is_new] = number, values[is_new], ranks[is_new]
         if (best < 0).all():
             return owners, labels, (OUTSIDE,)
-        warnings = [AMBIGUOUS] * bool((owners[best >= 0] == NO_TRIP).any())
-        step = np.median(np.diff(times[:100])) if len(times) > 1 else np.nan
-        warnings += [PARTLY_OUTSIDE] * bool((best < 0).sum() * step > 60)
-        if step * self._trips.rate < 0.95:
-            warnings.append(
-                f"Labels at {self._trips.rate:g} Hz can be more than one frame old: give "
-                "read_trips at least the camera's rate."
-            )
-        return owners, labels, tuple(warnings)
+        if (owners == _DISPUTED).any():
+            warnings.add(AMBIGUOUS)
+        if len(times) > 1 and (best < 0).sum() * np.median(np.diff(times[:100])) > 60:
+            warnings.add(PARTLY_OUTSIDE)
+        owners[(owners == _DISPUTED) | np.isnan(labels[:, 0])] = NO_TRIP
+        return owners, labels, tuple(sorted(warnings))
 
     def why_outside(self, time: float) -> str:
         """Say how far the first frame is from the trips, and what to do about it."""
@@ -66,14 +75,35 @@ class Labeller:
         side = "after" if gap > 0 else "before"
         return f"The nearest trip starts {abs(gap):,.1f} s {side} the first frame. {REMEDY}"
 
-    def _candidates(self, path: Path, times: Times) -> list[tuple[int, int]]:
+    def _candidates(self, clip: Clip, times: Times) -> list[tuple[int, int]]:
         """Return the closeness and index of each trip that may label one of the frames."""
+
+        def closeness(log: Path) -> int:
+            # A video's own log often has its name.
+            is_namesake = log.parent == clip.path.parent and log.stem == clip.path.stem
+            return common_length(clip.path.parts, log.parts) * 2 + is_namesake
+
+        overlaps = (self._begins <= times.max() + 1) & (self._ends >= times.min() - 1)
+        numbers = np.flatnonzero(overlaps).tolist()
+        if clip.table in self._logs:
+            return [(0, number) for number in numbers if self._paths[number] == clip.table]
         # Undated drives all count from 0, so only the closest logs can be of the same drive.
-        is_undated = times[0] < DATED_SECONDS
-        overlaps = (self._starts <= times.max() + 1) & (self._ends >= times.min())
-        found = [
-            (len(os.path.commonpath([path, self._trips[number].path.absolute()])), number)
-            for number in np.flatnonzero(overlaps | is_undated).tolist()
-        ]
-        least = max(found)[0] if found and is_undated else 0
-        return [each for each in found if each[0] >= least]
+        least = max(map(closeness, self._logs), default=0) if times[0] < DATED_SECONDS else 0
+        return [(c, n) for n in numbers if (c := closeness(self._paths[n])) >= least]
+
+
+def _span(trip: Trip) -> tuple[float, float]:
+    if samples := samples_of(trip):
+        return samples.reach.began, samples.reach.ended
+    return trip.start, trip.start + len(trip) / trip.rate
+
+
+def _look_up(trip: Trip, times: Times, rows: NDArray[np.int64] | None, warnings: set[str]) -> Found:
+    with suppress(LogError):
+        if samples := samples_of(trip):
+            return samples.at(times, rows, are_frames=True)
+    warnings.add(
+        "A trip or its log has changed since read_trips, so its rows are the labels, which can be "
+        f"{1 / trip.rate:g} s old."
+    )
+    return Found(trip.at(times), np.zeros(len(times), bool))

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from hetertrain.camera.clip import PIXELS_MAX, Clip
 from hetertrain.camera.files import SUFFIXES, VIDEOS, CameraFiles
@@ -34,7 +34,7 @@ def read_frames(
     size: tuple[int, int],
     camera: str = "",
     offset_seconds: float = 0.0,
-    time_of: Callable[[Path], float | None] | None = None,
+    time_of: Callable[[Path], ArrayLike | None] | None = None,
 ) -> Frames:
     """Find a camera's frames, and label each with the signals at its time.
 
@@ -44,15 +44,19 @@ def read_frames(
 
     Args:
         source: a file, a folder, or a ``Node``, whose data directory is read.
-        trips: the result of ``read_trips``, at the camera's rate or above. Frames outside these
-            trips are left out. Without trips, all frames are kept, and their labels are empty.
+        trips: the result of ``read_trips``, at any rate. A label is each signal's latest valid
+            sample, or the row of a table that names the image. Frames outside these trips are left
+            out. Without trips, all frames are kept, and their labels are empty.
         size: the height and width in pixels to which each upright frame is resized.
         camera: a part of the path below ``source``, or of the MCAP topic, that selects one of
             several cameras, such as ``"front"``. It ignores case, and may contain ``*``.
         offset_seconds: what to add to the camera's times to get those of the logs. It is negative
             for a camera whose clock is ahead.
-        time_of: a function that returns the time of an image, or of a video's start, in
-            seconds. By default, or if it returns None, the time is read from the file's name.
+        time_of: a function of a file's path that returns, in seconds or as ``datetime64``, the
+            time of an image or of a video's start. It may instead return a list with a time for
+            each frame of the video, or for each image of that camera in the folder, in the order of
+            the numbers in their names. By default, or if it returns None, the time is that of a
+            table's row that names the image, or else the one in the file's name.
 
     Returns:
         A data set of images and labels. It has at least one frame, unless ``trips`` are held out.
@@ -71,14 +75,15 @@ def read_frames(
         (torch.Size([4, 3, 96, 160]), torch.Size([4, 1]))
     """
     require_linux("hetertrain.read_frames", MACOS)
-    _check(trips, size, camera)
+    _check(trips, size, camera, time_of)
     root = Path(source) if isinstance(source, Path | str) else source.data_directory
     if root is None:
         raise NoDataError("this node has no data directory, and so no camera frames")
     files = CameraFiles(camera, time_of, is_of_node=not isinstance(source, Path | str))
-    files.add(root)
+    files.add(root, lambda: trips)
+    unread = [*files.left_out, *files.skipped]
     index = labelled_index(files.clips, trips, offset_seconds)
-    for each in without_repeats([*files.skipped, *(clip.skipped for clip in files.clips)]):
+    for each in without_repeats([*unread, *(clip.skipped for clip in files.clips)]):
         # A clean report withdraws the one from the time when the video was still being written.
         if each or each.path.lower().endswith(VIDEOS):
             report(each)
@@ -91,12 +96,12 @@ def read_frames(
         ).data_free("there is no usable frame")
     num_unlabelled = sum(len(clip.times) for clip in files.clips) - len(index)
     keys, size = [trip.key for trip in trips or ()], (int(size[0]), int(size[1]))
-    return Frames(
-        size, signals, num_unlabelled, index, files.clips, keys, files.skipped, is_held_out
-    )
+    return Frames(size, signals, num_unlabelled, index, files.clips, keys, unread, is_held_out)
 
 
-def _check(trips: object, size: object, camera: object) -> None:
+def _check(trips: object, size: object, camera: object, time_of: object) -> None:
+    if time_of is not None and not callable(time_of):
+        raise SettingsError("time_of is a function of a file's path, such as lambda path: times")
     if not isinstance(trips, Trips | None):
         raise SettingsError(
             f"trips is the result of read_trips, not a {type(trips).__name__}"
@@ -129,7 +134,7 @@ def labelled_index(
         rows["time"], rows["clip"] = clip.times + offset_seconds, number
         rows["number"], rows["run"][1:] = np.arange(len(rows)), np.cumsum(np.diff(clip.runs) != 0)
         if labeller is not None:
-            rows["trip"], rows["labels"], warnings = labeller.label(clip.path, rows["time"])
+            rows["trip"], rows["labels"], warnings = labeller.label(clip, offset_seconds)
             clip.warnings += warnings
         parts.append(rows[rows["trip"] != NO_TRIP])
     return np.concatenate(parts)
@@ -138,7 +143,9 @@ def labelled_index(
 def _warn_of_other_cameras(clips: Sequence[Clip]) -> None:
     # Loop recording repeats a second or so between files, so only a long overlap counts.
     for first, second in pairwise(clips):
-        is_one_clock = first.times[0] >= DATED_SECONDS or first.path == second.path
+        is_one_clock = first.times[0] >= DATED_SECONDS or (
+            first.table == second.table and (first.table or first.path == second.path)
+        )
         if is_one_clock and second.times[len(second.times) // 2] < first.times[-1]:
             second.warnings += (
                 f"{first.name} and {second.name} were recorded at the same time. To use only one "
@@ -156,6 +163,6 @@ def why_none(files: CameraFiles, trips: Trips | None, offset_seconds: float) -> 
         count = many(sum(len(clip.times) for clip in files.clips), "frame")
         why = Labeller(trips).why_outside(files.clips[0].times[0] + offset_seconds)
         return f"no signals are known at the time of the {count}. {why}"
-    if files.skipped:
-        return str(max(files.skipped, key=lambda each: each.frames))
+    if unread := files.left_out or files.skipped:
+        return str(max(unread, key=lambda each: each.frames))
     return f"frames are read from files whose names end in {', '.join(SUFFIXES)}"

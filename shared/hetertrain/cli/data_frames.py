@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import tempfile
 from dataclasses import asdict
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +22,8 @@ from hetertrain.logs.table_options import TABLE_OPTIONS
 from hetertrain.logs.trips import Trips
 from hetertrain.skipped import Skipped, listening, summary, without_repeats
 
-LABEL_RATE = 120.0
-"""Rows per second, which is above a dash camera's frame rate."""
+LABEL_RATE = 50.0
+"""Rows per second. Labels do not depend on it, but a log that is shorter than a row has no trip."""
 
 
 def survey_frames(arguments: argparse.Namespace, signals: dict[str, str]) -> dict[str, Any]:
@@ -32,6 +33,7 @@ def survey_frames(arguments: argparse.Namespace, signals: dict[str, str]) -> dic
         SettingsError: a flag for cameras is invalid, or has no frame to apply to.
     """
     found: dict[str, Any] = {"labels": list(signals), "clips": [], "skipped": [], "notes": []}
+    get_trips = cache(lambda: _trips(arguments, signals, found["notes"]))
     has_flags = arguments.camera or arguments.offset_seconds
     # The folder may be a vehicle's, whose data must not stay in the user's cache.
     with (
@@ -42,14 +44,14 @@ def survey_frames(arguments: argparse.Namespace, signals: dict[str, str]) -> dic
         try:
             files = CameraFiles(arguments.camera or "", is_of_node=False)
             with track("Indexing camera files", 1) as on_progress:
-                files.add(arguments.path, on_progress)
+                files.add(arguments.path, get_trips, on_progress)
         except SettingsError as error:
             if has_flags:
                 raise
             return found | {"notes": [f"Frames are not listed: {error}"]}
         if has_flags and not files.clips:
             raise SettingsError(f"no frame matches these flags: {why_none(files, None, 0)}")
-        trips = _trips(arguments, signals, found["notes"]) if files.clips else None
+        trips = get_trips() if files.clips else None
         index = labelled_index(files.clips, trips, offset := arguments.offset_seconds or 0.0)
         if trips is not None and not len(index):
             found["notes"].append(f"No frame has labels: {why_none(files, trips, offset)}")
@@ -57,7 +59,7 @@ def survey_frames(arguments: argparse.Namespace, signals: dict[str, str]) -> dic
         found["clips"] = [_figures(*each, offset) for each in zip(files.clips, counts, strict=True)]
     reports = [*files.skipped, *(clip.skipped for clip in files.clips)]
     if not files.clips:  # A plot beside the logs, or a damaged log, is no sign of a camera.
-        reports = [each for each in reports if _suggests_camera(each)]
+        found["notes"], reports = [], [each for each in reports if _suggests_camera(each)]
     found["skipped"] = [asdict(each) for each in reports if each]
     found["notes"] += summary(list(without_repeats(reports)))
     return found

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 from hetertrain.cli.command import Command
 from hetertrain.cli.table import print_json, print_table
 from hetertrain.errors import LogError, SettingsError, SignalError, TableError, install_advice
-from hetertrain.log_formats import suffixes
 from hetertrain.text import duration, many, printable
 
 if TYPE_CHECKING:
     from hetertrain.logs.log import Log, Signal
     from hetertrain.logs.survey import Survey
+    from hetertrain.skipped import Skipped
 
 FILES_SHOWN, POINTS = 20, 1500
 DATED_SECONDS = (1e8, 1e11)
@@ -121,10 +121,11 @@ def _survey(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str]]:
 
     root, wanted, dbc = arguments.path, arguments.signal, dbc_paths(arguments.dbc)
     table = TableOptions.of(**{name: getattr(arguments, name) for name in TABLE_OPTIONS})
-    table.check_effect(paths := _logs(root))
+    paths, skipped = _logs(root)
+    table.check_effect(paths)
     missing = list(wanted or ())
     survey = Survey(points=0 if arguments.plot is None else max(POINTS // len(paths), 2))
-    skipped, names, errors = {}, set[str](), []
+    names, errors = set[str](), []
     with track("reads logs", len(paths)) as on_progress:
         for done, path in enumerate(paths, 1):
             name = path.name if path == root else path.relative_to(root).as_posix()
@@ -197,14 +198,16 @@ def _with_flags(text: str) -> str:
     return _ARGUMENT.sub(lambda found: f"--{found[0].replace('_', '-')}", text)
 
 
-def _logs(root: Path) -> list[Path]:
-    from hetertrain.logs.files import find_logs
+def _logs(root: Path) -> tuple[list[Path], dict[str, str]]:
+    """Return the logs, and why each linked or unreadable folder is left out."""
+    from hetertrain.logs.files import OTHER_FORMATS, find_logs
 
     if not root.exists():
         raise SettingsError(f"there is no file or folder {root}")
-    if not (paths := find_logs(root)):
-        raise LogError(f"{root} has no log: their names end in {', '.join(suffixes())}")
-    return paths
+    folders: list[Skipped] = []
+    if not (paths := find_logs(root, folders.append)):
+        raise LogError(f"{root} has no log. {folders[0].warnings[0] if folders else OTHER_FORMATS}")
+    return paths, {Path(e.path).relative_to(root).as_posix(): e.warnings[0] for e in folders}
 
 
 def _check_plot(path: Path) -> None:

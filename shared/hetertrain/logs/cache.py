@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from hetertrain.logs import cache_files
 from hetertrain.logs.trips import Rows
 
-FORMAT = 5
+FORMAT = 6
 """Raise it when a file would be decoded differently."""
 FREE_BYTES_MIN = 256 << 20
 """The cache leaves this much of a disk to others."""

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
@@ -13,19 +12,25 @@ from hetertrain.errors import HetertrainError, LogError, SettingsError, install_
 from hetertrain.lean_imports import hidden
 from hetertrain.log_formats import FORMATS, format_of, suffixes
 from hetertrain.logs.cache_files import temporary_folder
+from hetertrain.logs.folders import walk
 from hetertrain.logs.log import Log, Selection, check_size
 from hetertrain.logs.table_options import TableOptions
 from hetertrain.logs.text_lines import blocks_of
+from hetertrain.skipped import Skipped
 
 if TYPE_CHECKING:
     import can
 
 FILES_MAX = 20_000
+OTHER_FORMATS = (
+    f"A log's name ends in one of {', '.join(suffixes())}. Save any other log as a CSV table with "
+    "a header, a column for the time, one for each signal, and one for any images' names"
+)
 Paths = Path | str | Iterable[Path | str] | None
 
 
-def find_logs(source: Path) -> list[Path]:
-    """Return a file itself, or the logs below a folder in order, without hidden ones.
+def find_logs(source: Path, on_left_out: Callable[[Skipped], None] = lambda _: None) -> list[Path]:
+    """Return a file itself, or the logs below a folder in order, as ``folders.walk`` finds them.
 
     Raises:
         SettingsError: there are more than ``FILES_MAX``.
@@ -33,10 +38,8 @@ def find_logs(source: Path) -> list[Path]:
     if source.is_file():
         return [source]
     found: list[Path] = []
-    for parent, folders, names in os.walk(source):
-        folders[:] = [name for name in folders if not name.startswith(".")]
-        paths = (Path(parent, name) for name in names if not name.startswith("."))
-        found += [path for path in paths if format_of(path)]
+    for folder, names in walk(source, on_left_out):
+        found += [folder / name for name in names if format_of(name)]
         if len(found) > FILES_MAX:
             raise SettingsError(f"{source} has more than {FILES_MAX:,} logs: read a subfolder")
     return sorted(found)
@@ -109,6 +112,11 @@ def read_log(
     )
     table.check_effect([path])
     selection = Selection(None if names is None else frozenset(names), dbc_paths(dbc), table)
+    return decode_log(path, selection)
+
+
+def decode_log(path: Path, selection: Selection) -> Log:
+    """Decode a file with the reader of its format, and raise the errors of ``read_log``."""
     with _typed_errors(path):
         if path.suffix.lower() == ".vbo":
             raise LogError("VBOX files are not supported: export the log as CSV")

@@ -80,6 +80,8 @@ class Selection:
     """None: all signals. Empty: only list them."""
     dbc: tuple[Path, ...] = ()
     table: TableOptions = NO_OPTIONS
+    wants_images: bool = False
+    """Whether to read only a table's columns of images, and raise ``SignalError`` without any."""
 
     def wants(self, name: str, origin: tuple[str, ...] = ()) -> bool:
         """Tell whether a signal's samples are needed."""

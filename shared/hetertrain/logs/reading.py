@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
 from hetertrain.errors import LogError, NoDataError, SettingsError, SignalError, TableError
 from hetertrain.logs.cache import Cache, Decoded
 from hetertrain.logs.drives import Part, drive_keys
-from hetertrain.logs.files import Paths, dbc_paths, find_logs, read_log
+from hetertrain.logs.files import OTHER_FORMATS, Paths, dbc_paths, find_logs, read_log
 from hetertrain.logs.log import Log, Signal
 from hetertrain.logs.precision import precision_warnings
-from hetertrain.logs.resampling import VALUES_MAX, Stretch, parts_of, resample
+from hetertrain.logs.resampling import VALUES_MAX, parts_of, resample
+from hetertrain.logs.samples import LogSamples, Reach, TripSamples, encoded, reaches
 from hetertrain.logs.table_options import TableOptions
 from hetertrain.logs.trips import Rows, Trip, Trips
 from hetertrain.signals.names import SIGNALS_MAX
@@ -95,10 +96,12 @@ def read_trips(
         time_column, time_unit, time_format, source_column, decimal, header_line, trailing_separator
     )
     request = _Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {}, table)
-    files = _files(source)
+    left_out: list[Skipped] = []
+    files = _files(source, left_out.append)
     if files and isinstance(source, Path | str):  # In a fleet, only some nodes may have tables.
         table.check_effect(files)
-    cache = Cache(request.identity(), list(files), is_of_node=not isinstance(source, Path | str))
+    identity, is_of_node = request.identity(), not isinstance(source, Path | str)
+    cache = Cache(identity, list(files), is_of_node=is_of_node)
     parts: list[tuple[str, Part]] = []
     decoded = []
     skipped, units, wrong_signals = [], list(request.units), []
@@ -116,14 +119,27 @@ def read_trips(
             decoded.append((path, len(parts), facts["stretches"], rows))
         parts += [(name, Part(*each)) for each in facts.get("parts", ())]
     keys = drive_keys(parts)
-    for each in (skipped := list(without_repeats(skipped))):
+    for each in (reports := [*left_out, *without_repeats(skipped)]):
         report(each)
-    trips = [trip for each in decoded for trip in request.trips(keys, *each)]
+    logs = LogSamples([each[0] for each in decoded], table, identity, request.samples, is_of_node)
+    trips = [trip for each in decoded for trip in request.trips(keys, logs, *each)]
     if not trips:
         if wrong_signals and all(each.reason for each in skipped):
-            raise _signal_error(wrong_signals[0], request.names)
-        raise _no_trip_error(source, skipped)
-    return Trips(tuple(trips), request.names, tuple(units), rate, tuple(filter(None, skipped)))
+            # A file that has the signal in another unit explains more than one that lacks it.
+            text = min(wrong_signals, key=lambda each: "there is no signal" in each)
+            raise _signal_error(text, request.names)
+        raise _no_trip_error(source, skipped, left_out)
+    return Trips(tuple(trips), request.names, tuple(units), rate, tuple(filter(None, reports)))
+
+
+class _Source(NamedTuple):
+    """The requested signals of one vehicle or trip in a log, as they are stored and converted."""
+
+    drive: str
+    raw: list[Signal]
+    signals: list[Signal]
+    units: tuple[str, ...]
+    holds: list[float]
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,8 +200,7 @@ class _Request:
     def decode(self, path: Path) -> Decoded:
         """Return a file's rows, or why it has none; raises ``OSError``, which may not last."""
         try:
-            arguments = self.table.arguments_for(path)
-            return self._resampled(read_log(path, self.names, dbc=self.dbc, **arguments))
+            return self._resampled(self._read(path))
         except SignalError as error:
             return _failure(str(error), lacks_signal=True)
         except TableError as error:
@@ -195,24 +210,30 @@ class _Request:
                     raise cause from None
             return _failure(str(error).removeprefix(str(path)).lstrip(":, "))
 
+    def samples(self, path: Path) -> Decoded:
+        """Return a file's converted samples, for ``LogSamples``."""
+        sources = self._sources(self._read(path), [])
+        return encoded((each.signals, each.holds) for each in sources)
+
+    def _read(self, path: Path) -> Log:
+        return read_log(path, self.names, dbc=self.dbc, **self.table.arguments_for(path))
+
     def _resampled(self, log: Log) -> Decoded:
-        stretches: list[Stretch] = []
+        stretches: list[tuple[int, float, int, Reach]] = []
         parts: list[Part] = []
         blocks, size, warnings = [], 0, list(log.warnings)
         units, places = self.units, dict[str, list[int]]()
-        for source in self._sources(log, warnings):
-            raw = [source[name] for name in self.names]
-            units = tuple(unit or each.unit for unit, each in zip(units, raw, strict=True))
-            signals = list(map(_converted, raw, self.names, units, self.offsets))
-            pairs = zip(signals, self.holds, strict=True)
-            holds = [each.hold_seconds if hold is None else hold for each, hold in pairs]
-            own, rows = resample(signals, self.rate, holds)
+        for number, source in enumerate(self._sources(log, warnings)):
+            signals, units = source.signals, source.units
+            own, rows = resample(signals, self.rate, source.holds)
             if (size := size + rows.size) > VALUES_MAX:
                 raise LogError(f"its sources give more than {VALUES_MAX:,} values: lower the rate")
             siblings = places.setdefault(source.drive, [])
-            indices = _add_parts(parts, parts_of(raw, log.clock_start), siblings)
+            own_parts = parts_of(source.raw, log.clock_start)
+            indices = _add_parts(parts, own_parts, siblings)
             siblings += set(indices).difference(siblings)
-            stretches += [each._replace(part=indices[each.part]) for each in own]
+            pairs = zip(own, reaches(number, own, own_parts, self.rate), strict=True)
+            stretches += [(indices[s.part], s.start, s.num_rows, reach) for s, reach in pairs]
             blocks.append(rows)
             warnings += precision_warnings(
                 zip(self.names, (s.values for s in signals), strict=True)
@@ -225,20 +246,34 @@ class _Request:
         facts = {"stretches": stretches, "parts": parts, "units": units, "skipped": skipped}
         return facts, blocks[0] if len(blocks) == 1 else np.concatenate(blocks)
 
-    def _sources(self, log: Log, warnings: list[str]) -> list[Log]:
-        """Return each source that has all signals, or else the whole file."""
+    def _sources(self, log: Log, warnings: list[str]) -> Iterator[_Source]:
+        """Yield each source that has all signals, or else the whole file."""
         complete = [each for each in log.sources.values() if all(map(each.find, self.names))]
         if 0 < len(complete) < len(log.sources):
             warnings.append("Some of its vehicles or trips lack a signal, and are left out.")
-        return complete or [log]
+        units = self.units
+        for source in complete or [log]:
+            raw = [source[name] for name in self.names]
+            units = tuple(unit or each.unit for unit, each in zip(units, raw, strict=True))
+            signals = list(map(_converted, raw, self.names, units, self.offsets))
+            pairs = zip(signals, self.holds, strict=True)
+            holds = [each.hold_seconds if hold is None else hold for each, hold in pairs]
+            yield _Source(source.drive, raw, signals, units, holds)
 
     def trips(
-        self, keys: list[str], path: Path, first_part: int, stretches: list[Any], rows: Rows
+        self,
+        keys: list[str],
+        logs: LogSamples,
+        path: Path,
+        first_part: int,
+        stretches: list[Any],
+        rows: Rows,
     ) -> Iterable[Trip]:
         rows, first = rows.reshape(-1, len(self.names)), 0
-        for part, start, size in stretches:
+        for part, start, size, reach in stretches:
             key = keys[first_part + part]
-            yield Trip(path, key, start, self.rate, self.names, rows[first : first + size])
+            own = path, key, start, self.rate, self.names, rows[first : first + size]
+            yield Trip(*own, TripSamples(logs, Reach(*reach), Trip(*own)))
             first += size
 
 
@@ -283,7 +318,7 @@ def _failure(reason: str, *, lacks_signal: bool = False) -> Decoded:
     return facts, np.empty(0, np.float32)
 
 
-def _files(source: Node | Path | str) -> dict[Path, str]:
+def _files(source: Node | Path | str, on_left_out: Callable[[Skipped], None]) -> dict[Path, str]:
     """Return the logs, each with a name that stays the same when its folder moves."""
     if isinstance(source, Path | str):
         roots = [Path(source)]
@@ -292,7 +327,7 @@ def _files(source: Node | Path | str) -> dict[Path, str]:
     return {
         path: path.name if path == root else path.relative_to(root).as_posix()
         for root in roots
-        for path in find_logs(root)
+        for path in find_logs(root, on_left_out)
     }
 
 
@@ -316,12 +351,15 @@ def _signal_error(text: str, names: tuple[str, ...]) -> SignalError:
     )
 
 
-def _no_trip_error(source: Node | Path | str, skipped: list[Skipped]) -> NoDataError:
+def _no_trip_error(
+    source: Node | Path | str, skipped: list[Skipped], folders: list[Skipped]
+) -> NoDataError:
     where = f"in {source}" if isinstance(source, Path | str) else "on this node"
     what, why, example = "trip", ": at no time are all signals known (see hold_seconds)", ""
     if not skipped:
         what, why = "log or recording", ""
     elif unread := [each for each in skipped if each.reason]:
         why, example = f"; {len(unread)} of {len(skipped)} files", f": {unread[0]}"
-    error = NoDataError(f"there is no {what} {where} yet{why}{example}")
+    advice = f". {folders[0]}" if folders else f". {OTHER_FORMATS}" * (not skipped)
+    error = NoDataError(f"there is no {what} {where} yet{why}{example}{advice}")
     return error.data_free(f"there is no {what} on this node yet{why}{example and ' are unusable'}")

@@ -87,6 +87,19 @@ def parts_of(signals: Sequence[Signal], clock_start: float) -> list[Part]:
     return parts
 
 
+def runs_with_rows(signals: Sequence[Signal]) -> Iterator[tuple[int, list[tuple[Samples, ...]]]]:
+    """Yield the samples between jumps back in time, with the number of ``parts_of`` that they span.
+
+    Each signal has its sorted times, its values, and their positions in the file or -1.
+    """
+    rows = [
+        replace(s, values=np.full(len(s.times), -1 if s.rows is None else s.places, np.float64))
+        for s in signals
+    ]
+    for run, places in zip(_runs(signals), _runs(rows), strict=True):
+        yield len(list(_spans(run))), [(*s, p) for s, (_, p) in zip(run, places, strict=True)]
+
+
 def _digest(run: list[Series], began: float) -> str:
     """Hash the first values and changes of the signals, in any order. It must never change."""
     starts: list[tuple[int, str]] = []

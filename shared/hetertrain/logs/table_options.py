@@ -87,11 +87,11 @@ class TableOptions:
 
     def arguments_for(self, path: Path) -> dict[str, Any]:
         """Return the arguments of ``read_log`` for one file of a folder of several formats."""
-        return asdict(self) if self != NO_OPTIONS and _is_table(path) else {}
+        return asdict(self) if self != NO_OPTIONS and is_table(path) else {}
 
     def check_effect(self, paths: Iterable[Path]) -> None:
         """Raise ``SettingsError`` if an option is set although none of these files is a table."""
-        if self != NO_OPTIONS and not any(map(_is_table, paths)):
+        if self != NO_OPTIONS and not any(map(is_table, paths)):
             name = next(name for name, value in asdict(self).items() if value is not None)
             raise SettingsError(f"{name} applies only to CSV and Parquet logs, and none is read")
 
@@ -100,7 +100,7 @@ NO_OPTIONS = TableOptions()
 TABLE_OPTIONS = tuple(each.name for each in fields(TableOptions))
 
 
-def _is_table(path: Path) -> bool:
+def is_table(path: Path) -> bool:
     """Tell whether a file takes the options. A recording has a fixed layout, and does not."""
     name = format_of(path)
     return name is not None and FORMATS[name].is_table and recording_date(path.name) is None

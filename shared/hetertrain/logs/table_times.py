@@ -30,6 +30,7 @@ from hetertrain.logs.numeric_times import (
 from hetertrain.logs.split import DATED_SECONDS
 from hetertrain.logs.table_columns import Column, Numbers, Texts, as_texts
 from hetertrain.logs.table_head import Head, fold
+from hetertrain.logs.table_images import is_image, times_of_images
 from hetertrain.logs.table_laps import LAP, by_clock, by_laps, restarts
 from hetertrain.logs.table_options import PER_SECOND, TIME_UNITS, TableOptions
 from hetertrain.logs.table_values import TableValues
@@ -98,6 +99,8 @@ class TableTimes:
             LogError: the column has no times, or they can be read in more than one way.
         """
         column = columns[self.position]
+        if isinstance(column, Texts) and any(map(is_image, column.distinct[:3])):
+            return self._from_images(column)
         cells = self._values.parse(column, self.position)
         numbers, stated = self._values.in_one_unit(cells, self._name, self._unit)
         check_size(num_samples=len(numbers.values))
@@ -123,6 +126,17 @@ class TableTimes:
                 "time_format as a pattern such as '%d/%m/%Y %H:%M:%S'"
             )
         return self._over_laps(times, columns)
+
+    def _from_images(self, column: Texts) -> Samples:
+        for argument in ("time_unit", "time_format"):
+            if getattr(self._options, argument):
+                self._ignore(argument, "names images")
+        seconds, doubts = times_of_images(list(column.distinct))
+        for doubt in sorted(doubts):
+            self._head.assume(f"{doubt}: add a column of times to settle it.", is_harmful=True)
+        if _is_mostly_unknown(times := seconds.take(column.codes)):
+            raise LogError(f"the names in {self._name!r} have no times: add a column of times")
+        return times
 
     def _note_dates(self, date: int, times: Samples) -> None:
         head = self._head

@@ -10,12 +10,13 @@ import numpy as np
 
 from hetertrain.csv_file.cells import split_quantity, unit_in
 from hetertrain.csv_file.header import states_unit
-from hetertrain.errors import LogError
+from hetertrain.errors import LogError, SignalError
 from hetertrain.logs.dates import parse_moment
 from hetertrain.logs.log import NEEDS_DBC, Log, Samples, Selection, Signal
-from hetertrain.logs.table_columns import Column, Mask, Numbers, Texts
+from hetertrain.logs.table_columns import Column, Mask, Numbers, Texts, as_texts
 from hetertrain.logs.table_frames import FrameColumns
 from hetertrain.logs.table_head import Head, Name, signal_names, split_unit, unit_in_name
+from hetertrain.logs.table_images import as_signal, image_columns, is_image
 from hetertrain.logs.table_sources import Grouping, Rows, groups
 from hetertrain.logs.table_times import TableTimes
 from hetertrain.logs.table_values import Cells, TableValues
@@ -36,6 +37,9 @@ class Layout:
 
     def __init__(self, head: Head, selection: Selection, *, is_recording: bool = False) -> None:
         self._head, self._selection, self._is_recording = head, selection, is_recording
+        self._images = image_columns(head, or_empty=True) if selection.wants_images else []
+        if selection.wants_images and not self._images:
+            raise SignalError("the table names no image")
         self._values = TableValues(head, selection.table.decimal)
         self._times = TableTimes(head, selection.table, self._values)
         self._left_out: dict[str, str] = {}
@@ -77,14 +81,14 @@ class Layout:
         """Return the columns that must be read as text."""
         named = {index for index in (self._name, self._unit) if index is not None}
         frames = self._frames.positions - {self.time} if self._frames else set()
-        return named | frames | self._times.labels() | set(self._grouping.positions)
+        return named | frames | self._times.labels() | {*self._grouping.positions, *self._images}
 
     def needed(self) -> list[int]:
         """Return the columns that ``log`` needs."""
         needed = self.labels() | {self.time} | self._times.witnesses()
         if self._value is not None:
             needed.add(self._value)
-        elif not self._frames:
+        elif not (self._frames or self._images):
             needed |= {n for n in self._signal_columns() if self._wants(self._head.signals[n])}
         return sorted(needed)
 
@@ -96,6 +100,10 @@ class Layout:
         Raises:
             LogError: the time, a number or a row's source can be read in more than one way.
         """
+        if self._images:
+            times = self._times.seconds(columns, slice(None))
+            texts = {n: as_texts(columns[n]) for n in self._images if n in columns}
+            return Log([as_signal(self._head.names[n], each, times) for n, each in texts.items()])
         if self._frames:
             log = self._frames.log(columns, self._times, self._selection, self._grouping)
             self._leave_out_others("the table is read as raw CAN frames")
@@ -326,6 +334,8 @@ def _why_no_numbers(cells: list[str], unit: str) -> str:
     """Describe a column by its first cells, without quoting one."""
     if not cells:
         return "it holds no numbers"
+    if is_image(cells[0]):
+        return "it names each row's image"
     if parse_moment(cells[0]):
         return "it holds dates or times, and another column is the time"
     if split_quantity(cells[0])[1]:

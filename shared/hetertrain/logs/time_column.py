@@ -2,7 +2,7 @@
 
 The first of these wins: a name such as ``time`` or ``timestamp``; a short name such as ``t``,
 unless a column of dates contradicts it; dates or times of day under any name; rising numbers under
-a name such as ``uptime``.
+a name such as ``uptime``; images that are named by their time.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from hetertrain.errors import LogError
 from hetertrain.logs.dates import DAY_SECONDS, are_dotted_clocks, parse_moment
 from hetertrain.logs.log import Samples
 from hetertrain.logs.table_head import Head, fold, split_unit
+from hetertrain.logs.table_images import image_columns, is_image, times_of_images
 from hetertrain.logs.table_options import PER_SECOND, TableOptions
 from hetertrain.signals.units import is_unit
 
@@ -115,7 +116,7 @@ def _choose(head: Head, kinds: dict[int, Kind]) -> int:
         [n for n in capital if _rises(head, n)],
         [n for n in kinds if not n or n in _named(head, _PLAIN) + _named(head, _SHORT)][:1],
     )
-    if not (found := next(filter(None, candidates), None)):
+    if not (found := next(filter(None, candidates), None) or _timed_images(head)):
         raise LogError(
             f"it has no column named time or timestamp, {head.listing()}: pass time_column, "
             "or header_line if another line of a CSV file names the columns"
@@ -124,6 +125,17 @@ def _choose(head: Head, kinds: dict[int, Kind]) -> int:
     sentence = f"The column {head.names[index]!r} is read as the time; time_column chooses another."
     head.assume(sentence, is_harmful=index in capital and index > 0)
     return index
+
+
+def _timed_images(head: Head) -> list[int]:
+    columns = image_columns(head)
+    timed = [n for n in columns if np.isfinite(times_of_images(head.cells(n))[0]).any()]
+    if columns and not timed:
+        raise LogError(
+            f"neither it nor its images' names have a time, {head.listing()}: add a column of "
+            "times, or pass time_column, which may also number the frames"
+        )
+    return timed[:1]
 
 
 def _named(head: Head, pattern: re.Pattern[str]) -> list[int]:
@@ -170,7 +182,7 @@ def _kind(head: Head, index: int, pattern: str) -> Kind | None:
     cells = cells[:: len(cells) // 5 + 1] + cells[-1:]
     if cells and _DATE_NAME.fullmatch(head.folded[index]) and all(map(numeric_date, cells)):
         return "date"
-    texts = [cell for cell in cells if not POINT_NUMBER.fullmatch(cell)]
+    texts = [cell for cell in cells if not (POINT_NUMBER.fullmatch(cell) or is_image(cell))]
     moments = [m for cell in texts if (m := parse_moment(cell, pattern) or parse_moment(cell))]
     if 2 * len(moments) <= len(cells):
         return None

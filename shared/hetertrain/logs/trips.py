@@ -8,16 +8,19 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from pathlib import Path
-from typing import SupportsIndex
+from typing import TYPE_CHECKING, SupportsIndex
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from hetertrain.errors import NoDataError, SettingsError, SignalError
+from hetertrain.errors import LogError, NoDataError, SettingsError, SignalError
 from hetertrain.logs.split import is_held_out
 from hetertrain.signals.names import unknown_signal
 from hetertrain.signals.timing import ROUNDING_SECONDS
 from hetertrain.skipped import Skipped
+
+if TYPE_CHECKING:
+    from hetertrain.logs.samples import TripSamples
 
 Rows = NDArray[np.float32]
 
@@ -43,6 +46,7 @@ class Trip:
     """The signals' names, in the order of the columns of ``values``."""
     values: Rows = field(repr=False)
     """The trip's samples, as a read-only float32 array of shape (rows, signals). All are finite."""
+    _samples: TripSamples | None = field(default=None, repr=False)
 
     @property
     def times(self) -> NDArray[np.float64]:
@@ -57,18 +61,26 @@ class Trip:
             raise SignalError(unknown_signal(signal, self.signals)).data_free()
         return self.values[:, self.signals.index(signal)]
 
-    def at(self, times: ArrayLike) -> Rows:
-        """Return the signals at any times, such as those of camera frames.
-
-        Each time gets the latest row, never a later one, so a row is up to ``1 / rate`` s old.
+    def at(self, times: ArrayLike, *, exact: bool = False) -> Rows:
+        """Return the trip's latest row at any times, which is up to ``1 / rate`` s old.
 
         Args:
             times: seconds on the clock of ``start``, as one number or with shape (times,).
+            exact: whether to return each signal's latest valid sample instead, whatever the rate.
+                Use it to label camera frames or other events.
 
         Returns:
-            A float32 array of shape (signals,) or (times, signals). It is NaN for a time before
-            the trip's first row or after its last.
+            A float32 array of shape (signals,) or (times, signals). It is NaN for a time outside
+            the trip, or at which a signal has no valid sample.
+
+        Raises:
+            LogError: with ``exact``, the trip or its log has changed since ``read_trips``.
         """
+        if exact:
+            if (samples := samples_of(self)) is None:
+                raise LogError("only an unchanged trip of read_trips has exact samples")
+            found = samples.at(np.asarray(times, np.float64).ravel())
+            return found.values.reshape(*np.shape(times), len(self.signals))
         places = (np.asarray(times, np.float64) - self.start) * self.rate
         slack = ROUNDING_SECONDS * self.rate
         is_inside = (places >= -slack) & (places <= len(self) - 1 + slack)
@@ -86,6 +98,13 @@ class Trip:
             SettingsError: ``length`` or ``step`` is not a positive integer.
         """
         return Windows([self], length, step, len(self.signals))
+
+
+def samples_of(trip: Trip) -> TripSamples | None:
+    """Return a trip's raw samples, unless a program has made or changed its rows."""
+    if (samples := trip._samples) is None or trip.values is not (own := samples.original).values:
+        return None
+    return samples if (trip.start, trip.rate) == (own.start, own.rate) else None
 
 
 class Windows:

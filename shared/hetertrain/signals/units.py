@@ -134,6 +134,7 @@ def _standard(unit: str) -> str:
     """Return a unit as ``_QUANTITIES`` spells it. An Â is left by UTF-8 read as Windows-1252."""
     text = unicodedata.normalize("NFKC", re.sub("[º˚]", "°", unit.replace("Â", "")))
     text = re.sub(r"(?<=\d)\.", ",", re.sub("[ _][Pp]er[ _]", "/", text))
+    text = re.sub(r"(?<=\S)[ *·⋅.](s|h|min)\^?[-\N{MINUS SIGN}](?:1|(2))$", r"/\1\2", text)
     parts = text.replace("°", "deg").translate(_CHARACTERS).split("/")
     return _respelled("/".join(map(_respelled, parts)))
 

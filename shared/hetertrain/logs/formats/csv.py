@@ -30,6 +30,7 @@ from hetertrain.logs.log import BYTES_MAX, Log, Selection, check_size
 from hetertrain.logs.table_columns import Column, Numbers, Texts, from_arrow, number_in
 from hetertrain.logs.table_head import Head
 from hetertrain.logs.table_header_rows import read_head
+from hetertrain.logs.table_images import is_image
 from hetertrain.logs.tabular import Layout
 from hetertrain.signals.units import is_unit
 from hetertrain.tables import AmbiguousNumberError
@@ -49,6 +50,10 @@ def read(path: Path, selection: Selection) -> Log:
         trailing_separator=bool(options.trailing_separator),
     )
     file = open_file(BYTES_MAX, is_streamed=True, header_line=options.header_line)
+    if any(map(is_image, file.columns)) and any(map(_is_number, file.columns)):
+        table = _Table(path, open_file(content=_with_header(file), header_line=1), selection)
+        table.head.assume("It has no header, so its columns are named column1, column2 and so on.")
+        return table.read_any()
     if not (joined := join_sections(file, 2 * SAMPLE_ROWS)):
         table = _Table(path, file, selection)
         if log := table.read_regular():
@@ -59,6 +64,13 @@ def read(path: Path, selection: Selection) -> Log:
     table.head.assume("Its columns change at a repeated header, and are matched by name.")
     log = table.read_regular() or table.read_any()
     return replace(log, skipped_rows=log.skipped_rows + joined[1])
+
+
+def _with_header(file: CsvFile) -> Content:
+    """Number the columns of a file whose first row is data."""
+    header = file.separator.join(f"column{n + 1}" for n in range(len(file.columns)))
+    rows = file.content.open().read().splitlines(keepends=True)[file.header_line - 1 :]
+    return Content(b"".join([f"{header}\n".encode(), *rows]), "utf-8-sig", False)
 
 
 class _Table:

@@ -159,12 +159,6 @@ def test_of_logs_that_disagree_the_closest_labels_a_frame_or_none_does(drive):
         labelled(drive.parent)
 
 
-def test_labels_that_are_slower_than_the_camera_get_a_warning(drive):
-    write_images(drive, STEADY[:5])
-    frames = read_frames(drive, read_trips(drive, ["clock"], rate=10), size=SIZE)
-    assert "more than one frame old" in str(frames.skipped[0])
-
-
 @pytest.mark.parametrize("kind", ["video", "images", "mcap"])
 def test_two_cameras_get_a_warning_until_one_is_chosen(drive, kind):
     times = STEADY[:6]

@@ -1,0 +1,172 @@
+"""Finds the images that tables name, and gives each its row and that row's time.
+
+A path in a cell is often that of another machine, or only a name. So a column's images are taken
+from the folder that has such names and fits the path and the table's own place best.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from hetertrain.errors import SettingsError, SignalError, TableError
+from hetertrain.logs.cache import Cache, Decoded
+from hetertrain.logs.files import decode_log
+from hetertrain.logs.folders import common_length
+from hetertrain.logs.log import Selection, Signal
+from hetertrain.logs.name_times import STEP_SECONDS_MIN
+from hetertrain.logs.samples import logs_of
+from hetertrain.logs.table_images import split_path
+from hetertrain.logs.table_options import NO_OPTIONS, TableOptions, is_table
+from hetertrain.logs.trips import Trips
+
+
+class Fit(NamedTuple):
+    """How well a folder fits a column of images. Larger is better."""
+
+    is_near: bool
+    """Whether the folder is where the table suggests, rather than only having the same names."""
+    is_exact: bool
+    common_depth: int
+    common_end: int
+    """The number of folders at the end of the cells' path that are the same."""
+    is_named: bool
+    """Whether its path has the name of the column, of the table or of the table's folder."""
+    shallowness: int
+
+
+@dataclass(slots=True)
+class Listed:
+    """The images of one folder that a column of a table names."""
+
+    table: Path
+    has_labels: bool
+    """Whether the table is one of the trips' logs."""
+    is_dense: bool
+    """Whether most of its rows name an image."""
+    fit: Fit
+    rows: dict[str, tuple[float, int]]
+    """Each image's time and row. The time is NaN if rows contradict each other about it."""
+    num_missing: int
+    """The number of names that none of the column's folders has."""
+
+    @property
+    def rank(self) -> tuple[int, ...]:
+        """Of the tables that name an image, the one with the largest rank gives its time."""
+        fit = self.fit
+        return self.has_labels, fit.is_exact, fit.common_depth, fit.common_end, fit.is_named
+
+
+class ImageTables:
+    """What the tables among some files and among the trips' logs say about images."""
+
+    def __init__(
+        self,
+        paths: list[Path],
+        trips: Trips | None,
+        folders: Mapping[Path, set[str]],
+        *,
+        is_of_node: bool,
+    ) -> None:
+        """``folders`` has the names of the images in each absolute folder."""
+        self.errors: list[str] = []
+        self._folders, self._listed = folders, defaultdict[Path, list[Listed]](list)
+        logs = logs_of(trips)
+        usual = next(iter(logs.values()), NO_OPTIONS)
+        options = {p: o for p, o in (dict.fromkeys(paths, usual) | logs).items() if is_table(p)}
+        caches = {
+            each: Cache(("images", repr(each)), list(options), is_of_node=is_of_node)
+            for each in set(options.values())
+        }
+        for path, own in options.items():
+            try:
+                facts, flat = caches[own].get(path, partial(_decode, own))
+            except (OSError, TableError, SettingsError) as error:
+                self.errors.append(str(error))
+                continue
+            pairs = ((time, int(row)) for time, row in flat.view("f8").reshape(-1, 2).tolist())
+            for column, is_dense, written, names in facts["groups"]:
+                rows = dict(zip(names, pairs, strict=False))
+                found = self._best_folders(path, column, written, rows)
+                missing = len(set(rows).difference(*(folders[each] for _, each in found)))
+                for fit, folder in found:
+                    present = {name: row for name, row in rows.items() if name in folders[folder]}
+                    listed = Listed(path, path in logs, is_dense, fit, present, missing)
+                    self._listed[folder].append(listed)
+
+    def of(self, folder: Path) -> list[Listed]:
+        """Return the columns that name a folder's images, with each image in only one of them."""
+        found = self._listed.pop(folder, [])
+        found = [each for each in found if each.fit.is_near] or found
+        owners: dict[str, Listed] = {}
+        for listed in sorted(found, key=lambda each: each.rank, reverse=True):
+            for name in list(listed.rows):
+                if (owner := owners.setdefault(name, listed)) is not listed:
+                    time, _ = listed.rows.pop(name)
+                    is_rival = owner.rank == listed.rank and owner.table != listed.table
+                    if is_rival and abs(time - owner.rows[name][0]) > STEP_SECONDS_MIN:
+                        owner.rows[name] = np.nan, 0
+        return [each for each in found if each.rows]
+
+    def _best_folders(
+        self, table: Path, column: str, written: str, names: Mapping[str, object]
+    ) -> list[tuple[Fit, Path]]:
+        stated = Path(os.path.normpath(table.parent / written))
+        fit = partial(_fit, table.parent.parts, stated.parts, tuple(written.split("/")))
+        hints = {column, table.name.partition(".")[0], table.parent.name}
+        ranked = sorted(((fit(hints, each.parts), each) for each in self._folders), reverse=True)
+        for _, tied in groupby(ranked, lambda each: each[0]):
+            if found := [each for each in tied if not self._folders[each[1]].isdisjoint(names)]:
+                return found
+        return []
+
+
+Parts = tuple[str, ...]
+
+
+def _fit(home: Parts, stated: Parts, written: Parts, hints: set[str], folder: Parts) -> Fit:
+    depth = common_length(home, folder)
+    end = common_length(written[::-1], folder[::-1])
+    is_named = not hints.isdisjoint(folder[depth:])
+    is_beside = depth >= len(home) - 1 and len(folder) - depth <= max(end, 1)
+    is_near = folder == stated or depth == len(home) or is_beside or is_named
+    return Fit(is_near, folder == stated, depth, end, is_named, -len(folder))
+
+
+def _decode(options: TableOptions, path: Path) -> Decoded:
+    """Return the names by column and written folder, and the time and row of each."""
+    try:
+        columns = decode_log(path, Selection(table=options, wants_images=True)).signals
+    except SignalError:
+        columns = []
+    except TableError:
+        if options == NO_OPTIONS:
+            raise
+        return _decode(NO_OPTIONS, path)  # The trips' options may be meant for other tables.
+    groups, pairs = [], list[tuple[float, int]]()
+    for column in columns:
+        folders = defaultdict[str, dict[str, tuple[float, int]]](dict)
+        for cell, time, row in _first_rows(column):
+            written, name = split_path(cell)
+            if folders[written].setdefault(name, (time, row))[0] != time:
+                folders[written][name] = np.nan, 0  # A counter has restarted.
+        is_dense = 2 * np.count_nonzero(np.isnan(column.values)) < len(column.values)
+        for written, rows in folders.items():
+            groups.append((column.name, bool(is_dense), written, list(rows)))
+            pairs += rows.values()
+    return {"groups": groups}, np.array(pairs, np.float64).reshape(-1).view(np.float32)
+
+
+def _first_rows(column: Signal) -> Iterator[tuple[str, float, int]]:
+    """Yield each cell with its time and row. A logger faster than the camera repeats the cell."""
+    rows = np.flatnonzero(~np.isnan(column.values))
+    for row in rows[np.diff(column.values[rows], prepend=-1) != 0].tolist():
+        yield column.choices[int(column.values[row])], float(column.times[row]), row

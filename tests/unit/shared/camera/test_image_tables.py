@@ -1,0 +1,130 @@
+"""A table that names each row's image gives the image its time and its label."""
+
+import shutil
+
+import pytest
+from pyarrow import csv, parquet
+
+from hetertrain import read_frames, read_trips
+from hetertrain.cli import main
+from hetertrain.errors import NoDataError, SignalError
+from tests.support.logs.camera import SIZE, START, all_shown, jpeg
+
+NUMBERS = list(range(12))
+
+
+def write_tub(folder, cell="{}", first=0, time=lambda n: 1000 * START + 47 * n, count=12):
+    """Write images that show their row's angle, under names that each tub repeats."""
+    (folder / "images").mkdir(parents=True)
+    lines = ["timestamp_ms,image,angle"]
+    for number in range(count):
+        (folder / "images" / (name := f"{number}_cam_.jpg")).write_bytes(jpeg(first + number))
+        lines.append(f"{time(number)},{cell.format(name)},{first + number}")
+    (log := folder / "log.csv").write_text("\n".join(lines) + "\n")
+    return log
+
+
+def read(folder, signal="angle", table=None, **arguments):
+    trips = read_trips(folder, [signal], rate=10, **table or {})
+    frames = read_frames(folder, trips, size=SIZE, **arguments)
+    assert frames.labels[:, 0].tolist() == all_shown(frames)
+    return sorted(all_shown(frames)), " ".join(map(str, frames.skipped))
+
+
+@pytest.mark.parametrize(
+    "cell", ["{}", " images/{}", "./images/{}", "C:\\My car\\IMG\\{}", "/home/pi/tub/images/{}"]
+)
+@pytest.mark.parametrize("start", [0, 1000 * START], ids=["undated", "dated"])
+def test_each_image_has_its_own_tables_row_however_its_path_is_written(tmp_path, cell, start):
+    write_tub(tmp_path, cell, time=lambda n: start + 47 * n)
+    write_tub(tmp_path / "older", cell, 12, lambda n: start + 47 * n + 9000 * bool(start))
+    shutil.rmtree(write_tub(tmp_path / "a/emptied", cell, 99).parent / "images")
+    assert read(tmp_path) == (list(range(24)), "")
+
+
+@pytest.mark.parametrize(
+    "time", [lambda n: 1000 * (n // 4), lambda n: 300 * (n % 6)], ids=["coarse", "restarting"]
+)
+def test_rows_of_the_same_time_keep_their_own_images(tmp_path, time):
+    write_tub(tmp_path, time=time)
+    assert read(tmp_path) == (NUMBERS, "")
+
+
+def test_the_table_may_be_parquet_or_outside_the_folder_of_images(tmp_path):
+    log = write_tub(tmp_path)
+    parquet.write_table(csv.read_csv(log), tmp_path / "log.parquet")
+    assert read(tmp_path) == (NUMBERS, "")
+    log.unlink()
+    trips = read_trips(tmp_path / "images/..", ["angle"], rate=10)
+    assert read_frames(tmp_path / "images", trips, size=SIZE).labels[:, 0].tolist() == NUMBERS
+
+
+def test_the_trips_options_apply_to_the_images_times(tmp_path):
+    log = write_tub(tmp_path, time=lambda n: 50 * n)
+    log.write_text(log.read_text().replace("timestamp_ms", "tick"))
+    assert read(tmp_path, table={"time_column": "tick", "time_unit": "ms"}) == (NUMBERS, "")
+    with pytest.raises(NoDataError, match="add a column of times"):
+        read_frames(tmp_path, size=SIZE)
+
+
+def test_an_offset_takes_the_label_from_a_later_row(tmp_path):
+    trips = read_trips(write_tub(tmp_path), ["angle"], rate=10)
+    frames = read_frames(tmp_path, trips, size=SIZE, offset_seconds=0.1)
+    assert frames.labels[:, 0].tolist() == NUMBERS[2:]
+
+
+@pytest.mark.parametrize(("header", "signal"), [("", "column3"), ("center,left,angle\n", "angle")])
+def test_a_table_without_times_takes_them_from_its_images_names(tmp_path, header, signal):
+    (tmp_path / "IMG").mkdir()
+    lines = []
+    for n in NUMBERS:
+        names = [f"{side}_2026_09_21_14_13_20_{70 * n:03}.jpg" for side in ("center", "left")]
+        for name in names:
+            (tmp_path / "IMG" / name).write_bytes(jpeg(n))
+        lines.append("".join(f"D:\\data\\IMG\\{name}, " for name in names) + f"{n}\r\n")
+    (log := tmp_path / "driving_log.csv").write_text(header + "".join(lines))
+    assert read(tmp_path, signal, camera="left") == (NUMBERS, "")
+    assert "pass camera" in read(tmp_path, signal)[1]
+
+    log.write_text(header + "".join(lines[::2]))
+    numbers, notes = read(tmp_path, signal, camera="center")
+    assert numbers == NUMBERS[::2]
+    assert "not for this one. This concerns 6 images" in notes
+
+
+def test_a_table_of_times_alone_lets_another_log_label_the_images(tmp_path):
+    log = write_tub(tmp_path / "cam0", time=lambda n: START * 10**9 + 50_000_128 * n)
+    rows = [line.split(",") for line in log.read_text().splitlines()[1:]]
+    log.write_text("#timestamp [ns],filename\n" + "".join(f"{t},{name}\n" for t, name, _ in rows))
+    lines = "".join(f"{time},{value}\n" for time, _, value in rows)
+    (tmp_path / "imu.csv").write_text(f"#timestamp [ns],yaw [rad s^-1]\n{lines}")
+    assert read(tmp_path, "yaw") == (NUMBERS, "")
+    assert read_trips(tmp_path, {"yaw": "deg/s"}, rate=10)[0].values[1, 0] == pytest.approx(
+        57.29578
+    )
+    with pytest.raises(SignalError, match=r"imu\.csv.*cannot be converted"):
+        read_trips(tmp_path, {"yaw": "km/h"}, rate=10)
+
+
+def test_images_and_rows_that_do_not_pair_up_are_reported(tmp_path):
+    log = write_tub(tmp_path)
+    (tmp_path / "images/3_cam_.jpg").rename(tmp_path / "images/40_cam_.jpg")
+    repeated = (f"{1000 * START + 600 + 50 * k},{n}_cam_.jpg,77\n" for k, n in enumerate((11, 0)))
+    log.write_text(log.read_text() + "".join(repeated))
+    numbers, notes = read(tmp_path)
+    assert numbers == [1, 2, *NUMBERS[4:]]
+    assert "names 1 image that cannot be found" in notes
+    assert "/40_cam_.jpg: skipped the file: no row of a table names it" in notes
+    assert "/0_cam_.jpg: skipped the file: rows of different times" in notes
+
+
+def test_a_log_in_an_unknown_format_is_told_what_table_to_write(tmp_path):
+    (tmp_path / "catalog_0.catalog").write_text('{"angle": 1}\n')
+    with pytest.raises(NoDataError, match="Save any other log as a CSV table"):
+        read_trips(tmp_path, ["angle"], rate=10)
+
+
+def test_data_show_counts_a_tables_images(tmp_path, capsys):
+    write_tub(tmp_path)
+    assert main(["data", "show", str(tmp_path)]) == 0
+    assert "12 camera frames, 12 labelled with angle" in capsys.readouterr().out
