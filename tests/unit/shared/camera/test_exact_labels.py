@@ -87,7 +87,7 @@ def test_the_trips_of_one_undated_drive_label_no_other_drives_frames(tmp_path):
 
 def test_a_trip_gives_converted_samples_also_in_a_loaders_worker(drive):
     (trip,) = read_trips(drive, ["clock"], rate=1, offsets={"clock": 5})
-    trip = pickle.loads(pickle.dumps(trip))  # noqa: S301  # as DataLoader does on macOS
+    trip = pickle.loads(pickle.dumps(trip))  # As DataLoader does on macOS
     assert trip.at(START + 0.259, exact=True).tolist() == [245]
     assert np.isnan(trip.at([START - 1, START + 9, np.nan], exact=True)).all()
 

@@ -1,14 +1,16 @@
 """A table that names each row's image gives the image its time and its label."""
 
+import runpy
 import shutil
 
 import pytest
 from pyarrow import csv, parquet
 
-from hetertrain import read_frames, read_trips
+from hetertrain import Node, read_frames, read_trips
 from hetertrain.cli import main
 from hetertrain.errors import NoDataError, SignalError
 from tests.support.logs.camera import SIZE, START, all_shown, jpeg
+from tests.support.paths import ROOT
 
 NUMBERS = list(range(12))
 
@@ -100,7 +102,7 @@ def test_a_table_of_times_alone_lets_another_log_label_the_images(tmp_path):
     (tmp_path / "imu.csv").write_text(f"#timestamp [ns],yaw [rad s^-1]\n{lines}")
     assert read(tmp_path, "yaw") == (NUMBERS, "")
     assert read_trips(tmp_path, {"yaw": "deg/s"}, rate=10)[0].values[1, 0] == pytest.approx(
-        57.29578
+        114.5916
     )
     with pytest.raises(SignalError, match=r"imu\.csv.*cannot be converted"):
         read_trips(tmp_path, {"yaw": "km/h"}, rate=10)
@@ -128,3 +130,18 @@ def test_data_show_counts_a_tables_images(tmp_path, capsys):
     write_tub(tmp_path)
     assert main(["data", "show", str(tmp_path)]) == 0
     assert "12 camera frames, 12 labelled with angle" in capsys.readouterr().out
+
+
+def test_the_donkey_example_reads_each_cars_share_of_a_tub(tmp_path, monkeypatch):
+    write_tub(tmp_path / "tub", time=lambda n: 1000 * START + 2000 * n, count=120)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.argv", ["split_tub.py", "tub", "cars", "2"])
+    runpy.run_path(ROOT / "examples/steering/split_tub.py")
+    task = runpy.run_path(ROOT / "examples/steering/donkey.py")["Donkey"]()
+    node, model = Node("car", data_directory=tmp_path / "cars/car-2"), task.model()
+
+    assert read(node.data_directory) == (list(range(60, 120)), "")
+    assert task.loss(model, next(iter(task.train_batches(node)))) > 55**2
+    scores = task.evaluate(model, node)
+    assert task.examples(node) + scores["examples"] == 60
+    assert 55 < float(scores["rmse"]) < 125

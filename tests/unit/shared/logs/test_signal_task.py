@@ -154,3 +154,14 @@ def test_dbc_files_are_found_with_the_data_and_beside_the_task(tmp_path, monkeyp
     monkeypatch.setitem(sys.modules, "beside", SimpleNamespace(__file__=tmp_path / "task.py"))
     task = task_with(__module__="beside", target="AngularRateZ")
     assert task.trips(Node(id="car", data_directory=tmp_path / "data")).units == ("m/s", "deg/s")
+
+
+@pytest.mark.parametrize("rate", [3, 50])
+def test_an_input_and_the_target_that_is_logged_with_it_stay_together(tmp_path, rate):
+    stamps = 1_790_000_000 * 10**9 + np.cumsum(np.random.default_rng(0).integers(4e7, 6e7, 100))
+    rows = "".join(f"{stamp},{number},{-number}\n" for number, stamp in enumerate(stamps))
+    (tmp_path / "a.csv").write_text(f"time [ns],Speed,Heat\n{rows}")
+    task, node = task_with(rate=rate, horizon_seconds=0), Node("car", data_directory=tmp_path)
+    windows, truths = task.windows(node)[:]
+    latest = (stamps / 1e9).searchsorted(task.trips(node)[0].times[3:], "right") - 1
+    assert windows[:, -1, 0].tolist() == (-truths).tolist() == latest.tolist()
