@@ -6,6 +6,7 @@ import re
 from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -21,13 +22,14 @@ from hetertrain.logs.mcap_fields import (
     labels,
     source_of,
 )
+from hetertrain.logs.mcap_stamps import StampedSignal, capture_times, stamp_of
 from hetertrain.text import printable
 
 FIELDS_MAX, SOURCES_MAX = 10_000, 256
 _LAYOUTS_MAX = 1_024
 
-Column = tuple["array[float]", "array[float]", "array[int]"]
-"""The times, values and rows of a field's samples."""
+Column = tuple["array[float]", "array[float]", "array[float]", "array[int]"]
+"""The log times, stamps, values and rows of a field's samples."""
 Source = tuple[int, str]
 """The number of a channel, and the name that a message gives its publisher."""
 
@@ -43,6 +45,8 @@ class Topic:
         self.wanted |= {each.partition(".")[2] for each in self.wanted if "." in each}
         self.columns: dict[str, Column] = {}
         self.source: Source | None = None
+        self.warnings: set[str] = set()
+        """What ``signals`` has found wrong with the stamps."""
         self._meanings: dict[str, str] = {}
         self._mixed: set[str] = set()
         """The names with an index that stands for different entries in different messages."""
@@ -55,7 +59,9 @@ class Topic:
             if name in self.columns or len(self.columns) < FIELDS_MAX:
                 if self._meanings.setdefault(name, field.name) != field.name:
                     self._mixed.add(name)
-                column = self.columns.setdefault(name, (array("d"), array("d"), array("q")))
+                column = self.columns.setdefault(
+                    name, (array("d"), array("d"), array("d"), array("q"))
+                )
                 if self.selection.names is None or name in self.wanted:
                     yield column
 
@@ -73,10 +79,13 @@ class Topic:
         for name, column in self.columns.items():
             if name in self._mixed:
                 continue
-            times, values, rows = map(np.asarray, column)
+            log_times, stamps, values, rows = map(np.asarray, column)
             for origin, own in self._origins(name, rows, assumptions):
                 kept = own if self.selection.wants(name, origin) else slice(0)
-                yield Signal(name, "", times[kept], values[kept], origin, rows=rows[kept])
+                times, warnings = capture_times(self.name, logged := log_times[kept], stamps[kept])
+                self.warnings.update(warnings)
+                kind = Signal if times is logged else partial(StampedSignal, log_times=logged)
+                yield kind(name, "", times, values[kept], origin, rows=rows[kept])
 
     def _origins(
         self, name: str, rows: Any, assumptions: set[str]
@@ -133,15 +142,19 @@ class Subscriber:
         if layout.is_searching:
             layout.search(message)
             self.is_needed = bool(layout.is_searching or layout.columns)
-        for steps, (times, values, rows) in layout.columns:
-            value = message
+        outer = stamp_of(message)
+        for steps, (times, stamps, values, rows) in layout.columns:
+            value, stamp = message, outer
             try:
                 for step in steps:
                     value = child(value, step)
+                    # The entries of an array may have their own stamps, as in ROS's TFMessage.
+                    stamp = stamp_of(value) if type(step) is int and not stamp else stamp
             except (LookupError, AttributeError, TypeError):
                 continue
             values.append(value if type(value) in NUMBERS else np.nan)
             times.append(seconds)
+            stamps.append(stamp / 1e9)
             rows.append(row)
 
 
