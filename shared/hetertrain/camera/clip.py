@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.camera.levels import Levels, PixelRange
 from hetertrain.errors import LogError
 from hetertrain.skipped import Skipped, report
 
@@ -37,11 +39,14 @@ class Clip:
     """The time of each frame in seconds, on the camera's clock. There is at least one frame."""
     runs: NDArray[np.int64]
     """A number for each frame. Neighbours with the same number are cheapest to decode together."""
-    decode: Callable[[list[int], Size], Decoded]
+    decode: Callable[[list[int], Size, Levels], Decoded]
     """Decodes ascending frames of one run. It may omit frames, and raise any error."""
     num_damaged: int = 0
     """The number of further frames that were already found damaged when the clip was indexed."""
     warnings: tuple[str, ...] = ()
+    is_ordinary: bool = False
+    """Whether the index shows that its pixels need no scale, which spares decoding a frame."""
+    _levels: Levels = field(default_factory=Levels)
     _lost: set[int] = field(default_factory=set)
     _cause: str = ""
 
@@ -50,13 +55,34 @@ class Clip:
         """What has been left out of the clip so far."""
         cause = (f"The latest cause: {self._cause}.",) * bool(self._cause)
         count = self.num_damaged + len(self._lost)
-        return Skipped(str(self.path), warnings=cause + self.warnings, frames=count)
+        loss = (self._levels.warning,) * bool(self._levels.warning)
+        return Skipped(str(self.path), warnings=cause + loss + self.warnings, frames=count)
+
+    def prepare(self, pixel_range: PixelRange | None) -> None:
+        """Set the scale of the pixels, and try it on a frame, so that ``skipped`` tells of a loss.
+
+        Raises:
+            LogError: its kind of image is not supported, or does not go with ``pixel_range``.
+        """
+        self._levels = levels = Levels(pixel_range)
+        if self.is_ordinary:
+            levels.accept_ordinary()
+            return
+        # A camera's first frame is often blank.
+        for number in sorted({0, len(self.times) // 2}):
+            levels.refusal = ""
+            with suppress(Exception):  # Damage is counted when the frame is read.
+                ((_, image),) = self.decode([number], (8, 8), levels)
+                if not isinstance(image, Exception) and (image.any() or levels.warning):
+                    return
+        if levels.refusal:
+            raise LogError(levels.refusal)
 
     def read(self, numbers: list[int], size: Size) -> Iterator[tuple[int, Pixels]]:
         """Yield those of a run's frames that can be decoded, and report the others."""
-        missing, cause = set(numbers), "it is damaged"
+        missing, cause, warning = set(numbers), "it is damaged", self._levels.warning
         try:
-            for number, image in self.decode(numbers, size):
+            for number, image in self.decode(numbers, size, self._levels):
                 if isinstance(image, Exception):
                     cause = cause_of(image)
                 else:
@@ -67,6 +93,8 @@ class Clip:
         if not missing <= self._lost:
             self._lost |= missing
             self._cause = cause
+            report(self.skipped)
+        elif warning != self._levels.warning:
             report(self.skipped)
 
 

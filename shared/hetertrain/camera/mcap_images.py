@@ -1,7 +1,7 @@
 """Indexes and decodes the ``CompressedImage`` topics of an MCAP file, of ROS 2 or Foxglove.
 
-A frame has its message's log time, as signals do. The index says where each image's bytes are, so
-reading them needs no schema. The images of one chunk are a run.
+A frame has its capture stamp or its log time, by the same rule as signals. The index says where
+each image's bytes are, so reading them needs no schema. The images of one chunk are a run.
 """
 
 from __future__ import annotations
@@ -21,12 +21,19 @@ from mcap.records import Channel, Schema
 from numpy.typing import NDArray
 
 from hetertrain.camera.clip import REPLACED, Clip, Decoded, Size, cause_of
+from hetertrain.camera.levels import Levels
 from hetertrain.errors import LogError
 from hetertrain.logs import cache
 from hetertrain.logs.mcap_records import MESSAGE, blocks, decoder_of, stream_of
+from hetertrain.logs.mcap_stamps import capture_times, stamp_of
 
-_COLUMNS = 5
-"""The log time, the block's offset, the record's place in it, and the image's start and end."""
+CHANNEL_ORDER = (
+    "Its format says 'compressed rgb', and its colours are read as an image viewer shows them. "
+    "ROS would swap red and blue, so check a frame."
+)
+_COLUMNS = 7
+"""The log time, the block's offset, the record's place in it, the image's start and end, its
+stamp, and the number of its format."""
 _IN_JSON = (0, 0)
 
 
@@ -34,6 +41,7 @@ _IN_JSON = (0, 0)
 class _Topic:
     rows: array[int] = field(default_factory=lambda: array("q"))
     num_damaged: int = 0
+    formats: dict[str, int] = field(default_factory=dict)
 
 
 def clips_of(path: Path, name: str, indexes: cache.Cache) -> list[Clip]:
@@ -45,14 +53,15 @@ def clips_of(path: Path, name: str, indexes: cache.Cache) -> list[Clip]:
     facts, rows = indexes.get(path, _index)
     rest, clips = rows.view(np.int64).reshape(-1, _COLUMNS), []
     warnings = tuple(f"Some images may be left out, because {each}." for each in facts["problems"])
-    for topic, (count, num_damaged) in facts["topics"].items():
+    for topic, (count, num_damaged, formats) in facts["topics"].items():
         own, rest = rest[:count], rest[count:]
         if count:
             from hetertrain.camera.images import decode_image  # Signals alone need no Pillow.
 
-            times, runs = own[:, 0] / 1e9, own[:, 1]
-            decode = partial(_decode, path, own, decode_image)
-            clips.append(Clip(path, f"{name}:{topic}", times, runs, decode, num_damaged, warnings))
+            times, doubts = capture_times(topic, own[:, 0] / 1e9, own[:, 5] / 1e9)
+            doubts += warnings + (CHANNEL_ORDER,) * any("compressed rgb" in f for f in formats)
+            decode, runs = partial(_decode, path, own, formats, decode_image), own[:, 1]
+            clips.append(Clip(path, f"{name}:{topic}", times, runs, decode, num_damaged, doubts))
     if facts["topics"] and facts["problems"] and not clips:
         raise LogError(facts["problems"][0])
     return clips
@@ -69,7 +78,10 @@ def _index(path: Path) -> cache.Decoded:
     except Exception as error:  # The images before the damage stay readable.
         indexer.problems.add(cause_of(error))
     topics = indexer.topics
-    counts = {name: (len(t.rows) // _COLUMNS, t.num_damaged) for name, t in topics.items()}
+    counts = {
+        name: (len(t.rows) // _COLUMNS, t.num_damaged, list(t.formats))
+        for name, t in topics.items()
+    }
     rows = np.frombuffer(b"".join(each.rows for each in topics.values()), np.float32)
     return {"topics": counts, "problems": sorted(indexer.problems)}, rows
 
@@ -87,7 +99,9 @@ class _Indexer:
             if number in self._channels:
                 topic, decode = self._channels[number]
                 try:
-                    topic.rows.extend((nanoseconds, offset, place, *_span(content, decode)))
+                    topic.rows.extend(
+                        (nanoseconds, offset, place, *_describe(content, decode, topic))
+                    )
                 except Exception as error:  # Each decoder has its own kinds.
                     self.problems.add(cause_of(error))
                     topic.num_damaged += 1
@@ -110,20 +124,30 @@ class _Indexer:
                 self.problems.add(f"{channel.topic} is not recorded as {kinds}")
 
 
-def _span(content: bytes, decode: Callable[[bytes], Any]) -> tuple[int, int]:
-    """Return where the image's bytes start and end in a message's record."""
+def _describe(content: bytes, decode: Callable[[bytes], Any], topic: _Topic) -> tuple[int, ...]:
+    """Return an image's start and end in its record, its stamp, and the number of its format."""
+    message = decode(content[MESSAGE.size :])
     if decode is json.loads:
-        return _IN_JSON
-    data = bytes(decode(content[MESSAGE.size :]).data)
-    return (start := content.index(data)), start + len(data)
+        span, stated = _IN_JSON, message.get("format", "")
+    else:
+        start = content.index(data := bytes(message.data))
+        span, stated = (start, start + len(data)), getattr(message, "format", "")
+    number = topic.formats.setdefault(str(stated)[:80].lower(), len(topic.formats))
+    return *span, stamp_of(message), number
 
 
 def _decode(
-    path: Path, index: NDArray[np.int64], decode: Callable[..., Any], numbers: list[int], size: Size
+    path: Path,
+    index: NDArray[np.int64],
+    formats: list[str],
+    decode: Callable[..., Any],
+    numbers: list[int],
+    size: Size,
+    levels: Levels,
 ) -> Decoded:
     records = list(next(blocks(path, int(index[numbers[0], 1])))[1])
     for number in numbers:
-        nanoseconds, _, place, start, end = index[number].tolist()
+        nanoseconds, _, place, start, end, _, stated = index[number].tolist()
         _, content = records[place]
         if MESSAGE.unpack_from(content)[1] != nanoseconds:
             raise LogError(REPLACED)
@@ -131,6 +155,6 @@ def _decode(
             data = content[start:end]
             if (start, end) == _IN_JSON:
                 data = base64.b64decode(json.loads(content[MESSAGE.size :])["data"])
-            yield number, decode(data, size)
+            yield number, decode(data, size, levels, formats[stated])
         except Exception as error:  # Pillow raises all kinds for a damaged image.
             yield number, error

@@ -1,8 +1,9 @@
-"""Indexes and decodes the first video stream of MP4 and MKV files, through PyAV.
+"""Indexes and decodes the first video stream of a file, through PyAV.
 
 The index has each frame's presentation timestamp, so the frame rate may vary. Decoding starts at a
 keyframe. Its mark, which is its size plus the checksum of the video's first packet, shows that loop
-recording has not put another video under the same name.
+recording has not put another video under the same name. ``video_sequence`` supplies the timestamps
+and packets of AVI files and raw streams.
 No file stays open, so deleting one frees its space, and ``DataLoader`` workers share no handle.
 """
 
@@ -11,28 +12,40 @@ from __future__ import annotations
 import zlib
 from array import array
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import Any
 
 import av
 import numpy as np
 from av.container import InputContainer
+from av.video.frame import PictureType
 from av.video.reformatter import VideoReformatter
 from numpy.typing import NDArray
 
 from hetertrain.camera.clip import PIXELS_MAX, REPLACED, TOO_LARGE, Clip, Decoded, Size
+from hetertrain.camera.levels import Levels
 from hetertrain.camera.names import NO_TIME, time_in
+from hetertrain.camera.video_file import (
+    RAW_FORMATS,
+    Packet,
+    is_whole,
+    open_video,
+    read_bytes,
+    sound_frames,
+)
+from hetertrain.camera.video_sequence import PACKET, Table, list_packets, read_packets
 from hetertrain.errors import LogError
 from hetertrain.logs import cache
+from hetertrain.text import many
 
 RUN_FRAMES_MIN = 16
 """Frequent keyframes are joined into runs of about this length, since each run opens the file."""
-NO_INDEX = (
-    ". A plain MP4 file is unreadable until the camera closes it: "
-    "record MKV or fragmented MP4, which survive a power cut"
+NEEDS_TIMES = (
+    "a raw stream has no timestamps: pass time_of to read_frames, and return an array with the "
+    "time of each frame"
 )
 UNFINISHED = "It is unfinished or truncated, so only its complete frames are read."
 FROM_METADATA = (
@@ -44,66 +57,114 @@ LEAD_SECONDS_MAX = 0.25
 A shorter lead is taken to be encoder delay."""
 _MKV_SEGMENT = b"\x18\x53\x80\x67\x01"
 
+Numbers = NDArray[np.int64]
 
-def clip_of(path: Path, name: str, start: float | None, indexes: cache.Cache) -> Clip:
-    """Index a video that begins at ``start`` seconds, or else at its creation time.
+
+def clip_of(
+    path: Path, name: str, time: float | NDArray[np.float64] | None, indexes: cache.Cache
+) -> Clip:
+    """Index a video.
+
+    ``time`` is its start in seconds, or the time of each recorded frame in presentation order.
+    Without it, the video starts at its creation time.
 
     Raises:
-        LogError: it has no readable frame, or no time.
+        LogError: it has no readable frame, no time, or another number of frames than of times.
     """
     facts, rows = indexes.get(path, _index)
-    warnings = (UNFINISHED,) * facts["is_unfinished"] + (FROM_METADATA,) * (start is None)
-    if start is None and (start := time_in(facts["created"], is_image=False)) is None:
+    own, packets = np.split(rows.view(np.int64), [5 * facts["num_kept"]])
+    stamps, _, _, runs, ranks = index = own.reshape(5, -1)
+    warnings = (UNFINISHED,) * facts["is_unfinished"] + (FROM_METADATA,) * (time is None)
+    if isinstance(time, np.ndarray):
+        times, doubts = _given_times(time, stamps, ranks, facts)
+        warnings += doubts
+    elif facts["is_raw"]:
+        raise LogError(NEEDS_TIMES)
+    elif time is None and (time := time_in(facts["created"], is_image=False)) is None:
         raise LogError(NO_TIME)
-    index = rows.view(np.int64).reshape(4, -1)
-    stamps, _, _, runs = index
-    times = start + (stamps - facts["first_stamp"]) * facts["time_base"]
-    decode = partial(_decode, path, index, facts["matrix"])
-    return Clip(path, name, times, runs, decode, facts["num_damaged"], warnings)
+    else:
+        times = time + (stamps - facts["first_stamp"]) * facts["time_base"]
+    decode = partial(_decode, path, index, packets.view(PACKET), facts)
+    num_lost, runs = facts["num_damaged"] + len(stamps) - len(times), runs[: len(times)]
+    return Clip(path, name, times, runs, decode, num_lost, warnings, not facts["is_deep"])
 
 
-@contextmanager
-def _open(path: Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
-    limit = {"max_pixels": str(PIXELS_MAX)}
-    # Other formats include playlists, which would make FFmpeg open further files.
-    options = {"format_whitelist": "mov,matroska"} | limit
-    try:
-        container = av.open(f"file:{path}", "r", options=options, metadata_errors="replace")
-    except (ValueError, EOFError) as error:
-        advice = NO_INDEX * (path.suffix.lower() != ".mkv")
-        raise LogError(f"it is unfinished or damaged{advice}") from error
-    with container:
-        if not container.streams.video or not (stream := container.streams.video[0]).codec_context:
-            raise LogError("it has no video in a known codec")
-        # A vehicle's owner limits the cores, and a loader's workers are the way to use more.
-        stream.codec_context.thread_count, stream.codec_context.options = 1, limit
-        yield container, stream
+def _given_times(
+    times: NDArray[np.float64], stamps: Numbers, ranks: Numbers, facts: dict[str, Any]
+) -> tuple[NDArray[np.float64], tuple[str, ...]]:
+    """Return the times of the first frames, as far as they are certain, and any warning."""
+    count, stated = facts["num_recorded"], facts["num_stated"]
+    if not facts["is_unfinished"]:
+        if len(times) == count:
+            return times[ranks], ()
+        if len(times) == stated == facts["num_chunks"]:  # Dropped frames have times too.
+            return times[stamps], ()
+    counts = f"has {many(count, 'frame')}, but time_of gave {many(len(times), 'time')}"
+    ranks = ranks[ranks < min(len(times), facts["num_certain"])]
+    is_explained = facts["is_unfinished"] or (facts["has_hole"] and len(times) > count)
+    if not is_explained or not len(ranks) or count <= stated < len(times):
+        raise LogError(
+            f"it {counts}: return one time for each frame, in the order in which they are shown"
+        )
+    return times[ranks], (f"It {counts}. They are matched from the start.",) * (len(times) != count)
 
 
 def _index(path: Path) -> cache.Decoded:
-    """Return a video's facts, and each frame's timestamp, keyframe, its mark, and run."""
-    with _open(path) as (container, stream):
-        table = np.fromiter(_list_packets(container, stream), np.dtype((np.int64, 4)))
-        whole = table[table[:, 3] == 0]
-        stamps, marks, is_hidden, _ = whole[np.unique(whole[:, 0], return_index=True)[1]].T
-        keys = np.maximum.accumulate(np.where(marks, np.arange(len(stamps)), -1))
-        if not (is_kept := (keys >= 0) & (is_hidden == 0)).any():
-            raise LogError("it has no complete frame")
-        time_base, first = float(stream.time_base or 0), int(stamps[is_hidden == 0][0])
-        start = container.start_time
+    """Return the facts; each frame's timestamp, keyframe, its mark, run and rank; and packets."""
+    with open_video(path) as (container, stream):
+        is_raw, is_avi = container.format.name in RAW_FORMATS, container.format.name == "avi"
+        if is_raw or is_avi:
+            packets, facts = list_packets(path, container, stream)
+            # The mark of such a keyframe is its place among the packets, from 1.
+            marks, count = packets["is_key"] * np.arange(1, len(packets) + 1), len(packets)
+            table = np.column_stack([packets["stamp"], marks, 0 * marks, packets["is_lost"]])
+        else:
+            packets = np.empty(0, PACKET)
+            table = np.fromiter(_list_packets(container, stream), np.dtype((np.int64, 4)))
+            entries, file_bytes = stream.index_entries, container.size or 0
+            is_cut = len(entries) > 0 and entries[-1].pos + entries[-1].size > file_bytes
+            count = max(len(table), len(entries) * is_cut)
+            is_cut = is_cut or _is_unfinished_mkv(path, file_bytes)
+            # A fragmented MP4 file states neither its length nor its number of frames.
+            has_hole = stream.frames < count and not any(read_bytes(path, file_bytes - 16, 16))
+            facts = {"is_unfinished": is_cut, "num_certain": count, "has_hole": has_hole}
+        index, recorded = _readable(table), np.sort(table[table[:, 2] == 0, 0])
+        time_base, first = float(stream.time_base or 0), int(recorded[0])
+        start, depth = container.start_time, stream.codec_context.reorder_depth
         lead = 0 if start is None else first * time_base - start / av.time_base
-        entries, file_bytes = stream.index_entries, container.size or 0
-        is_cut = len(entries) > 0 and entries[-1].pos + entries[-1].size > file_bytes
-        count = max(len(table), len(entries) * is_cut)
-        facts = {
+        facts |= {
             "time_base": time_base,
-            "first_stamp": first - lead / time_base * (lead > LEAD_SECONDS_MAX),
+            "first_stamp": 0 if is_avi else first - lead / time_base * (lead > LEAD_SECONDS_MAX),
             "created": container.metadata.get("creation_time", ""),
-            "num_damaged": count - int(is_kept.sum() + is_hidden.sum()),
-            "is_unfinished": is_cut or _is_unfinished_mkv(path, file_bytes),
+            "is_raw": is_raw,
+            "is_avi": is_avi,
+            "reorder_depth": depth,
+            "num_kept": index.shape[1],
+            "num_damaged": count - index.shape[1] - (len(table) - len(recorded)),
+            "num_recorded": len(recorded),
+            "num_chunks": int(recorded[-1]) + 1 if is_avi else None,
+            "num_stated": stream.frames,
+            # A B-frame that was cut off may belong before the last few frames.
+            "num_certain": min(facts["num_certain"], _num_steady(recorded), len(recorded) - depth),
         }
-    index = np.stack([stamps, stamps[keys], marks[keys], keys // RUN_FRAMES_MIN])
-    return facts | {"matrix": _display_matrix(path)}, index[:, is_kept].flatten().view(np.float32)
+    return facts | _appearance(path), np.append(index, packets.view(np.int64)).view(np.float32)
+
+
+def _readable(table: Numbers) -> Numbers:
+    """Return the index of the whole frames from the first keyframe on; the others keep a rank."""
+    table = table[np.argsort(table[:, 0], kind="stable")]
+    whole = np.column_stack([table, np.cumsum(table[:, 2] == 0) - 1])[table[:, 3] == 0]
+    stamps, marks, is_hidden, _, ranks = whole[np.unique(whole[:, 0], return_index=True)[1]].T
+    keys = np.maximum.accumulate(np.where(marks, np.arange(len(stamps)), -1))
+    if not (is_kept := (keys >= 0) & (is_hidden == 0)).any():
+        raise LogError("it has no complete frame")
+    return np.stack([stamps, stamps[keys], marks[keys], keys // RUN_FRAMES_MIN, ranks])[:, is_kept]
+
+
+def _num_steady(stamps: Numbers) -> int:
+    """Count the frames before the first gap, in which frames may have been lost."""
+    steps = np.diff(stamps)
+    return int(np.append(len(steps) and steps > 1.5 * np.median(steps), True).argmax()) + 1
 
 
 def _list_packets(container: InputContainer, stream: av.VideoStream) -> Iterator[tuple[int, ...]]:
@@ -121,67 +182,92 @@ def _list_packets(container: InputContainer, stream: av.VideoStream) -> Iterator
                 mark = e.is_keyframe * (checksum + e.size)
                 yield e.timestamp, mark, e.is_discard, e.pos + e.size > end
             return
+        stamp = 0
         for p in chain(head, packets):
             if p.size:
                 mark = p.is_keyframe * (checksum + p.size)
-                yield p.pts or 0, mark, p.is_discard, p.is_corrupt or p.pts is None
+                stamp = stamp if p.pts is None else p.pts
+                yield stamp, mark, p.is_discard, p.is_corrupt or p.pts is None
 
 
 def _is_unfinished_mkv(path: Path, file_bytes: int) -> bool:
     """Tell whether an MKV file lacks its end. Until it is closed, it states the largest size."""
-    before, segment, after = _read(path, 0, 80).partition(_MKV_SEGMENT)
+    before, segment, after = read_bytes(path, 0, 80).partition(_MKV_SEGMENT)
     end = len(before + segment) + 7 + int.from_bytes(after[:7])
-    return bool(segment) and (end > file_bytes or not any(_read(path, end - 16, 16)))
+    return bool(segment) and (end > file_bytes or not any(read_bytes(path, end - 16, 16)))
 
 
-def _read(path: Path, offset: int, count: int) -> bytes:
-    with path.open("rb") as file:
-        file.seek(offset)
-        return file.read(count)
-
-
-def _display_matrix(path: Path) -> list[int]:
-    """Return the 2 × 2 matrix that rotates or mirrors the frames, which only a frame reveals."""
-    with _open(path) as (container, stream):
+def _appearance(path: Path) -> dict[str, Any]:
+    """Return the kind of pixel, and the 2 × 2 matrix that rotates or mirrors the first frame."""
+    with open_video(path) as (container, stream):
         if not 0 < stream.width * stream.height <= PIXELS_MAX:  # FFmpeg clears a refused size.
             raise LogError(TOO_LARGE)
         for packet in container.demux(stream):
             with suppress(av.FFmpegError):
                 for frame in packet.decode():
-                    if (matrix := frame.side_data.get("DISPLAYMATRIX")) is None:
-                        return [1, 0, 0, 1]
-                    return [array("i", bytes(matrix))[place] for place in (0, 1, 3, 4)]
+                    matrix = [1, 0, 0, 1]
+                    if (stated := frame.side_data.get("DISPLAYMATRIX")) is not None:
+                        matrix = [array("i", bytes(stated))[place] for place in (0, 1, 3, 4)]
+                    return {"matrix": matrix, "is_deep": bool(_deep_bits(frame.format.name))}
     raise LogError("none of its frames can be decoded")
 
 
 def _decode(
-    path: Path, index: NDArray[np.int64], matrix: list[int], numbers: list[int], size: Size
+    path: Path,
+    index: Numbers,
+    table: Table,
+    facts: dict[str, Any],
+    numbers: list[int],
+    size: Size,
+    levels: Levels,
 ) -> Decoded:
-    stamps, keys, marks, _ = index[:, numbers].tolist()
+    (stamps, keys, marks), matrix = index[:3, numbers].tolist(), facts["matrix"]
     wanted, scaler = dict(zip(stamps, numbers, strict=True)), VideoReformatter()
     is_sideways = abs(matrix[1]) > abs(matrix[0])
     height, width = size[::-1] if is_sideways else size
     across, down = (-1 if each < 0 else 1 for each in (matrix[1:3] if is_sideways else matrix[::3]))
-    with _open(path) as (container, stream):
-        checksum = zlib.crc32(next(container.demux(stream)))
+    with open_video(path) as (container, stream):
+        head = next(container.demux(stream))
         # The first keyframe gives all frames, unless damage stops the decoder.
         for key, mark in dict(zip(keys, marks, strict=True)).items():
-            packets = _packets(container, stream, key, mark - checksum)
-            for place, frame in enumerate(_frames(path, stream, packets)):
+            if len(table):
+                stream.codec_context.reorder_depth = facts["reorder_depth"]
+                packets = read_packets(path, stream, table[mark - 1 :], head)
+            else:
+                found = _packets(container, stream, key, mark - zlib.crc32(head))
+                packets = takewhile(partial(is_whole, path), found)
+            for place, frame in enumerate(sound_frames(stream, packets)):
                 # FFmpeg may never recover the true picture. An edit list can hide a keyframe.
                 if not place and frame.pts > max(key, index[0, 0]):
                     raise LogError("its keyframes are not whole pictures: turn off intra refresh")
+                if not place and facts["is_avi"] and frame.pict_type == PictureType.P:
+                    raise LogError("it lacks the index of its keyframes: record MJPEG or H.264")
                 if frame.pts in wanted:
-                    scaled = scaler.reformat(frame, width, height, "rgb24", threads=1)
+                    shallow = _reduced(frame, levels) if facts["is_deep"] else frame
+                    scaled = scaler.reformat(shallow, width, height, "rgb24", threads=1)
                     image: Any = scaled.to_ndarray()[::down, ::across]
                     yield wanted.pop(frame.pts), image.swapaxes(0, 1) if is_sideways else image
                 if frame.pts >= stamps[-1]:
                     return
 
 
+def _deep_bits(pixel_format: str) -> int:
+    """Return the bits of a sensor's raw values if over 8, or else 0. YUV is scaled for display."""
+    kind = av.VideoFormat(pixel_format)
+    bits = kind.bits_per_pixel if kind.is_bayer else kind.components[0].bits
+    return bits * (8 < bits <= 16 and (kind.is_rgb or len(kind.components) == 1))
+
+
+def _reduced(frame: av.VideoFrame, levels: Levels) -> av.VideoFrame:
+    bits = _deep_bits(frame.format.name)
+    deep, shallow = ("rgb48le", "rgb24") if frame.format.is_rgb else ("gray16le", "gray")
+    values: Any = frame.reformat(format=deep, threads=1).to_ndarray()
+    return av.VideoFrame.from_ndarray(levels.reduce(values >> (16 - bits), bits), shallow)
+
+
 def _packets(
     container: InputContainer, stream: av.VideoStream, key: int, key_bytes: int
-) -> Iterator[av.Packet[av.VideoStream]]:
+) -> Iterator[Packet]:
     """Yield the packets from the keyframe with the timestamp ``key`` on."""
     # Some files seek by decoding time, which can lead past the keyframe.
     for target in (key, key - int(10 / (stream.time_base or 1))):
@@ -193,30 +279,3 @@ def _packets(
             yield from packets
             return
     raise LogError(REPLACED)
-
-
-def _frames(
-    path: Path, stream: av.VideoStream, packets: Iterator[av.Packet[av.VideoStream]]
-) -> Iterator[av.VideoFrame]:
-    """Decode up to the first damage, which would smear all frames until the next keyframe."""
-    sound = set()
-    with suppress(av.InvalidDataError, EOFError):
-        for packet in packets:
-            if packet.is_corrupt or not packet.size or _is_zeroed(path, packet):
-                break
-            frames = packet.decode()
-            if any(frame.is_corrupt for frame in frames):
-                return
-            sound.add(packet.pts)
-            yield from frames
-    yield from (each for each in stream.decode(None) if each.pts in sound and not each.is_corrupt)
-
-
-def _is_zeroed(path: Path, packet: av.Packet[av.VideoStream]) -> bool:
-    """Tell whether a packet reaches into an unwritten sector, which decoders take for data."""
-    content, end = bytes(packet).rstrip(b"\0"), (packet.pos or 0) + packet.size
-    # An encoder may pad a packet with NUL bytes, but those end where the packet does.
-    if len(content) < packet.size - 1 and _read(path, end, 8) == bytes(8):
-        return True
-    # These codecs escape every run of NUL bytes.
-    return packet.stream.codec_context.name in ("h264", "hevc") and bytes(512) in content

@@ -8,8 +8,9 @@ from fractions import Fraction
 
 import av
 import numpy as np
-from google.protobuf import descriptor_pb2, message_factory
+from google.protobuf import descriptor_pb2, message_factory, timestamp_pb2
 from mcap.writer import Writer
+from mcap_ros2._dynamic import serialize_dynamic
 from PIL import Image
 
 from hetertrain import read_frames, read_trips
@@ -26,6 +27,17 @@ def picture(milliseconds):
     image = np.full((80, 128, 3), COLOUR, np.uint8)
     image[:64] = 255 * bits.repeat(16, 0).repeat(32, 1)
     return image
+
+
+def noisy(time):
+    image = picture(time)
+    image[64:] = np.random.default_rng(time).integers(256, size=(16, 128, 1))
+    return image
+
+
+def cut(path, *, is_padded=False):
+    content = path.read_bytes()
+    path.write_bytes(content[: len(content) * 3 // 4].ljust(len(content) * is_padded, b"\0"))
 
 
 def shown(image):
@@ -51,16 +63,17 @@ def labelled(folder, **arguments):
 def write_video(path, times=STEADY, *, draw=picture, codec="libx264", prepare=None, **options):
     path.parent.mkdir(parents=True, exist_ok=True)
     options = {"g": "20", "sc_threshold": "0", "threads": "1"} | options
+    tick = 40 if path.suffix == ".avi" else 1  # AVI has a chunk for each tick.
     height, width, _ = draw(0).shape
     with av.open(path, "w", options=options) as video:
         stream = video.add_stream(codec, 25, options, width=width, height=height)
-        stream.codec_context.time_base = Fraction(1, 1000)
+        stream.codec_context.time_base = Fraction(tick, 1000)
         stream.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
         if prepare:
             prepare(stream)
         for time in times:
             frame = av.VideoFrame.from_ndarray(np.ascontiguousarray(draw(time)))
-            frame.pts, frame.time_base = time, Fraction(1, 1000)
+            frame.pts, frame.time_base = time // tick, Fraction(tick, 1000)
             video.mux(stream.encode(frame))
         video.mux(stream.encode())
     return path
@@ -94,6 +107,57 @@ def write_mcap(path, times=STEADY, encoding="cdr", topics=("/front",), start=STA
                 writer.add_message(channel, stamp, encode(draw(time)), stamp)
         writer.finish()
     return path
+
+
+def write_stamped(path, messages, encoding="cdr"):
+    """Write images or angles, each as its topic, log time, stamp (in nanoseconds) and fields."""
+    with path.open("wb") as file:
+        (writer := Writer(file)).start()
+        channels = {}
+        for topic, logged, stamp, fields in messages:
+            if topic not in channels:
+                name = "CompressedImage" if "data" in fields else "Steering"
+                schema, encode = _stamped_type(name, encoding)
+                kind = writer.register_schema(*schema)
+                channels[topic] = writer.register_channel(topic, encoding, kind), encode
+            channel, encode = channels[topic]
+            content = encode(*divmod(int(stamp), 10**9), fields)
+            writer.add_message(channel, int(logged), content, int(logged))
+        writer.finish()
+    return path
+
+
+def _stamped_type(name, encoding):
+    if encoding == "json":
+        encode = json.JSONEncoder(default=lambda data: base64.b64encode(data).decode()).encode
+        schema = f"foxglove.{name}", "jsonschema", b"{}"
+        return schema, lambda s, n, rest: encode(
+            {"timestamp": {"sec": s, "nsec": n}} | rest
+        ).encode()
+    if encoding == "cdr":
+        own = "float64 angle" if name == "Steering" else "string format\nuint8[] data"
+        header = "MSG: std_msgs/Header\nbuiltin_interfaces/Time stamp\nstring frame_id"
+        name, text = (
+            f"sensor_msgs/msg/{name}",
+            f"std_msgs/Header header\n{own}\n{'=' * 80}\n{header}",
+        )
+        encode, schema = serialize_dynamic(name, text)[name], (name, "ros2msg", text.encode())
+        return schema, lambda s, n, rest: encode(
+            {"header": {"stamp": {"sec": s, "nanosec": n}}} | rest
+        )
+    files = descriptor_pb2.FileDescriptorSet()
+    timestamp_pb2.DESCRIPTOR.CopyToProto(time := files.file.add())
+    file = files.file.add(name="a.proto", syntax="proto3", dependency=[time.name])
+    add = file.message_type.add(name=name).field.add
+    add(name="timestamp", number=1, type="TYPE_MESSAGE", type_name=".google.protobuf.Timestamp")
+    own = {"angle": "DOUBLE"} if name == "Steering" else {"data": "BYTES", "format": "STRING"}
+    for number, field in enumerate(own, 2):
+        add(name=field, number=number, type=f"TYPE_{own[field]}")
+    kind = message_factory.GetMessages(files.file)[name]
+    schema = name, "protobuf", files.SerializeToString()
+    return schema, lambda s, n, rest: kind(
+        timestamp={"seconds": s, "nanos": n}, **rest
+    ).SerializeToString()
 
 
 def _image_type(encoding):

@@ -10,25 +10,22 @@ import pytest
 from PIL import Image, ImageFile
 
 from hetertrain import read_frames
-from hetertrain.camera import video
+from hetertrain.camera import video, video_file
 from hetertrain.errors import LogError, NoDataError, SettingsError
 from tests.support.logs.camera import (
     SIZE,
     START,
     STEADY,
     all_shown,
+    cut,
     jpeg,
     labelled,
+    noisy,
     picture,
     write_images,
     write_mcap,
     write_video,
 )
-
-
-def cut(path, *, is_padded=False):
-    content = path.read_bytes()
-    path.write_bytes(content[: len(content) * 3 // 4].ljust(len(content) * is_padded, b"\0"))
 
 
 @pytest.mark.parametrize("is_mirrored", [False, True])
@@ -104,12 +101,6 @@ def test_damage_in_a_video_costs_the_frames_up_to_the_next_keyframe(drive):
     frames = labelled(drive)
     assert all_shown(frames) == STEADY[:50] + STEADY[60:]
     assert frames.skipped[0].frames == 10
-
-
-def noisy(time):
-    image = picture(time)
-    image[64:] = np.random.default_rng(time).integers(256, size=(16, 128, 1))
-    return image
 
 
 @pytest.mark.parametrize("suffix", ["mp4", "mkv"])
@@ -235,6 +226,7 @@ def test_an_oversized_image_is_refused_before_it_is_decoded(drive, monkeypatch):
 
 def test_an_oversized_video_is_refused(drive, monkeypatch):
     write_video(drive / f"{START}.mp4", STEADY[:3])
+    monkeypatch.setattr(video_file, "PIXELS_MAX", 10_000)
     monkeypatch.setattr(video, "PIXELS_MAX", 10_000)
     with pytest.raises(NoDataError, match="record at a lower resolution"):
         labelled(drive)
