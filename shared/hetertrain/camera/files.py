@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain.camera.clip import Clip, cause_of
+from hetertrain.camera.levels import PixelRange, checked_range
 from hetertrain.camera.tables import ImageTables
 from hetertrain.camera.timing import ImageTimes, TimeOf, given_time, warnings_of
 from hetertrain.errors import LogError, SettingsError, install_advice
@@ -20,25 +21,33 @@ from hetertrain.logs.trips import Trips
 from hetertrain.skipped import Skipped
 from hetertrain.text import many
 
-VIDEOS = (".mp4", ".mov", ".mkv")
+_RAW_VIDEOS = (".h264", ".264", ".h265", ".265", ".hevc", ".mjpeg", ".mjpg")
+VIDEOS = (".mp4", ".mov", ".mkv", ".avi", *_RAW_VIDEOS)
 SUFFIXES = (*VIDEOS, *IMAGES, ".mcap")
-_OTHER_VIDEOS = (".avi", ".ts", ".h264", ".h265", ".hevc", ".mjpeg")
+_OTHER_VIDEOS = (".flv", ".m2ts", ".m4v", ".mpg", ".mts", ".ts", ".webm", ".wmv")
 _OTHER_IMAGES = (".bmp", ".dng", ".exr", ".heic", ".pfm", ".pgm", ".ppm", ".tif", ".tiff")
 FILES_MAX = 2_000_000
-INDEX_FORMAT = 2
+INDEX_FORMAT = 3
 """Raise it when a file would be indexed differently."""
 
 
 class CameraFiles:
     """The clips of a file or below a folder, and the files that give none."""
 
-    def __init__(self, camera: str, time_of: TimeOf | None = None, *, is_of_node: bool) -> None:
-        """``camera`` and ``time_of`` are the arguments of ``read_frames``."""
+    def __init__(
+        self,
+        camera: str,
+        time_of: TimeOf | None = None,
+        pixel_range: PixelRange | None = None,
+        *,
+        is_of_node: bool,
+    ) -> None:
+        """The first three arguments are those of ``read_frames``."""
         self.clips: list[Clip] = []
         self.skipped: list[Skipped] = []
         self.left_out: list[Skipped] = []
         """The folders that are linked or unreadable."""
-        self._is_of_node = is_of_node
+        self._is_of_node, self._pixel_range = is_of_node, checked_range(pixel_range)
         self._pattern, self._time_of = f"*{camera.lower()}*", time_of
         self._indexes = Cache(("frames", INDEX_FORMAT), (), is_of_node=is_of_node)
 
@@ -93,19 +102,19 @@ class CameraFiles:
             time, warnings = named.times[path.name], warnings_of(named)
         with self._skipping(path):
             if path.suffix.lower() in _OTHER_VIDEOS:
-                raise LogError("its format is not supported: record MP4 or MKV")
+                command = f"ffmpeg -i NAME{path.suffix} -c copy NAME.mkv"
+                raise LogError(f"its format is not supported: convert it with '{command}'")
             from hetertrain.camera import video
 
-            clip = video.clip_of(_regular(path), name, time, self._indexes)
-            clip.warnings += warnings
-            self.clips.append(clip)
+            self._add_clip(video.clip_of(_regular(path), name, time, self._indexes), warnings)
 
     def _add_mcap(self, path: Path, name: str) -> None:
         with self._skipping(path):
             from hetertrain.camera import mcap_images
 
-            clips = mcap_images.clips_of(_regular(path), name, self._indexes)
-            self.clips += [clip for clip in clips if self._is_chosen(clip.name)]
+            for clip in mcap_images.clips_of(_regular(path), name, self._indexes):
+                if self._is_chosen(clip.name):
+                    self._add_clip(clip)
 
     def _add_images(self, folder: Path, prefix: str, names: list[str], tables: ImageTables) -> None:
         if others := _of(names, _OTHER_IMAGES):
@@ -119,11 +128,20 @@ class CameraFiles:
                 from hetertrain.camera import images
 
                 clip = images.clip_of(folder, prefix + pattern, times)
-                clip.warnings += warnings
                 if listed is not None:
                     rows = [listed.rows[each][1] for each in sorted(times, key=times.__getitem__)]
                     clip.table, clip.rows = listed.table, np.array(rows)
-                self.clips.append(clip)
+                self._add_clip(clip, warnings)
+
+    def _add_clip(self, clip: Clip, warnings: tuple[str, ...] = ()) -> None:
+        try:
+            clip.prepare(self._pixel_range)
+        except LogError as error:  # The file's other topics, or the folder's other series, stay.
+            loss = (f"{clip.name} is left out, because {error}.",)
+            self.skipped.append(Skipped(str(clip.path), warnings=loss, frames=len(clip.times)))
+        else:
+            clip.warnings += warnings
+            self.clips.append(clip)
 
     @contextmanager
     def _skipping(self, path: Path, num_images: int = 0) -> Iterator[None]:

@@ -35,12 +35,13 @@ def read_frames(
     camera: str = "",
     offset_seconds: float = 0.0,
     time_of: Callable[[Path], ArrayLike | None] | None = None,
+    pixel_range: tuple[float, float] | None = None,
 ) -> Frames:
     """Find a camera's frames, and label each with the signals at its time.
 
-    The frames come from MP4, MOV and MKV videos, from JPEG, PNG and WebP images, and from
-    compressed images in MCAP files. They are decoded when they are used, and a damaged file costs
-    only its own frames. This function needs the extra ``camera``.
+    The frames come from MP4, MOV, MKV and AVI videos, from raw H.264, H.265 and MJPEG, from JPEG,
+    PNG and WebP images, and from compressed images in MCAP files. They are decoded when they are
+    used, and a damaged file costs only its own frames. This function needs the extra ``camera``.
 
     Args:
         source: a file, a folder, or a ``Node``, whose data directory is read.
@@ -57,6 +58,9 @@ def read_frames(
             each frame of the video, or for each image of that camera in the folder, in the order of
             the numbers in their names. By default, or if it returns None, the time is that of a
             table's row that names the image, or else the one in the file's name.
+        pixel_range: the stored values that become 0 and 255, for pixels of more than 8 bits, such
+            as ``(0, 1023)``. Depth is in millimetres. With it, cameras with ordinary pixels are
+            left out and reported. By default, the top 8 bits are kept.
 
     Returns:
         A data set of images and labels. It has at least one frame, unless ``trips`` are held out.
@@ -79,7 +83,7 @@ def read_frames(
     root = Path(source) if isinstance(source, Path | str) else source.data_directory
     if root is None:
         raise NoDataError("this node has no data directory, and so no camera frames")
-    files = CameraFiles(camera, time_of, is_of_node=not isinstance(source, Path | str))
+    files = CameraFiles(camera, time_of, pixel_range, is_of_node=not isinstance(source, Path | str))
     files.add(root, lambda: trips)
     unread = [*files.left_out, *files.skipped]
     index = labelled_index(files.clips, trips, offset_seconds)

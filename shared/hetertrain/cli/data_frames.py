@@ -67,7 +67,7 @@ def survey_frames(arguments: argparse.Namespace, signals: dict[str, str]) -> dic
 
 def _suggests_camera(skipped: Skipped) -> bool:
     if skipped.path.lower().endswith(".mcap"):
-        return "CompressedImage" in skipped.reason
+        return "CompressedImage" in str(skipped)
     return skipped.frames != 1
 
 

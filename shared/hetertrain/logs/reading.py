@@ -16,6 +16,7 @@ from hetertrain.logs.cache import Cache, Decoded
 from hetertrain.logs.drives import Part, drive_keys
 from hetertrain.logs.files import OTHER_FORMATS, Paths, dbc_paths, find_logs, read_log
 from hetertrain.logs.log import Log, Signal
+from hetertrain.logs.mcap_stamps import as_logged
 from hetertrain.logs.precision import precision_warnings
 from hetertrain.logs.resampling import VALUES_MAX, parts_of, resample
 from hetertrain.logs.samples import LogSamples, Reach, TripSamples, encoded, reaches
@@ -230,7 +231,7 @@ class _Request:
                 raise LogError(f"its sources give more than {VALUES_MAX:,} values: lower the rate")
             siblings = places.setdefault(source.drive, [])
             own_parts = parts_of(source.raw, log.clock_start)
-            indices = _add_parts(parts, own_parts, siblings)
+            indices = _add_parts(parts, _for_split(own_parts, source.raw, log), siblings)
             siblings += set(indices).difference(siblings)
             pairs = zip(own, reaches(number, own, own_parts, self.rate), strict=True)
             stretches += [(indices[s.part], s.start, s.num_rows, reach) for s, reach in pairs]
@@ -282,6 +283,13 @@ def _converted(signal: Signal, name: str, unit: str, shift: float) -> Signal:
     if (factor, offset := offset - shift) == (1, 0):
         return signal
     return replace(signal, values=signal.values * factor + offset)
+
+
+def _for_split(parts: list[Part], signals: list[Signal], log: Log) -> list[Part]:
+    """Describe the parts by their log times, so that MCAP's stamps do not change a drive's key."""
+    if (logged := as_logged(signals)) == signals:
+        return parts
+    return found if len(found := parts_of(logged, log.clock_start)) == len(parts) else parts
 
 
 def _add_parts(parts: list[Part], more: list[Part], siblings: list[int]) -> list[int]:

@@ -1,6 +1,7 @@
 """MCAP logs with JSON, protobuf or ROS 2 messages, through the mcap libraries.
 
-A signal is a numeric field, such as ``/imu.linear_acceleration.x``, at its message's log time.
+A signal is a numeric field, such as ``/imu.linear_acceleration.x``. Its time is its message's
+capture stamp if that is plausible, and otherwise the log time.
 """
 
 from __future__ import annotations
@@ -52,4 +53,7 @@ def read(path: Path, selection: Selection) -> Log:
     if not signals and not all(channels.values()):
         raise LogError("it has no numbers in JSON, or in protobuf or ROS 2 with a valid schema")
     num_invalid = sum(int(np.isnan(each.values).sum()) for each in signals)
-    return Log(signals, num_skipped, num_invalid, tuple(sorted(assumptions)))
+    warnings = tuple(sorted(each for topic in topics.values() for each in topic.warnings))
+    return Log(
+        signals, num_skipped, num_invalid, (*sorted(assumptions), *warnings), warnings=warnings
+    )

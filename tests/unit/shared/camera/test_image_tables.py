@@ -138,7 +138,7 @@ def test_the_donkey_example_reads_each_cars_share_of_a_tub(tmp_path, monkeypatch
     monkeypatch.setattr("sys.argv", ["split_tub.py", "tub", "cars", "2"])
     runpy.run_path(ROOT / "examples/steering/split_tub.py")
     task = runpy.run_path(ROOT / "examples/steering/donkey.py")["Donkey"]()
-    node, model = Node("car", data_directory=tmp_path / "cars/car-2"), task.model()
+    node, model = Node(id="car", data_directory=tmp_path / "cars/car-2"), task.model()
 
     assert read(node.data_directory) == (list(range(60, 120)), "")
     assert task.loss(model, next(iter(task.train_batches(node)))) > 55**2

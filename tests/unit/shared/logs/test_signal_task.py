@@ -161,7 +161,7 @@ def test_an_input_and_the_target_that_is_logged_with_it_stay_together(tmp_path, 
     stamps = 1_790_000_000 * 10**9 + np.cumsum(np.random.default_rng(0).integers(4e7, 6e7, 100))
     rows = "".join(f"{stamp},{number},{-number}\n" for number, stamp in enumerate(stamps))
     (tmp_path / "a.csv").write_text(f"time [ns],Speed,Heat\n{rows}")
-    task, node = task_with(rate=rate, horizon_seconds=0), Node("car", data_directory=tmp_path)
+    task, node = task_with(rate=rate, horizon_seconds=0), Node(id="car", data_directory=tmp_path)
     windows, truths = task.windows(node)[:]
     latest = (stamps / 1e9).searchsorted(task.trips(node)[0].times[3:], "right") - 1
     assert windows[:, -1, 0].tolist() == (-truths).tolist() == latest.tolist()
