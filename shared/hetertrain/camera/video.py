@@ -86,7 +86,9 @@ def clip_of(
         times = time + (stamps - facts["first_stamp"]) * facts["time_base"]
     decode = partial(_decode, path, index, packets.view(PACKET), facts)
     num_lost, runs = facts["num_damaged"] + len(stamps) - len(times), runs[: len(times)]
-    return Clip(path, name, times, runs, decode, num_lost, warnings, not facts["is_deep"])
+    return Clip(
+        path, name, times, runs, decode, num_lost, warnings, is_ordinary=not facts["is_deep"]
+    )
 
 
 def _given_times(
