@@ -8,10 +8,10 @@ from typing import Any
 
 from hetertrain.errors import SettingsError
 from hetertrain.inference.calibrating import calibrated
-from hetertrain.inference.model import import_runtime
 from hetertrain.inference.model_runner import ModelRunner, runner
 from hetertrain.inference.owner import OwnerSettings
 from hetertrain.inference.prediction import Outcome, Prediction, Status
+from hetertrain.inference.runtime import import_runtime
 from hetertrain.inference.stream import LiveStream
 from hetertrain.logging import configure_once
 from hetertrain.logs.table_options import TABLE_OPTIONS
@@ -53,7 +53,7 @@ def predictions(
             predicted, without waiting.
         dbc: a DBC file in place of the vehicle's ``signals_dbc_file``.
         calibrate: fit a scale and an offset for this vehicle to the declared target, and apply them
-            to the first output while they lower its error. They stay on the vehicle's disk. With
+            to its output while they lower the error. They stay on the vehicle's disk. With
             ``signals``, ``replay`` or ``dbc``, the fit starts afresh and is not saved.
         table: with ``replay``, the arguments of ``read_log`` for tables, such as ``time_unit``.
 

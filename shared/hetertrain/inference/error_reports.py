@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from hetertrain.errors import TrainError
 from hetertrain.inference.background import Warnings
+from hetertrain.inference.losses import Loss, Losses
 from hetertrain.inference.scoring import FROM_COUNTS, Score, combined
 from hetertrain.ota.detections import COUNTS
 from hetertrain.ota.probation import QUIET_SECONDS_MIN
@@ -35,16 +36,18 @@ class Subject(NamedTuple):
     """The metrics of the two models' rules."""
     burst: int
     """How many reports may be written at once after a pause: enough for a verdict."""
+    output: str = ""
+    """The output that a truth without a name belongs to. If this is empty, it is the first."""
 
     @classmethod
-    def of(cls, active: Released, shadow: Shadow | None = None) -> Subject:
+    def of(cls, active: Released, shadow: Shadow | None = None, output: str = "") -> Subject:
         """Read the manifests."""
         watched, burst = [], BURST_MIN
         for manifest in (each.manifest for each in (active, shadow) if each):
             with suppress(ValueError):  # It has no rule.
                 watched.append(WatchRule.parse(manifest.get("watch") or "").metric)
                 burst = min(max(burst, 2 * manifest.get("reports", 0)), BURST_MAX)
-        return cls(active.digest, shadow.digest if shadow else "", tuple(watched), burst)
+        return cls(active.digest, shadow.digest if shadow else "", tuple(watched), burst, output)
 
 
 class ErrorReports:
@@ -52,7 +55,9 @@ class ErrorReports:
 
     def __init__(self, folder: Path, warn: Warnings, *, has_bursts: bool) -> None:
         self._folder, self._warn, self._has_bursts = folder, warn, has_bursts
-        self._lock = threading.Lock()
+        self._lock, self.losses = threading.Lock(), Losses(folder.name)
+        self.has_fair_pairs = True
+        """Once this is False, no pair is written, not even one that was collected before."""
         self._rows: dict[Subject, list[Row]] = {}
         self._spent_until: dict[Subject, float] = {}
         """Each report uses up ``REPORT_SECONDS`` of the time that has passed."""
@@ -64,7 +69,7 @@ class ErrorReports:
         """Take the active model's score, or a pair of scores."""
         with self._lock:
             self._names = tuple(row[0] or row[-1] or self._names)
-            group = subject if len(row) > 1 else subject._replace(shadow="")
+            group = subject if len(row) > 1 else subject._replace(shadow="", output="")
             self._rows.setdefault(group, []).append(row)
 
     def write(self, now: float, *, is_forced: bool = False) -> None:
@@ -79,11 +84,14 @@ class ErrorReports:
             num = max(1, min(len(rows), round((now - since) / REPORT_SECONDS)))
             self._spent_until[subject] = min(now, since + num * REPORT_SECONDS)
             rows.sort(key=lambda row: [each is None for each in row])  # Failures spoil few reports.
-            try:
-                for at in range(num):
-                    self._report(subject, rows[at * len(rows) // num : (at + 1) * len(rows) // num])
-            except (OSError, TrainError) as error:
-                self._warn("error_not_reported", error)
+            for at in range(num if self.has_fair_pairs or not subject.shadow else 0):
+                part = rows[at * len(rows) // num : (at + 1) * len(rows) // num]
+                try:
+                    self._report(subject, part)
+                except (OSError, TrainError, TypeError, ValueError) as error:
+                    self._warn("error_not_reported", error)
+                    if not subject.shadow and (scores := len(part) - part.count((None,))):
+                        self.losses.add(Loss.NOT_REPORTED, error, scores)
 
     def write_idle(self, release: Released, now: float) -> None:
         """Say that the application runs and has nothing to measure yet, if that is due."""
@@ -100,7 +108,8 @@ class ErrorReports:
         failure = dict.fromkeys((*self._names, *subject.watched, *counts), math.nan)
         sides = [failure if None in each else combined(each) for each in zip(*rows, strict=True)]
         if not subject.shadow:
-            write_report(self._folder, subject.active, sides[0] or _unnamed(rows))
+            if not write_report(self._folder, subject.active, sides[0] or _unnamed(rows)):
+                raise OSError("the file of reports is full: is the agent running?")
         elif names := [name for name in sides[0] if name in sides[1]]:
             active, candidate = ({name: side[name] for name in names} for side in sides)
             write_pair(self._folder, subject.active, subject.shadow, candidate, active)

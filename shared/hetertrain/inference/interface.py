@@ -50,13 +50,6 @@ class Interface(NamedTuple):
                 raise ValueError(f"the input {name} takes {kind}, not {array.dtype}")
         return feed, is_single
 
-    def has_outputs_of(self, other: Interface) -> bool:
-        """Tell whether this graph has each output of another, in the same shape."""
-        return all(
-            name in self.outputs and _shapes_agree(shape, self.outputs[name][1])
-            for name, (_, shape) in other.outputs.items()
-        )
-
 
 def _shapes_agree(one: Sequence[int | None], other: Sequence[int | None]) -> bool:
     if not (one and other):  # onnxruntime gives an unknown rank as no axes.

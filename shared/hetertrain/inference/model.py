@@ -6,13 +6,15 @@ import math
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-from hetertrain.errors import HetertrainError, SettingsError, install_advice
+from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain.export import GRAPH
 from hetertrain.inference.interface import Arrays, Interface, checked_outputs, is_finite
 from hetertrain.inference.prediction import Prediction, Status
-from hetertrain.inference.shadow_process import describe
+from hetertrain.inference.runtime import ONE_CPU_THREAD, Runtime, import_runtime
+from hetertrain.inference.scored_output import ScoredOutput
+from hetertrain.inference.shadow_process import describe, open_session
+from hetertrain.inference.state import State, lacking
 from hetertrain.ota.release import unpack_input
 from hetertrain.ota.released import CURRENT, Released, Shadow, find_release
 from hetertrain.signals.declaration import SignalInput
@@ -21,19 +23,6 @@ RELOAD_SECONDS = 10.0
 """How often a release that could not be loaded is tried again, since the agent may repair it."""
 FAILURES_MIN = 3
 NO_RELEASE = "the vehicle has no active release of {job}"
-
-
-def import_runtime() -> Any:
-    """Return onnxruntime; raises ``SettingsError`` if it is missing or broken."""
-    os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # Read when onnxruntime is imported.
-    try:
-        import onnxruntime
-    except ImportError as error:
-        if not isinstance(error, ModuleNotFoundError) or error.name != "onnxruntime":
-            # The extra would overwrite this build, which may only lack its GPU's libraries.
-            raise SettingsError(f"onnxruntime is installed, but fails to load: {error}") from error
-        raise SettingsError(f"predictions need onnxruntime: {install_advice('predict')}") from error
-    return onnxruntime
 
 
 def declared_input(release: Released | Shadow) -> SignalInput:
@@ -50,31 +39,41 @@ def declared_input(release: Released | Shadow) -> SignalInput:
 class Model:
     """A release's graph in this process."""
 
-    def __init__(self, release: Released) -> None:
+    def __init__(
+        self,
+        release: Released,
+        runtime: Runtime = ONE_CPU_THREAD,
+        state: State | None = None,
+        scored: ScoredOutput | None = None,
+    ) -> None:
         """Raises ``SettingsError`` if the release has no graph here."""
         self.release, what = release, f"the release of version {release.version}"
         self.interface = Interface({}, {})
-        self._has_target, self._num_failed, self._num_answered = False, 0, 0
+        self._num_failed = self._num_answered = 0
+        self.target = ""
+        """The signal that the release declares as its target."""
         with suppress(SettingsError):
-            self._has_target = declared_input(release).target is not None
+            self.target = target.signal if (target := declared_input(release).target) else ""
         if not (release.path / GRAPH).exists():
             raise SettingsError(f"{what} has no {GRAPH} in this vehicle: see model_formats")
-        runtime = import_runtime()
-        options = runtime.SessionOptions()
-        options.intra_op_num_threads = 1  # Idle threads of a pool would spin between windows.
-        options.log_severity_level = 4  # Errors reach the application as a status.
+        versions = f"onnxruntime {import_runtime().__version__}"
         self.failure = ""
-        """Why onnxruntime could not load the graph."""
+        """Why the graph cannot be used at all."""
         try:
-            self._session = runtime.InferenceSession(
-                release.path / GRAPH, options, ["CPUExecutionProvider"]
-            )
+            self._session = open_session(release.path / GRAPH, *runtime)
             self.interface = Interface(*describe(self._session))
+            if lack := lacking(state or {}, self.interface):
+                self.failure = f"{what} {lack}"
         except Exception as error:  # onnxruntime's errors have no common base.
-            versions = f"onnxruntime {runtime.__version__}"
             if verified := release.manifest.get("runtime"):
                 versions += f" (it was verified with {verified})"
             self.failure = f"{what} cannot be loaded by {versions}: {str(error)[:300]}"
+        scored, outputs = scored or ScoredOutput(release.path.parent), self.interface.outputs
+        self.output = scored.choose(release, outputs, self.target)
+        """The name of the output that is scored by default."""
+        if self.target and outputs:  # Outcomes and calibrations take the first output.
+            outputs = {self.output: outputs[self.output]} | outputs
+            self.interface = self.interface._replace(outputs=outputs)
 
     @property
     def is_broken(self) -> bool:
@@ -93,9 +92,13 @@ class Model:
 
     def _run(self, inputs: Arrays) -> Arrays:
         feed, is_single = self.interface.feed(inputs)
-        results = self._session.run(None, feed)
-        if self._has_target and results[0].size != len(next(iter(feed.values()))):
-            raise ValueError(f"the first output has {results[0].size} values for one target")
+        results = self._session.run(list(self.interface.outputs), feed)
+        if self.target and results[0].size != len(next(iter(feed.values()))):
+            raise ValueError(
+                f"the output {self.output} has {results[0].size} values for one target"
+            )
+        if self.target and results[0].dtype.hasobject:
+            raise ValueError(f"the output {self.output} is not a number")
         outputs = checked_outputs(self.interface.outputs, results, is_single=is_single)
         self._num_answered += 1
         return outputs
@@ -104,7 +107,11 @@ class Model:
 class ActiveModel:
     """Follows the link ``current`` in a model's ``folder``."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(
+        self, folder: Path, runtime: Runtime = ONE_CPU_THREAD, state: State | None = None
+    ) -> None:
+        self.runtime, self.state = runtime, state
+        self.scored = ScoredOutput(folder, (state or {}).values())
         self.folder, self._current = folder, str(folder / CURRENT)
         self.model: Model | None = None
         self.reason = ""
@@ -121,7 +128,7 @@ class ActiveModel:
         try:
             if (release := find_release(self.folder)) is None:
                 raise SettingsError(NO_RELEASE.format(job=self.folder.name))
-            self.model = Model(release)
+            self.model = Model(release, self.runtime, self.state, self.scored)
             self._reload_at = self._reload_at if self.model.failure else math.inf
         except (HetertrainError, OSError) as error:
             self.reason = str(error)

@@ -7,39 +7,42 @@ outputs and writes the reports, and another one talks to the shadow's process.
 from __future__ import annotations
 
 import atexit
+import math
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import replace
-from functools import partial
 from numbers import Integral
 from pathlib import Path
 from typing import Any, Self
 
 from hetertrain.errors import HetertrainError, SettingsError
+from hetertrain.export import GRAPH
 from hetertrain.inference.background import Warnings, start_thread
 from hetertrain.inference.error_reports import ErrorReports, Subject
-from hetertrain.inference.interface import Arrays, as_arrays, copied, is_finite
-from hetertrain.inference.model import ActiveModel, Model, declared_input, import_runtime, target_of
+from hetertrain.inference.feedback import Feedback
+from hetertrain.inference.interface import UNNAMED, Arrays, as_arrays, copied, is_finite
+from hetertrain.inference.losses import Loss
+from hetertrain.inference.model import ActiveModel, Model, declared_input, target_of
+from hetertrain.inference.observer import Observer
 from hetertrain.inference.pending import Entry, Pending
 from hetertrain.inference.pending_file import PendingFile
 from hetertrain.inference.prediction import Prediction, Status
-from hetertrain.inference.scoring import ADVICE, FROM_COUNTS, Score, default_score
+from hetertrain.inference.runtime import checked_runtime
+from hetertrain.inference.scorer import Scorer
+from hetertrain.inference.scoring import Score
+from hetertrain.inference.sequences import Sequences
 from hetertrain.inference.shadow_run import Answer, ShadowRun
+from hetertrain.inference.state import check_fed, checked_state
 from hetertrain.logging import configure_once
-from hetertrain.metrics import Metric
-from hetertrain.ota.detections import COUNTS
 from hetertrain.ota.release import SHADOW
-from hetertrain.ota.released import find_release, releases_folder, with_counts
+from hetertrain.ota.released import CURRENT, find_release, releases_folder
 from hetertrain.systems import MACOS, require_linux
 from hetertrain.wire.topics import check_name
 
 TICK_SECONDS = 1.0
-EARLY_SECONDS, EARLY_TRUTHS_MAX = 10.0, 256
-"""A truth with an unknown key is kept this long, since another process may yet save that key."""
 KEY_CHARACTERS_MAX = 256
 
 
@@ -49,6 +52,9 @@ def runner(
     config: Path | str | None = None,
     folder: Path | str | None = None,
     metrics: Callable[[Mapping[str, Any], Any], Mapping[str, Any]] | None = None,
+    state: Mapping[str, str] | None = None,
+    providers: Sequence[str | tuple[str, Mapping[str, Any]]] | None = None,
+    threads: int = 1,
 ) -> ModelRunner:
     """Return a ``ModelRunner``, which runs the active release on any inputs and reports its error.
 
@@ -57,12 +63,20 @@ def runner(
         config: the vehicle's settings file, as in ``release``.
         folder: the vehicle's folder ``STATE/NODE/releases``, as in ``release``.
         metrics: a function of a model's outputs by name and the truth, which returns numbers or
-            objects of ``hetertrain.metrics`` by name. Another thread may call it. By default, the
-            first output is scored as a regression or a classification.
+            objects of ``hetertrain.metrics`` by name. Another thread may call it. By default, one
+            output is scored as a regression or a classification. It is the first output that is no
+            state, and later releases are scored by that output's name.
+        state: the outputs that the application feeds back, as ``{"input name": "output name"}``.
+            A shadow then gets its own earlier outputs in those inputs. ``{}`` declares that
+            nothing is fed back, so that the runner does not check for it.
+        providers: ONNX Runtime's execution providers for both models, each as a name or as a pair
+            of a name and its options. By default, the models run on the CPU.
+        threads: the number of CPU threads for each model's operators.
 
     Raises:
         PlatformError: this system is neither Linux nor macOS.
-        SettingsError: an argument is invalid, or the settings or onnxruntime are not found.
+        SettingsError: an argument is invalid, a provider does not start, or the settings or
+            onnxruntime are not found.
 
     Example::
 
@@ -77,10 +91,12 @@ def runner(
     check_name("job", job)
     if metrics is not None and not callable(metrics):
         raise SettingsError(f"metrics is a function of outputs and truth, not {metrics!r}")
-    import_runtime()
+    runtime = checked_runtime(providers, threads)
     configure_once("warning")
     releases = releases_folder(job, config, "runner") if folder is None else Path(folder)
-    return ModelRunner(ActiveModel(releases.absolute() / job), metrics)
+    if state is not None:
+        state = checked_state(state, releases / job / CURRENT / GRAPH)
+    return ModelRunner(ActiveModel(releases.absolute() / job, runtime, state), metrics)
 
 
 class ModelRunner:
@@ -100,14 +116,17 @@ class ModelRunner:
         # A stream of signals brings its own reports. It decides when they are written and when the
         # release changes, and none of its truths outlives the process.
         self._is_driven, folder = reports is not None, active.folder
-        self._active, self._metrics, self._warn = active, metrics, Warnings(folder.name)
+        self._active, self._state, self._warn = active, active.state or {}, Warnings(folder.name)
         self._reports = reports or ErrorReports(folder, self._warn, has_bursts=True)
         self._pending = Pending(None if self._is_driven else PendingFile(folder), self._warn)
-        self._early: dict[str, tuple[Any, float]] = {}
+        scorer = Scorer(metrics, self._warn, is_driven=self._is_driven)
+        self._observer = Observer(self._pending, scorer, self._reports, self._warn)
+        self._sequences = Sequences(self._state, self._warn) if self._state else None
+        self._feedback = None if self._is_driven or active.state == {} else Feedback(self._state)
         self._shadow: ShadowRun | None = None
         self._shadow_link, self._subject = str(folder / SHADOW), Subject("", "", (), 0)
         self._followed: object = None
-        self._predicting, self._observing, self._writing = (threading.RLock() for _ in range(3))
+        self._predicting, self._writing = threading.RLock(), threading.RLock()
         self._closed, self._pid = threading.Event(), os.getpid()
         self._busy_since: float | None = None
         if not self._is_driven:
@@ -120,14 +139,26 @@ class ModelRunner:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    @property
+    def lost_truths(self) -> dict[str, int]:
+        """How many of the truths that this runner has observed gave no score, by cause.
+
+        The causes are ``missing_truth``, ``unknown_key``, ``no_prediction``,
+        ``prediction_dropped``, ``buffer_full``, ``misfit``, ``metrics_failed`` and
+        ``not_reported``. Only those that have occurred are listed. A truth whose key is not
+        pending counts after ten seconds, or when the runner is closed.
+        """
+        return self._reports.losses.counts
+
     def predict(self, inputs: Any, *, key: str | int | None = None) -> Prediction:
         """Run the active release, which is loaded first if it has changed.
 
         Args:
             inputs: an array, or a dict of arrays by the names of the graph's inputs. They are
                 converted to the graph's dtypes. If they lack the batch axis, so do the outputs.
-            key: a unique name for ``observe``. A prediction without a key is neither kept nor
-                given to the shadow. A repeated key replaces the earlier prediction.
+            key: a unique name for ``observe``. A prediction without a key is not kept, and the
+                shadow runs it only to advance its ``state``. A repeated key replaces the earlier
+                prediction.
 
         Returns:
             The outputs, or the status ``"no_model"`` or ``"model_failed"`` with a reason. Inputs
@@ -135,10 +166,12 @@ class ModelRunner:
             application.
 
         Raises:
-            SettingsError: the inputs are no arrays, the key is invalid, or the runner is closed.
+            SettingsError: the inputs are no arrays or lack one that ``state`` names, the key is
+                invalid, or the runner is closed.
         """
         self._check_open()
         arrays, name = as_arrays(inputs), None if key is None else _checked_key(key)
+        check_fed(self._state, arrays)
         with self._predicting:
             self._busy_since = now = time.monotonic()
             try:
@@ -152,30 +185,22 @@ class ModelRunner:
         Args:
             key: the prediction's key, from any process of this vehicle. Observe a failed
                 prediction too.
-            truth: the true values or classes of the first output, or whatever your ``metrics``
-                function takes.
+            truth: the true values or classes of the scored output, ``{"output name": values}``,
+                or whatever your ``metrics`` function takes. The default metrics leave out NaN,
+                infinity, and the void labels 255, -1 and -100.
 
         Returns:
-            False if the truth is not finite, or no prediction with this key is pending. The
-            runner then looks for the key for ten more seconds, in which another process may save
-            it.
+            True if a score or a failure is reported. An output that does not fit the truth is the
+            model's failure. False if the truth is unusable, or no prediction with this key is
+            pending. The runner then looks for the key for ten more seconds, in which another
+            process may save it. ``lost_truths`` counts the truths that gave no score.
 
         Raises:
-            SettingsError: the truth does not fit the output, the key is invalid, or the runner is
-                closed.
-            TrainError: your ``metrics`` function has not returned numbers by name.
+            SettingsError: the default metrics get a truth that is no array, the key is invalid, or
+                the runner is closed.
         """
         self._check_open()
-        key = _checked_key(key)
-        if not is_finite(truth):
-            self._warn("truth_ignored", f"the truth of {key} is not finite", "value")
-            return False
-        with self._observing:
-            if entry := self._pending.find([key]).get(key):
-                self._count(key, entry, truth)
-            elif len(self._early) < EARLY_TRUTHS_MAX and not self._is_driven:
-                self._early[key] = deepcopy(truth), time.monotonic() + EARLY_SECONDS
-        return entry is not None
+        return self._observer.observe(_checked_key(key), truth, time.monotonic())
 
     def flush(self, timeout_seconds: float = 30.0) -> None:
         """Wait for the shadow's answers, and write all pending outputs and reports.
@@ -201,6 +226,7 @@ class ModelRunner:
         try:
             self.flush(0)  # The process may be killed while it waits.
             self.flush(timeout_seconds)
+            self._reports.losses.log_totals()
         finally:
             if self._shadow is not None:
                 self._shadow.close()
@@ -213,22 +239,52 @@ class ModelRunner:
         if not self._is_driven:
             self._active.follow(now)
         if (model := self._active.model) is None:
-            return Prediction(time.time(), Status.NO_MODEL, self._active.reason)
+            return self._unkept(key, Prediction(time.time(), Status.NO_MODEL, self._active.reason))
+        if self._sequences:
+            inputs = self._sequences.fitted(model, inputs)
         prediction = model.predict(time.time(), inputs)
         if not prediction.outputs:
             if not (model.failure or all(map(is_finite, inputs.values()))):  # A sensor's fault.
-                return replace(prediction, reason="an input is not finite")
+                return self._unkept(key, replace(prediction, reason="an input is not finite"))
             self._warn("model_failed", prediction.reason, model.release.digest)
         # A rare failure waits for its truth, or failures would be the only reports for days.
         if is_reported := not prediction.outputs and model.is_broken:
             self._reports.add(Subject.of(model.release), None)
+        answer = self._ask_shadow(model, inputs, prediction.outputs, has_key=key is not None)
         if key is not None:
-            self._follow_shadow(model)
-            answer = self._shadow.submit(inputs) if self._shadow else None
-            self._early.pop(key, None)
+            self._observer.give_up(key)  # A truth from before this prediction is not its own.
             entry = Entry(self._subject, copied(prediction.outputs), answer, is_reported)
             self._pending.add(key, entry, now)
         return prediction
+
+    def _unkept(self, key: str | None, prediction: Prediction) -> Prediction:
+        if key is not None:
+            self._pending.note_absent(key, Loss.NO_PREDICTION)
+        return prediction
+
+    def _ask_shadow(
+        self, model: Model, inputs: Arrays, outputs: Arrays, *, has_key: bool
+    ) -> Answer | None:
+        """Give the inputs to the second model, unless they would favour the active one."""
+        step = self._sequences.advance(model, inputs, outputs) if self._sequences else None
+        is_suspect = self._may_be_fed_back(model, inputs, outputs)
+        if not (has_key or step):
+            return None
+        self._follow_shadow(model)
+        if self._shadow is None or (self._sequences and not step):
+            return None
+        answer = self._shadow.submit(inputs, step)
+        return None if is_suspect else answer
+
+    def _may_be_fed_back(self, model: Model, inputs: Arrays, outputs: Arrays) -> bool:
+        if UNNAMED in inputs:
+            inputs = dict.fromkeys(model.interface.inputs, inputs[UNNAMED])
+        if not (self._feedback and self._feedback.suspects(inputs, outputs, model.output)):
+            return False
+        if self._feedback.advice and self._reports.has_fair_pairs:
+            self._warn("state_not_declared", self._feedback.advice)
+            self._reports.has_fair_pairs, self._followed = False, None
+        return True
 
     def _follow_shadow(self, model: Model) -> None:
         release = model.release
@@ -237,47 +293,24 @@ class ModelRunner:
             return
         if self._shadow is not None:
             self._shadow.close()
-        self._followed, self._shadow, self._subject = followed, None, Subject.of(release)
+        self._followed, self._shadow = followed, None
+        self._subject = Subject.of(release, None, model.output)
         try:
-            if (shadow := release.shadow()) is not None:
+            if not model.failure:
+                self._active.scored.keep(model.output, model.target)
+        except OSError as error:
+            self._warn("scored_output_not_saved", error)
+        try:
+            if self._reports.has_fair_pairs and (shadow := release.shadow()) is not None:
                 has_signals = release.manifest.get("input") or shadow.manifest.get("input")
                 if has_signals and declared_input(shadow) != declared_input(release):
                     raise SettingsError("the two models declare different signals")
-                self._shadow = ShadowRun(shadow, model.interface, self._warn)
-                self._subject = Subject.of(release, shadow)
+                self._shadow = ShadowRun(
+                    shadow, model.interface, self._warn, self._active.runtime, self._state
+                )
+                self._subject = Subject.of(release, shadow, model.output)
         except (HetertrainError, OSError) as error:
             self._warn("shadow_not_run", error, followed[-1] or "")
-
-    def _count(self, key: str, entry: Entry, truth: Any) -> None:
-        kept = deepcopy(truth) if entry.answer else None
-        score = self._score(entry.outputs, truth, entry.subject)
-        self._pending.remove(key)
-        if not entry.is_reported:
-            self._reports.add(entry.subject, score)
-        if entry.answer is not None:
-            entry.answer.add_done_callback(partial(self._pair, entry.subject, score, kept))
-
-    def _pair(self, subject: Subject, active: Score | None, truth: Any, answer: Answer) -> None:
-        if (outputs := answer.result()) is not None:
-            try:
-                self._reports.add(subject, active, self._score(outputs, truth, subject))
-            except Exception as error:  # The application's function may raise anything.
-                self._warn("shadow_not_scored", repr(error), subject.shadow)
-
-    def _score(self, outputs: Arrays, truth: Any, subject: Subject) -> Score | None:
-        if not outputs:
-            return None
-        if self._metrics is None:
-            score = default_score(outputs, truth, subject.watched, self._warn)
-        else:
-            given = self._metrics(outputs, truth)
-            score = with_counts(given) | {n: v for n, v in given.items() if isinstance(v, Metric)}
-        for name in subject.watched:
-            if name not in score and not (name in FROM_COUNTS and score.keys() >= set(COUNTS)):
-                advice = "report it yourself" if self._is_driven else f"{ADVICE} that returns it"
-                reason = f"a rule watches {name}, which is not among {', '.join(score)}: {advice}"
-                self._warn("metric_not_reported", reason, name)
-        return score
 
     def _run(self) -> None:
         while not self._closed.wait(TICK_SECONDS):
@@ -285,7 +318,7 @@ class ModelRunner:
 
     def _tick(self, now: float, *, is_forced: bool = False) -> None:
         with self._writing:
-            self._match_early(now)
+            self._observer.match_early(math.inf if self._closed.is_set() else now)
             self._pending.save(now, is_forced=is_forced)
             self._reports.write(now, is_forced=is_forced)
             # A model that hangs must fall silent, so that the agent rolls it back.
@@ -293,20 +326,6 @@ class ModelRunner:
                 with suppress(HetertrainError, OSError):  # The agent reports a damaged release.
                     if (release := find_release(self._active.folder)) is not None:
                         self._reports.write_idle(release, now)
-
-    def _match_early(self, now: float) -> None:
-        with self._observing:
-            found = self._pending.find(early := self._early.copy())
-            for key, (truth, deadline) in early.items():
-                is_due = key in found or now >= deadline or self._closed.is_set()
-                if not is_due or self._early.pop(key, None) is None:
-                    continue
-                try:
-                    if key not in found:
-                        raise SettingsError(f"no prediction with the key {key} is pending")
-                    self._count(key, found[key], truth)
-                except Exception as error:  # The application's function may raise anything.
-                    self._warn("truth_ignored", error, type(error).__name__)
 
 
 def _checked_key(key: object) -> str:

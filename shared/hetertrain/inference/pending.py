@@ -17,6 +17,7 @@ from hetertrain.errors import StoreError
 from hetertrain.inference.background import Warnings
 from hetertrain.inference.error_reports import Subject
 from hetertrain.inference.interface import Arrays
+from hetertrain.inference.losses import Loss
 from hetertrain.inference.pending_file import PendingFile
 from hetertrain.inference.shadow_process import decode, encode
 from hetertrain.inference.shadow_run import Answer
@@ -24,6 +25,7 @@ from hetertrain.inference.shadow_run import Answer
 SAVE_SECONDS = 3.0
 MEMORY_BYTES_MAX, ENTRY_BYTES = 1 << 26, 1024
 BURST_BYTES, BYTES_PER_SECOND = 1 << 24, 1 << 14
+ABSENT_KEYS_MAX = 1 << 15
 
 
 @dataclass(slots=True, eq=False)
@@ -58,8 +60,8 @@ class Entry:
         """Undo ``to_bytes``; raises ``StoreError`` if they are damaged."""
         try:
             names, is_reported, outputs, other = decode(zlib.decompress(content))
-            active, shadow, watched, burst = names
-            subject = Subject(active, shadow, tuple(watched), burst)
+            active, shadow, watched, burst, *output = names  # Version 0.7.0 names no output.
+            subject = Subject(active, shadow, tuple(watched), burst, *output)
             (answer := Answer()).set_result(other)
             return cls(subject, outputs, answer, is_reported, is_saved=True)
         except (zlib.error, TypeError, ValueError) as error:
@@ -70,12 +72,15 @@ class Pending:
     """The entries by key; without a ``file``, only in memory. One thread at a time may ``save``."""
 
     def __init__(self, file: PendingFile | None, warn: Warnings) -> None:
-        self._file, self._warn, self._lock = file, warn, threading.Lock()
+        self._file, self._warn, self._lock = file, warn, threading.RLock()
         self._entries: OrderedDict[str, Entry] = OrderedDict()
         self._unsaved: dict[str, float] = {}
         """When each entry was added whose final form is still to be written."""
         self._gone: set[str] = set()
         """The keys that are still to be deleted from the file."""
+        self._absent: OrderedDict[str, Loss] = OrderedDict()
+        self.is_shared = file is not None
+        """Whether other processes can add entries."""
         self._size_bytes, self._allowance_bytes, self._saved_at = 0, 0.0, -math.inf
 
     def __bool__(self) -> bool:
@@ -85,8 +90,10 @@ class Pending:
         """Keep an entry in place of any other with this key."""
         with self._lock:
             self._forget(key)
+            self._absent.pop(key, None)
             while self._entries and self._size_bytes + entry.size_bytes > MEMORY_BYTES_MAX:
-                self._forget(next(iter(self._entries)))
+                self._forget(oldest := next(iter(self._entries)))
+                self.note_absent(oldest, Loss.PREDICTION_DROPPED)
                 self._warn("predictions_dropped", "too many outputs in memory await their truth")
             self._entries[key], self._unsaved[key] = entry, now
             self._size_bytes += entry.size_bytes
@@ -98,10 +105,24 @@ class Pending:
             missing = [key for key in keys if key not in found and key not in self._gone]
         try:
             for key, content in self._file.read(missing).items() if self._file and missing else ():
-                found[key] = Entry.from_bytes(content)
+                try:
+                    found[key] = Entry.from_bytes(content)
+                except StoreError as error:  # The other entries are sound.
+                    self._warn("predictions_not_read", error)
         except StoreError as error:
             self._warn("predictions_not_read", error)
         return found
+
+    def note_absent(self, key: str, cause: Loss) -> None:
+        """Remember why a key has no entry, for when its truth comes."""
+        with self._lock:
+            self._absent[key] = cause
+            if len(self._absent) > ABSENT_KEYS_MAX:
+                self._absent.popitem(last=False)
+
+    def why_absent(self, key: str) -> Loss:
+        """Return why a key has no entry, as far as this process knows."""
+        return self._absent.get(key, Loss.UNKNOWN_KEY)
 
     def remove(self, key: str) -> None:
         """Forget a key, so that no truth counts twice."""
@@ -126,7 +147,8 @@ class Pending:
         changed = self._encoded({k: due[k] for k in complete if due[k].is_saved})
         try:
             is_needed = new or changed or (gone and self._file.has_rows)
-            if is_needed and self._file.write(gone, new, changed):
+            for key in self._file.write(gone, new, changed) if is_needed else ():
+                self.note_absent(key, Loss.PREDICTION_DROPPED)
                 self._warn("predictions_dropped", "too many outputs on disk await their truth")
         except StoreError as error:
             self._warn("predictions_not_saved", error)

@@ -24,7 +24,8 @@ _OPEN = """PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = TRUNCATE;
 PRAGMA temp_store = MEMORY; CREATE TABLE IF NOT EXISTS pending (key TEXT UNIQUE, content BLOB)"""
 _USED_BYTES = """SELECT (page_count - freelist_count) * page_size
 FROM pragma_page_count, pragma_freelist_count, pragma_page_size"""
-_DROP_OLDEST = "DELETE FROM pending WHERE rowid = (SELECT min(rowid) FROM pending)"
+_OLDEST = "SELECT key FROM pending ORDER BY rowid LIMIT 1"
+_DELETE = "DELETE FROM pending WHERE key = ?"
 
 
 class PendingFile:
@@ -50,22 +51,26 @@ class PendingFile:
 
     def write(
         self, gone: Iterable[str], new: Mapping[str, bytes], changed: Mapping[str, bytes]
-    ) -> int:
-        """Delete, insert and update rows at once; return how many old ones had to make room."""
-        room_bytes, num_dropped = FILE_BYTES_MAX - sum(map(len, new.values())), 0
+    ) -> list[str]:
+        """Delete, insert and update rows at once; return the old keys that had to make room."""
+        room_bytes, dropped = FILE_BYTES_MAX - sum(map(len, new.values())), []
         with self._locked():
             with self._opened() as database, database:
                 run = database.execute
-                database.executemany("DELETE FROM pending WHERE key = ?", zip(gone))
-                while run(_USED_BYTES).fetchone()[0] > room_bytes and run(_DROP_OLDEST).rowcount:
-                    num_dropped += 1
+                database.executemany(_DELETE, zip(gone))
+                while (
+                    run(_USED_BYTES).fetchone()[0] > room_bytes
+                    and (oldest := run(_OLDEST).fetchone())
+                    and run(_DELETE, oldest).rowcount
+                ):
+                    dropped.append(oldest[0])
                 database.executemany("REPLACE INTO pending VALUES (?, ?)", new.items())
                 for key, content in changed.items():
                     run("UPDATE pending SET content = ? WHERE key = ?", (content, key))
                 is_empty = not run("SELECT 1 FROM pending LIMIT 1").fetchall()
             if is_empty:
                 self._truncate()
-        return num_dropped
+        return dropped
 
     def erase(self) -> None:
         """Empty the database and its journal."""
@@ -74,7 +79,7 @@ class PendingFile:
 
     def _truncate(self) -> None:
         for path in (self._path.with_name(PENDING_JOURNAL), self._path):
-            with open(path, "wb", opener=_without_links) as file:
+            with open(path, "wb", opener=without_links) as file:
                 os.fsync(file.fileno())
 
     @contextmanager
@@ -97,7 +102,7 @@ class PendingFile:
 
         deadline = time.monotonic() + LOCK_SECONDS
         try:
-            with open(self._path, "ab", opener=_without_links) as file:
+            with open(self._path, "ab", opener=without_links) as file:
                 while time.monotonic() < deadline:
                     with suppress(BlockingIOError):
                         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -113,5 +118,6 @@ class PendingFile:
             raise StoreError(f"cannot use {self._path}: {error}") from error
 
 
-def _without_links(path: str, flags: int) -> int:
+def without_links(path: str, flags: int) -> int:
+    """Open a file for ``open``, unless it is a symbolic link."""
     return os.open(path, flags | os.O_NOFOLLOW, 0o666)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ import numpy as np
 from hetertrain.errors import SettingsError
 from hetertrain.inference.background import Warnings
 from hetertrain.inference.interface import Arrays
+from hetertrain.inference.truth import as_array
 from hetertrain.metrics import Metric, rmse
 from hetertrain.ota.detections import COSTS, COUNTS, Detections, counts_of
 
@@ -18,36 +20,117 @@ Score = Mapping[str, Any]
 """Numbers or ``Metric`` objects by name."""
 FROM_COUNTS = frozenset(COSTS)
 ADVICE = "give hetertrain.runner a function as metrics"
+VOID_LABELS = frozenset({255, -1, -100})
+"""What data sets and PyTorch's losses give to elements without a class."""
+CLASSES_MAX = 200
+"""Beside larger integers, 255 is an ordinary value."""
+_REGRESSION = frozenset({"mae", "mse", "rmse"})
 
 
-def default_score(outputs: Arrays, truth: Any, watched: Collection[str], warn: Warnings) -> Score:
-    """Compare the first output with the truth; raises ``SettingsError`` if they do not fit."""
-    name, output = next(iter(outputs.items()))
+class OutputError(ValueError):
+    """An output cannot express a truth, which is the model's failure."""
+
+
+@dataclass(slots=True)
+class History:
+    """What earlier scores have shown of an output, which one truth may leave open."""
+
+    is_regression: bool = False
+    classes: set[int] = field(default_factory=set)
+    """The ``VOID_LABELS`` that a model has predicted, and that are therefore not void."""
+
+
+def named_truth(truth: Any) -> tuple[str, Any]:
+    """Return the output that a truth names, or "", and its values as an array.
+
+    Raises:
+        SettingsError: the default metrics cannot take this truth, whatever the model.
+    """
+    name = ""
     try:
-        output, truth = np.squeeze(output), np.squeeze(np.asarray(truth))
-        if truth.dtype.hasobject:  # As from pandas.
-            truth = np.asarray(truth.tolist())
-        if truth.dtype.hasobject or not truth.size:
+        if isinstance(truth, Mapping):
+            if len(truth) != 1:
+                raise TypeError("a dict must name exactly one output")
+            ((name, truth),) = truth.items()
+        if (values := as_array(truth)).dtype.kind not in "biufU":
             raise TypeError("it is not an array of numbers or strings")
-        if (output.dtype.kind == "U") != (truth.dtype.kind == "U"):
-            raise TypeError("only one of them has strings")
-        return _score(output, truth, watched, warn)
-    except (TypeError, ValueError) as error:
-        raise SettingsError(
-            f"the truth does not fit the output {name} ({error}): {ADVICE}"
-        ) from error
+    except (TypeError, ValueError, RuntimeError) as error:  # The last is torch's.
+        raise SettingsError(f"the truth does not fit any output ({error}): {ADVICE}") from error
+    return name, values
 
 
-def _score(output: Any, truth: Any, watched: Collection[str], warn: Warnings) -> Score:
+def default_score(
+    outputs: Arrays,
+    truth: Any,
+    watched: Collection[str],
+    warn: Warnings,
+    history: History | None = None,
+) -> Score | None:
+    """Compare the only output with the known elements of the truth; None if there are none.
+
+    Raises:
+        ValueError: they do not fit.
+    """
+    ((name, output),), history = outputs.items(), history or History()
+    output, truth = np.squeeze(output), np.squeeze(truth)
+    misfit = f"the output {name} of the shape {output.shape} does not fit the truth"
+    known = np.isfinite(truth) if truth.dtype.kind == "f" else np.ones(truth.shape, bool)
+    if not known.any():
+        return None
+    if (output.dtype.kind == "U") != (truth.dtype.kind == "U"):
+        raise ValueError(f"{misfit}, because only one of them has strings: {ADVICE}")
+    is_regression = not _REGRESSION.isdisjoint(watched) and not _watches_classes(watched)
+    if output.shape != truth.shape:
+        misfit += f" of the shape {truth.shape}: {ADVICE}"
+        # A widened output must not pass for a classifier's whenever the truth is 0 or 1.
+        if is_regression or (history.is_regression and not _watches_classes(watched)):
+            raise ValueError(misfit)
+        return _by_class_scores(output, truth, known, misfit)
+    output, truth = output[known], truth[known]
+    if not is_regression and (void := _void_labels(output, truth, watched, history)):
+        known = ~np.isin(truth, list(void))
+        output, truth = output[known], truth[known]
+    if not truth.size:
+        return None
+    score = _by_element(output, truth, watched, warn)
+    history.is_regression = "accuracy" not in score
+    return score
+
+
+def _watches_classes(watched: Collection[str]) -> bool:
+    return "accuracy" in watched or not FROM_COUNTS.isdisjoint(watched)
+
+
+def _by_class_scores(output: Any, truth: Any, known: Any, misfit: str) -> Score | None:
+    shape, order = output.shape, (output.ndim - 1, *range(output.ndim)) if output.ndim else ()
+    axes = [axis for axis in order if shape[:axis] + shape[axis + 1 :] == truth.shape]
+    for axis in axes:
+        valid = np.isin(truth, range(shape[axis]))
+        if np.isin(truth[known & ~valid], list(VOID_LABELS)).all():
+            pair = output.argmax(axis)[valid], truth[valid]
+            return _classified(*pair, is_binary=shape[axis] == 2) if valid.any() else None
+    raise (OutputError if axes else ValueError)(misfit)
+
+
+def _void_labels(
+    output: Any, truth: Any, watched: Collection[str], history: History
+) -> Collection[int]:
+    """Return the values that are void in a truth of the output's own shape."""
+    kind = output.dtype.kind
+    if kind == "U" or (kind == "f" and not _watches_classes(watched)):
+        return ()
+    if is_integer := kind in "iu":
+        history.classes.update(each for each in VOID_LABELS if (output == each).any())
+    labels, void = set(np.unique(truth).tolist()), VOID_LABELS - history.classes
+    if is_integer and (labels <= {-1, 1} or labels <= {0, 255}):  # Usual codes of two classes.
+        return ()
+    return labels & void if labels - void <= set(range(CLASSES_MAX if is_integer else 2)) else ()
+
+
+def _by_element(output: Any, truth: Any, watched: Collection[str], warn: Warnings) -> Score:
     kinds = output.dtype.kind + truth.dtype.kind
     is_detector = "b" in kinds or not FROM_COUNTS.isdisjoint(watched)
     has_classes = is_detector or "accuracy" in watched
-    if output.shape != truth.shape:
-        for axis in (output.ndim - 1, *range(output.ndim)) if output.ndim else ():
-            fits = output.shape[:axis] + output.shape[axis + 1 :] == truth.shape
-            if fits and np.isin(truth, range(output.shape[axis])).all():
-                return _classified(output.argmax(axis), truth, is_binary=output.shape[axis] == 2)
-        raise ValueError(f"it has neither the shape {output.shape} nor a class for each row")
     if "U" in kinds:
         return _classified(output, truth, is_binary=False)
     score: dict[str, Any] = {}

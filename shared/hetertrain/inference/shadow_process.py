@@ -1,9 +1,9 @@
-"""The process that runs a shadow's graph: ``python shadow_process.py GRAPH SECONDS``.
+"""The process that runs a shadow's graph: ``python shadow_process.py GRAPH SECONDS RUNTIME``.
 
 Its standard input is a socket to the application, which carries msgpack. The process sends None
-once it has its libraries, then the graph's interface, and then the outputs for each dict of inputs
-(none if the graph fails). A string says why it ends. It imports nothing of this package, which
-would double its memory.
+once it has its libraries and providers, then the graph's interface, and then the outputs for each
+dict of inputs (none if the graph fails). A string says why it ends. It imports nothing of this
+package, which would double its memory. ``RUNTIME`` is the providers and threads, encoded, in hex.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -20,6 +21,13 @@ import msgpack
 NICENESS, LENGTH_BYTES = 10, 8
 Tensors = dict[str, tuple[str, tuple[int | None, ...]]]
 """By name, the ONNX element type and the shape, with None for a dynamic axis."""
+Providers = Sequence[tuple[str, dict[str, str]]]
+CPU = "CPUExecutionProvider"
+_TRIAL_GRAPH = bytes.fromhex(
+    "08083a350a0e0a0178120179220452656c753a001201675a0f0a0178120a0a0808011204"
+    "0a020801620f0a0179120a0a08080112040a02080142040a001011"
+)
+"""The ONNX model ``g (float[1] x) => (float[1] y) { y = Relu(x) }``."""
 
 
 def encode(message: object) -> bytes:
@@ -68,19 +76,46 @@ def describe(session: Any) -> list[Tensors]:
     ]
 
 
-def main(graph: str, seconds_max: int) -> None:
+def open_session(graph: Path | str | bytes, providers: Providers, threads: int) -> Any:
+    """Load a graph. This raises an error where onnxruntime would fall back to other providers."""
+    import onnxruntime
+
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = threads
+    # Idle threads of a pool would spin between predictions.
+    options.add_session_config_entry("session.intra_op.allow_spinning", "0")
+    options.log_severity_level = 4  # Errors reach the application as a status.
+    chosen = [(name, given) if given else name for name, given in providers]
+    session = onnxruntime.InferenceSession(graph, options, chosen, enable_fallback=0)
+    session.disable_fallback()  # Older versions ignore the argument.
+    if missing := dict(providers).keys() - session.get_providers():
+        raise RuntimeError(f"{min(missing)} did not start: check its libraries and options")
+    return session
+
+
+def try_providers(providers: Providers) -> None:
+    """Raise an error if a provider cannot start here, which would be no model's fault."""
+    if dict(providers).keys() != {CPU}:
+        open_session(_TRIAL_GRAPH, providers, 1)
+
+
+def main(graph: str, seconds_max: int, providers: Providers, threads: int) -> None:
     """Answer until the input ends. The process dies if one answer takes over ``seconds_max``."""
     os.nice(NICENESS - min(os.nice(0), 0))
     with suppress(OSError):  # If memory runs out, the kernel should end this process first.
         Path("/proc/self/oom_score_adj").write_text("1000")
     signal.alarm(seconds_max)  # It also ends a process whose application was killed.
     import numpy as np  # noqa: F401  # Its absence is not the model's fault.
-    import onnxruntime
+    import onnxruntime  # noqa: F401
 
-    options = onnxruntime.SessionOptions()
-    options.intra_op_num_threads, options.log_severity_level = 1, 4
+    # A stream is given as an address, which is valid only in the application's process.
+    providers = [
+        (name, {key: value for key, value in given.items() if "user_compute_stream" not in key})
+        for name, given in providers
+    ]
+    try_providers(providers)
     _send(None)
-    session = onnxruntime.InferenceSession(graph, options, ["CPUExecutionProvider"])
+    session = open_session(graph, providers, threads)
     answer: object = describe(session)
     while True:
         signal.alarm(0)
@@ -99,6 +134,6 @@ def _send(message: object) -> None:
 
 if __name__ == "__main__":
     try:
-        main(sys.argv[1], int(sys.argv[2]))
+        main(sys.argv[1], int(sys.argv[2]), *decode(bytes.fromhex(sys.argv[3])))
     except Exception as error:
         _send(f"{type(error).__name__}: {error}"[:300])

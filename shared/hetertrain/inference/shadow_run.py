@@ -19,6 +19,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -27,7 +29,11 @@ from hetertrain.export import GRAPH
 from hetertrain.inference.background import Warnings, start_thread
 from hetertrain.inference.interface import Arrays, Interface, checked_outputs, copied
 from hetertrain.inference.model import target_of
-from hetertrain.inference.shadow_process import framed, receive
+from hetertrain.inference.runtime import Runtime
+from hetertrain.inference.sequences import Step
+from hetertrain.inference.shadow_process import encode, framed, receive
+from hetertrain.inference.shadow_state import ShadowState
+from hetertrain.inference.state import State, lacking
 from hetertrain.ota.release import SHADOW
 from hetertrain.ota.released import Shadow
 
@@ -43,25 +49,30 @@ Answer = Future[Arrays | None]
 class ShadowRun:
     """One shadow beside a model with the interface ``active``."""
 
-    def __init__(self, shadow: Shadow, active: Interface, warn: Warnings) -> None:
+    def __init__(
+        self, shadow: Shadow, active: Interface, warn: Warnings, runtime: Runtime, state: State
+    ) -> None:
+        self._runtime, self._state = runtime, state
         self.shadow, self._active, self._warn = shadow, active, warn
-        self._queue: deque[tuple[Arrays, Answer]] = deque()
+        self._queue: deque[tuple[Arrays, Step | None, Answer]] = deque()
         """An input stays here until it is answered."""
         self._lock, self._wake = threading.Lock(), threading.Event()
-        self._is_closed = self._has_libraries = False
+        self._is_closed = self._is_behind = self._has_libraries = False
         self.is_withdrawn = False
         """Whether the run has closed itself, because the link no longer led to its model."""
         self.process: subprocess.Popen[bytes] | None = None
         start_thread("shadow", self._run)
 
-    def submit(self, inputs: Arrays) -> Answer | None:
+    def submit(self, inputs: Arrays, step: Step | None) -> Answer | None:
         """Queue inputs without waiting; return None if the shadow has no room for them."""
         size_bytes = sum(each.nbytes for each in inputs.values())
         room = min(QUEUE_LENGTH_MAX, QUEUE_BYTES_MAX / max(size_bytes, 1))
         with self._lock:
-            if self._is_closed or len(self._queue) >= room:
+            # Each gap costs a recurrent model its state, so one long gap is better than many.
+            self._is_behind = len(self._queue) >= (1 if step and self._is_behind else room)
+            if self._is_closed or self._is_behind:
                 return None
-            self._queue.append((copied(inputs), answer := Answer()))
+            self._queue.append((copied(inputs), step, answer := Answer()))
         if 2 * len(self._queue) >= room:
             self._wake.set()
         return answer
@@ -92,7 +103,7 @@ class ShadowRun:
                 num_failures += 1
                 self._rest(error, retry_seconds(num_failures, RESTART_SECONDS, RESTART_SECONDS_MAX))
         while self._queue:
-            self._queue.popleft()[1].set_result(None)
+            self._queue.popleft()[-1].set_result(None)
 
     def _rest(self, error: Exception, seconds: float) -> None:
         """Answer in place of a process that has ended, until its restart is due."""
@@ -103,7 +114,7 @@ class ShadowRun:
             self._warn(
                 "shadow_failed" if is_blamed else "shadow_not_run", error, self.shadow.digest
             )
-        self._serve(lambda _: {} if is_blamed else None, time.monotonic() + seconds)
+        self._serve(lambda *_: {} if is_blamed else None, time.monotonic() + seconds)
 
     @contextmanager
     def _started(self) -> Iterator[socket.socket]:
@@ -111,6 +122,7 @@ class ShadowRun:
             raise ChildProcessError("a frozen application has no interpreter for it")
         script = Path(__file__).with_name("shadow_process.py")
         command = [sys.executable, "-P", script, self.shadow.path / GRAPH, ANSWER_SECONDS]
+        command.append(encode(self._runtime).hex())
         libraries = os.pathsep.join(map(str, sys.path))
         link, theirs = socket.socketpair()
         with link:
@@ -137,31 +149,39 @@ class ShadowRun:
         _receive(answers)
         self._has_libraries = True
         interface = Interface(*_receive(answers))
-        if not interface.has_outputs_of(self._active):
-            self._warn("shadow_not_run", "the two models' outputs differ", self.shadow.digest)
-            self.close()
+        if lack := lacking(self._state, interface):
+            raise ChildProcessError(f"it {lack}")
+        warn = partial(self._warn, "state_not_followed", subject=self.shadow.digest)
+        states = ShadowState(self._state, interface, warn)
+        # A metrics function that goes by position must find the same outputs in both models.
+        order = [
+            *takewhile(interface.outputs.__contains__, self._active.outputs),
+            *interface.outputs,
+        ]
 
-        def answer(inputs: Arrays) -> Arrays | None:
-            try:
-                feed, is_single = interface.feed(inputs)
-            except (TypeError, ValueError) as error:
-                self._warn("shadow_not_run", error, self.shadow.digest)
-                return None
+        def run(feed: Arrays, is_single: bool) -> Arrays:
             link.sendall(framed(feed), getattr(socket, "MSG_NOSIGNAL", 0))
             try:
                 found = checked_outputs(interface.outputs, _receive(answers), is_single=is_single)
             except ValueError:
                 return {}
-            return copied({name: found[name] for name in self._active.outputs or found})
+            return copied({name: found[name] for name in order})
+
+        def answer(inputs: Arrays, step: Step | None) -> Arrays | None:
+            try:
+                return states.answer(inputs, step, run) if step else run(*interface.feed(inputs))
+            except (KeyError, TypeError, ValueError) as error:
+                self._warn("shadow_not_run", error, self.shadow.digest)
+                return None
 
         self._serve(answer, math.inf)
 
-    def _serve(self, answer: Callable[[Arrays], Arrays | None], until: float) -> None:
+    def _serve(self, answer: Callable[[Arrays, Step | None], Arrays | None], until: float) -> None:
         link = str(self.shadow.path.with_name(SHADOW))
         while not self._is_closed and time.monotonic() < until:
             if self._queue:
-                inputs, future = self._queue[0]
-                future.set_result(answer(inputs))
+                inputs, step, future = self._queue[0]
+                future.set_result(answer(inputs, step))
                 self._queue.popleft()
             elif self._wake.wait(ROUND_SECONDS):
                 self._wake.clear()

@@ -206,7 +206,7 @@ class LiveStream:
     def _with_outcomes(self, prediction: Prediction, windows: LiveWindows) -> Prediction:
         with self._changed:
             truths, outcomes = windows.buffer.truths(), windows.buffer.outcomes()
-        for at, truth in truths:
+        for at, truth in () if self._owner.is_rehearsal else truths:
             self._runner.observe(str(at), truth)
         return replace(prediction, outcomes=outcomes)
 

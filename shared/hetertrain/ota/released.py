@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from hetertrain.ota.calibration import Calibration
 
 CURRENT, MANIFEST, REPORTS, CALIBRATION = "current", "manifest.json", "reports", "calibration"
-PENDING, PENDING_JOURNAL = "pending", "pending-journal"
+PENDING, PENDING_JOURNAL, SCORED = "pending", "pending-journal", "scored"
 FOLDER = "releases"
 """In a node's folder."""
 REPORTS_BYTES_MAX = 1 << 20
@@ -217,9 +217,9 @@ def report(
     write_report(place, digest, metrics)
 
 
-def write_report(folder: Path, digest: str, metrics: Mapping[str, SupportsFloat]) -> None:
-    """Append one release's metrics to the reports in a model's folder."""
-    _append(folder, {"release": digest, "metrics": with_counts(metrics)})
+def write_report(folder: Path, digest: str, metrics: Mapping[str, SupportsFloat]) -> bool:
+    """Append one release's metrics to the reports in a model's folder; False if they are full."""
+    return _append(folder, {"release": digest, "metrics": with_counts(metrics)})
 
 
 def write_pair(
@@ -251,16 +251,17 @@ def with_counts(metrics: Mapping[str, SupportsFloat]) -> dict[str, float]:
     return found
 
 
-def _append(folder: Path, report: Mapping[str, object]) -> None:
+def _append(folder: Path, report: Mapping[str, object]) -> bool:
     import fcntl  # Windows lacks it, and must be able to import this module.
 
     line = json.dumps(report) + "\n"
     with (folder / REPORTS).open("a", encoding="utf-8") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        if file.tell() < REPORTS_BYTES_MAX:
+        if has_room := file.tell() < REPORTS_BYTES_MAX:
             file.write(line)
         else:
             logging.getLogger("hetertrain").warning("report dropped: is the agent running?")
+    return has_room
 
 
 def release(

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from hetertrain.errors import SettingsError, install_advice
-from hetertrain.inference.model import import_runtime
+from hetertrain.inference.runtime import import_runtime
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@
     reports              what the program has measured (``hetertrain.ota.released``)
     calibration          what the program has fitted (``hetertrain.ota.calibration``)
     pending, -journal    outputs that await their truth (``hetertrain.inference.pending_file``)
+    scored               the name of the scored output (``hetertrain.inference.scored_output``)
 
 So whatever moment a power cut chooses, ``current`` leads to a whole release.
 """
@@ -37,6 +38,7 @@ from hetertrain.ota.released import (
     PENDING,
     PENDING_JOURNAL,
     REPORTS,
+    SCORED,
 )
 from hetertrain.ota.ways import span_name
 from hetertrain.storage.files import sha256_of, sync
@@ -46,7 +48,7 @@ ACTIVATED = ".activated"
 """No file of a release can have this name."""
 READABLE, ENTERED, WRITTEN = 0o644, 0o755, 0o666
 """The vehicle's program may be another user's. The folder above says who may come in."""
-PROGRAMS_FILES = REPORTS, CALIBRATION, PENDING, PENDING_JOURNAL
+PROGRAMS_FILES = REPORTS, CALIBRATION, PENDING, PENDING_JOURNAL, SCORED
 _DIGEST = re.compile("[0-9a-f]{64}")
 
 

@@ -18,7 +18,7 @@ import tomlkit
 from onnx import TensorProto, helper, numpy_helper
 
 from hetertrain.export import GRAPH
-from hetertrain.inference.model import import_runtime
+from hetertrain.inference.runtime import import_runtime
 from hetertrain.ota.released import CURRENT, FOLDER, MANIFEST
 from hetertrain.signals.declaration import SignalInput, Target
 from hetertrain_lab.bench.cost.recording import JOB, NAMES, RATE, START_SECONDS_MAX, Sources

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import can
 import numpy as np
 import pytest
+from onnx import parser
 
 import hetertrain
 from hetertrain.cli import main
@@ -185,6 +186,18 @@ def test_a_failing_model_gives_no_outputs_and_fails_its_trial(app, fault):
     assert not any(until(stream, "model_failed").outputs for _ in range(25))
     assert app.look()[name].state == "taken_back"
     assert (next(stream).status, app.wanted) == ("no_model", set())
+
+
+def test_a_new_first_output_is_not_taken_for_the_target(app):
+    app.install(SENSOR)
+    until(stream := app.predictions(calibrate=True), "ok")
+    graph = parser.parse_model("""<ir_version: 8, opset_import: ["" : 17]>
+        net (float[1, 3, 1] x) => (float[1] spread, float[1] y) <float seven = {7}> {
+        top = ReduceMax<axes = [1, 2], keepdims = 0>(x) spread = Sub(top, top)
+        y = Add(spread, seven) }""")
+    name = app.install(SENSOR, graph=graph.SerializeToString())
+    assert {until(stream, "ok").outcomes[0].predicted for _ in range(20)} == {7}
+    assert app.look()[name].metrics["mae"] == 0
 
 
 def test_a_graph_that_cannot_be_loaded_names_both_runtimes(app):

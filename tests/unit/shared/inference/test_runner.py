@@ -1,6 +1,5 @@
 """``hetertrain.runner`` and ``hetertrain.report``, with real graphs and shadow processes."""
 
-import json
 import math
 import os
 import shutil
@@ -10,70 +9,25 @@ import sys
 import tempfile
 import time
 import venv
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
+import onnxruntime
 import pytest
-from onnx import parser
-from structlog.testing import capture_logs
 
 import hetertrain
 from hetertrain import metrics
 from hetertrain.cli import main
 from hetertrain.errors import SettingsError
-from hetertrain.inference import model_runner, pending, pending_file
+from hetertrain.inference import pending, pending_file
 from hetertrain.inference.background import Warnings
 from hetertrain.inference.scoring import combined, default_score
+from hetertrain.inference.shadow_process import CPU
 from hetertrain.ota.released import COUNTS
 from hetertrain_vehicle.ota.model_slot import ModelSlot
+from tests.support.nodes.model_folder import DOUBLE, ROOT, SAME
 from tests.support.waiting import WAIT_SECONDS, has_ended, wait_until
-
-SAME, DOUBLE, ROOT = (
-    f"(float[n, 1] x) => (float[n, 1] y) {{ y = {each} }}"
-    for each in ("Identity(x)", "Add(x, x)", "Sqrt(x)")
-)
-
-
-class Vehicle(ExitStack):
-    def __init__(self, directory):
-        super().__init__()
-        self.folder, self.number = directory / "car" / "releases" / "fuel", 0
-
-    def install(self, graph=SAME, link="current", watch=""):
-        self.number += 1
-        (path := self.folder / f"{self.number:064}").mkdir(parents=True)
-        model = parser.parse_model(f'<ir_version: 8, opset_import: ["" : 17]> net {graph}')
-        (path / "model.onnx").write_bytes(model.SerializeToString())
-        (path / "manifest.json").write_text(json.dumps({"version": self.number, "watch": watch}))
-        ModelSlot(self.folder)._make_programs_files()
-        ModelSlot(self.folder).choose(path.name, link)
-        return path.name
-
-    def runner(self, **options):
-        return self.enter_context(hetertrain.runner("fuel", folder=self.folder.parent, **options))
-
-    def once(self, inputs, truth, **options):
-        with self.runner(**options) as model:
-            prediction = model.predict(inputs, key="a")
-            model.observe("a", truth)
-        return prediction
-
-    def lines(self, field="metrics"):
-        lines = map(json.loads, (self.folder / "reports").read_text().splitlines())
-        return [each[field] for each in lines if field in each]
-
-    def warned(self):
-        return {each["event"]: each["reason"] for each in self.log}
-
-
-@pytest.fixture
-def car(tmp_path, monkeypatch):
-    monkeypatch.setattr(model_runner, "TICK_SECONDS", 3600)
-    monkeypatch.setattr(model_runner, "configure_once", lambda _: None)
-    with capture_logs() as log, Vehicle(tmp_path) as made:
-        made.log = log
-        yield made
 
 
 def test_late_truths_count_for_the_deleted_models_that_predicted_and_suffice_for_a_verdict(car):
@@ -131,10 +85,8 @@ def test_a_shadow_has_no_real_time_priority_may_answer_late_and_ends_with_its_li
     wait_until(lambda: has_ended(process.pid), "the end of the shadow's process")
 
 
-@pytest.mark.parametrize(
-    "other", [SAME, SAME.replace("1] x", "1] x, float[n] z"), DOUBLE.replace("y", "z")]
-)
-def test_a_missing_library_or_another_interface_gives_a_warning_and_no_pair(
+@pytest.mark.parametrize("other", [SAME, SAME.replace("1] x", "1] x, float[n] z")])
+def test_a_missing_library_or_another_input_gives_a_warning_and_no_pair(
     car, other, tmp_path, monkeypatch
 ):
     car.install(), car.install(other, "shadow")
@@ -159,7 +111,7 @@ def test_rare_failures_wait_for_their_truth_and_a_broken_sensor_is_no_failure(ca
         for key, value in enumerate([math.nan] * 9 + [1, 1, -1] * 5):
             model.predict([value], key=key)
         assert (model.observe(0, 1), model.observe(9, math.nan)) == (False, False)
-    assert car.lines() == []
+    assert (car.lines(), model.lost_truths) == ([], {"no_prediction": 1, "missing_truth": 1})
 
 
 def test_named_inputs_and_several_outputs_go_to_the_metric_function(car):
@@ -193,6 +145,15 @@ def test_named_inputs_and_several_outputs_go_to_the_metric_function(car):
         ([0.2], False, "", {**dict.fromkeys(COUNTS, 0), "f1": None}),
         ([0.2], 1, "f1", {"false_negatives": 1, "f1": 0}),
         ([3, 4], [3, 5], "", {"accuracy": 0.5}),
+        ([1.0, 2.0, 3.0], [2, math.nan, math.inf], "", {"mae": 1}),
+        ([0.0, 0.0], [255, -1], "", {"mae": 128}),
+        (np.eye(3, 6), [0, 2, 255, -1, -100, math.nan], "", {"accuracy": 0.5}),
+        (np.eye(300)[255], 255, "", {"accuracy": 1}),
+        ([1, 2, 2], [1, 2, 255], "", {"accuracy": 1}),
+        ([0.9, 0.9], [1, 255], "f1", {"f1": 1}),
+        ([1, 1], [1, -1], "", {"accuracy": 0.5}),
+        ([0, 0], [0, 255], "", {"accuracy": 0.5}),
+        ([-1, 0], [0, -1], "", {"accuracy": 0, "mae": 1}),
         (["wet"], "wet", "", {"accuracy": 1}),
     ],
 )
@@ -256,6 +217,8 @@ def test_the_file_the_writes_and_the_memory_are_bounded(car, monkeypatch):
         model.flush()
     assert (car.folder / "pending").stat().st_size < 220_000
     assert [model.observe(key, values) for key in (0, 10, 15, 19)] == [False, True, False, True]
+    model.close()
+    assert model.lost_truths == {"prediction_dropped": 2}
 
 
 def test_an_application_that_cannot_create_files_recovers_from_a_cut_during_a_write():
@@ -287,7 +250,7 @@ def test_wrong_arguments_are_refused_and_lose_no_prediction(car):
     for call, text in (
         (lambda: model.predict(None), "takes an array"),
         (lambda: model.predict([1], key=1.5), "a key is"),
-        (lambda: model.observe("a", [1, 2]), "does not fit"),
+        (lambda: model.observe("a", {"y": 1, "z": 2}), "exactly one"),
         (lambda: model.observe("a", None), "does not fit"),
         (lambda: car.runner(metrics="mae"), "a function"),
         (lambda: hetertrain.report("fuel", "fuel-3", {}), "64 hexadecimal"),
@@ -307,3 +270,39 @@ def test_an_application_reports_for_stored_digests_with_the_counts_of_its_f1(car
     assert (car.lines("release"), car.lines("shadow")) == (["a" * 64] * 2, ["b" * 64])
     assert [car.lines()[0][name] for name in ("f1", *COUNTS)] == [0.5, 1, 2, 0]
     assert all(math.isnan(car.lines("candidate")[0][name]) for name in COUNTS)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"threads": 0}, "threads is"),
+        ({"threads": 1.5}, "threads is"),
+        ({"providers": []}, "a list"),
+        ({"providers": CPU}, "a list"),
+        ({"providers": [CPU, CPU]}, "twice"),
+        ({"providers": [(CPU, 1)]}, "a pair"),
+        ({"providers": [(CPU, {"fast": 1})]}, "ignores"),
+        ({"providers": ["Cuda", CPU]}, "has no Cuda"),
+        ({"providers": ["CUDAExecutionProvider", CPU]}, "cannot be used"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:Specified provider")
+def test_a_runtime_option_that_would_have_no_effect_is_refused(car, monkeypatch, options, text):
+    listed = ["CUDAExecutionProvider", CPU]  # As in a build whose GPU libraries are missing.
+    monkeypatch.setattr(onnxruntime, "get_available_providers", lambda: listed)
+    with pytest.raises(SettingsError, match=text):
+        car.runner(**options)
+
+
+def test_both_models_get_the_providers_and_the_threads(car):
+    car.install(), car.install(DOUBLE, "shadow")
+    names = onnxruntime.get_available_providers()
+    model = car.runner(providers=[(name, {}) for name in names], threads=9)
+    model.predict([3], key="a"), model.observe("a", 4), model.flush()
+    session = model._active.model._session
+    assert (session.get_providers(), session.get_session_options().intra_op_num_threads) == (
+        names,
+        9,
+    )
+    assert len(list(Path(f"/proc/{model._shadow.process.pid}/task").iterdir())) >= 9
+    assert car.errors("candidate") == [2]

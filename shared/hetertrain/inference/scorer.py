@@ -1,0 +1,116 @@
+"""Scores a model's outputs, and decides whose fault it is if that fails.
+
+An error in scoring is the release's failure, unless the release has fitted other truths, or the
+error comes from gaps in the truth. It is never raised, because a release may have caused it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from hetertrain.inference.background import Warnings
+from hetertrain.inference.error_reports import Subject
+from hetertrain.inference.interface import Arrays
+from hetertrain.inference.losses import Loss
+from hetertrain.inference.scoring import (
+    ADVICE,
+    FROM_COUNTS,
+    History,
+    OutputError,
+    Score,
+    default_score,
+    named_truth,
+)
+from hetertrain.inference.truth import has_gaps, without_gaps
+from hetertrain.metrics import Metric
+from hetertrain.ota.detections import COUNTS
+from hetertrain.ota.released import with_counts
+
+Metrics = Callable[[Arrays, Any], Score]
+
+
+class Result(NamedTuple):
+    """A score, or why there is none."""
+
+    score: Score | None
+    loss: Loss | None = None
+    reason: str = ""
+    is_excused: bool = False
+    """Whether the lack of a score is no failure of the model."""
+
+
+_NO_TRUTH = Result(None, Loss.MISSING_TRUTH, "too little of the truth is known", is_excused=True)
+
+
+class Scorer:
+    """Applies the application's ``metrics``, or else the default ones, in any thread."""
+
+    def __init__(self, metrics: Metrics | None, warn: Warnings, *, is_driven: bool) -> None:
+        self._metrics, self._warn = metrics, warn
+        self._advice = "report it yourself" if is_driven else f"{ADVICE} that returns it"
+        self._fitting: set[str] = set()
+        """The digests of the releases whose outputs have fitted a truth."""
+        self._histories: dict[str, History] = {}
+
+    def check(self, truth: Any) -> None:
+        """Raise ``SettingsError`` for a truth that no release could fit."""
+        if self._metrics is None:
+            named_truth(truth)
+
+    def score(self, outputs: Arrays, truth: Any, subject: Subject, digest: str) -> Result:
+        """Score the model with a ``digest``, whose outputs are empty if it has failed."""
+        if not outputs:
+            return Result(None)
+        try:
+            if self._metrics is None:
+                score = self._by_default(outputs, truth, subject)
+            else:
+                score = _by_function(self._metrics, outputs, truth, subject)
+        except Exception as error:  # The application's function may raise anything.
+            return self._blame(error, outputs, truth, digest)
+        if score is None:
+            return _NO_TRUTH
+        self._fitting.add(digest)
+        for name in subject.watched:
+            if name not in score and not (name in FROM_COUNTS and score.keys() >= set(COUNTS)):
+                reason = f"a rule watches {name}, which is not among {', '.join(score)}"
+                self._warn("metric_not_reported", f"{reason}: {self._advice}", name)
+        return Result(score)
+
+    def _by_default(self, outputs: Arrays, truth: Any, subject: Subject) -> Score | None:
+        name, values = named_truth(truth)
+        name = name or subject.output or next(iter(outputs))
+        if name not in outputs:
+            raise OutputError(
+                f"the model has no output {name}, only {', '.join(outputs)}: to score another "
+                'one, observe {"NAME": truth}'
+            )
+        history = self._histories.setdefault(name, History())
+        return default_score({name: outputs[name]}, values, subject.watched, self._warn, history)
+
+    def _blame(self, error: Exception, outputs: Arrays, truth: Any, digest: str) -> Result:
+        is_excused = digest in self._fitting and not isinstance(error, OutputError)
+        if self._metrics is None:
+            return Result(None, Loss.MISFIT, str(error), is_excused)
+        if not is_excused and has_gaps(truth):
+            with suppress(Exception):  # Then the gaps were not the cause.
+                with_counts(self._metrics(outputs, without_gaps(truth)))
+                self._fitting.add(digest)
+                is_excused = True
+        reason = f"the metrics function failed: {error!r:.300}"
+        return Result(None, Loss.METRICS_FAILED, reason, is_excused)
+
+
+def _by_function(metrics: Metrics, outputs: Arrays, truth: Any, subject: Subject) -> Score | None:
+    """Leave out what gaps in the truth have made NaN, which would read as the model's failure."""
+    numbers = with_counts(given := metrics(outputs, truth))
+    score = numbers | {name: each for name, each in given.items() if isinstance(each, Metric)}
+    undefined = {name for name, each in numbers.items() if not math.isfinite(each)}
+    if not (undefined and has_gaps(truth)):
+        return score
+    rest = {name: each for name, each in score.items() if name not in undefined}
+    has_watched = undefined.isdisjoint(subject.watched) or rest.keys() >= set(COUNTS)
+    return rest if rest and has_watched else None
