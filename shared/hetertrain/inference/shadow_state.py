@@ -23,6 +23,9 @@ FORGOTTEN_SHARE = 1e-3
 AGREEING_STEPS, AGREEING_SHARE = 100, 1e-3
 """They also agree when their other outputs have been this close for this long, because a part of
 a state, such as a counter, may never forget its start."""
+RETRY_STEPS = 512
+"""After this many steps, and each time that they double, the second run starts again from zeros.
+A foreign state can lock an LSTM's cells in values that the model would never reach by itself."""
 WITHHELD_MAX = 1000
 WITHHELD = (
     "the second model has missed a part of the sequence, so no pairs are reported until it has "
@@ -37,6 +40,7 @@ class _Carried(NamedTuple):
     twin: Row | None = None
     first_distance: float = 0.0
     agreeing_steps: int = 0
+    age_steps: int = 0
 
     @property
     def size_bytes(self) -> int:
@@ -114,7 +118,11 @@ def _next(before: _Carried, own: Row, twin: Row, is_agreed: bool) -> _Carried:
     steps, limit = (before.agreeing_steps + 1) * is_agreed, FORGOTTEN_SHARE * before.first_distance
     if before.twin is None or steps >= AGREEING_STEPS or _distance(own, twin) < limit:
         return _Carried(own)
-    return _Carried(own, tuple(map(np.array, twin)), before.first_distance, steps)
+    age = before.age_steps + 1
+    if age >= RETRY_STEPS and age.bit_count() == 1 and any(map(np.count_nonzero, own)):
+        zeros = tuple(map(np.zeros_like, own))
+        return _Carried(own, zeros, _distance(own, zeros), 0, age)
+    return _Carried(own, tuple(map(np.array, twin)), before.first_distance, steps, age)
 
 
 def _is_close(one: Any, other: Any) -> bool:

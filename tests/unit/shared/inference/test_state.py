@@ -110,6 +110,16 @@ def test_a_late_shadow_is_compared_once_it_has_forgotten_its_start(
     assert ("state_not_followed" in car.warned()) == (not most)
 
 
+def test_a_late_shadow_is_compared_although_a_foreign_state_locks_it(car, monkeypatch):
+    monkeypatch.setattr(shadow_state, "RETRY_STEPS", 64)
+    car.install(cell(9.0))
+    state = (app := App(car)).drive(start(), 20)
+    latch = "top = Constant<value_float = 99.0>() on = Greater(h, top) sum = Add(a, b)"
+    car.install(cell().replace("h1 = Add(a, b)", f"{latch} h1 = Where(on, h, sum)"), "shadow")
+    app.drive(state, 120)
+    assert app.fair_pairs() > 10
+
+
 def test_a_shadow_that_falls_behind_or_is_restarted_catches_up(app, monkeypatch):
     monkeypatch.setattr(shadow_run, "QUEUE_LENGTH_MAX", 60)
     monkeypatch.setattr(shadow_run, "retry_seconds", lambda *_: 0)
