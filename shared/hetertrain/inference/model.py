@@ -75,6 +75,11 @@ class Model:
             outputs = {self.output: outputs[self.output]} | outputs
             self.interface = self.interface._replace(outputs=outputs)
 
+    def require(self, output: str) -> None:
+        """Fail from now on without this output, since looking it up would end the application."""
+        if output and not (self.failure or self.target or output in self.interface.outputs):
+            self.failure = f"the release of version {self.release.version} has no output {output}"
+
     @property
     def is_broken(self) -> bool:
         """Whether the graph cannot be loaded, or fails on most finite inputs."""

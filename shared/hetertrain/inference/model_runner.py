@@ -44,6 +44,8 @@ from hetertrain.wire.topics import check_name
 
 TICK_SECONDS = 1.0
 KEY_CHARACTERS_MAX = 256
+FEEDBACK_PREDICTIONS = 1000
+"""Later predictions are checked for feedback only beside a second model, which saves CPU time."""
 
 
 def runner(
@@ -119,13 +121,14 @@ class ModelRunner:
         self._active, self._state, self._warn = active, active.state or {}, Warnings(folder.name)
         self._reports = reports or ErrorReports(folder, self._warn, has_bursts=True)
         self._pending = Pending(None if self._is_driven else PendingFile(folder), self._warn)
-        scorer = Scorer(metrics, self._warn, is_driven=self._is_driven)
-        self._observer = Observer(self._pending, scorer, self._reports, self._warn)
+        self._scorer = Scorer(metrics, self._warn, is_driven=self._is_driven)
+        self._observer = Observer(self._pending, self._scorer, self._reports, self._warn)
         self._sequences = Sequences(self._state, self._warn) if self._state else None
         self._feedback = None if self._is_driven or active.state == {} else Feedback(self._state)
         self._shadow: ShadowRun | None = None
         self._shadow_link, self._subject = str(folder / SHADOW), Subject("", "", (), 0)
         self._followed: object = None
+        self._num_predictions = 0
         self._predicting, self._writing = threading.RLock(), threading.RLock()
         self._closed, self._pid = threading.Event(), os.getpid()
         self._busy_since: float | None = None
@@ -240,6 +243,7 @@ class ModelRunner:
             self._active.follow(now)
         if (model := self._active.model) is None:
             return self._unkept(key, Prediction(time.time(), Status.NO_MODEL, self._active.reason))
+        model.require(self._scorer.relied_on)
         if self._sequences:
             inputs = self._sequences.fitted(model, inputs)
         prediction = model.predict(time.time(), inputs)
@@ -277,6 +281,9 @@ class ModelRunner:
         return None if is_suspect else answer
 
     def _may_be_fed_back(self, model: Model, inputs: Arrays, outputs: Arrays) -> bool:
+        self._num_predictions += 1
+        if self._num_predictions > FEEDBACK_PREDICTIONS and self._shadow is None:
+            return False
         if UNNAMED in inputs:
             inputs = dict.fromkeys(model.interface.inputs, inputs[UNNAMED])
         if not (self._feedback and self._feedback.suspects(inputs, outputs, model.output)):

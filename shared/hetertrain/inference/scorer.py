@@ -54,6 +54,8 @@ class Scorer:
         self._fitting: set[str] = set()
         """The digests of the releases whose outputs have fitted a truth."""
         self._histories: dict[str, History] = {}
+        self.relied_on = ""
+        """The output that truths without a name have belonged to, which the application reads."""
 
     def check(self, truth: Any) -> None:
         """Raise ``SettingsError`` for a truth that no release could fit."""
@@ -81,13 +83,14 @@ class Scorer:
         return Result(score)
 
     def _by_default(self, outputs: Arrays, truth: Any, subject: Subject) -> Score | None:
-        name, values = named_truth(truth)
-        name = name or subject.output or next(iter(outputs))
+        given, values = named_truth(truth)
+        name = given or subject.output or next(iter(outputs))
         if name not in outputs:
             raise OutputError(
                 f"the model has no output {name}, only {', '.join(outputs)}: to score another "
                 'one, observe {"NAME": truth}'
             )
+        self.relied_on = "" if given else name
         history = self._histories.setdefault(name, History())
         return default_score({name: outputs[name]}, values, subject.watched, self._warn, history)
 

@@ -350,6 +350,16 @@ def test_a_log_is_replayed_at_once_or_in_real_time_and_reports_nothing(
     assert not (real.folder / "reports").read_bytes()
 
 
+def test_a_truth_that_is_logged_with_its_input_stays_with_it_between_rows(real):
+    real.install(SENSOR)
+    stamps = 1_790_000_000 * 10**9 + np.cumsum(np.random.default_rng(0).integers(4e7, 6e7, 40))
+    rows = "".join(f"{stamp},{number},{number}\n" for number, stamp in enumerate(stamps))
+    (log := real.config.parent / "trip.csv").write_text(f"time [ns],Speed,First\n{rows}")
+    outcomes = [outcome for each in real.predictions(replay=log) for outcome in each.outcomes]
+    latest = [np.sum(stamps / 1e9 <= each.time) - 1 for each in outcomes]
+    assert [o.predicted for o in outcomes] == [o.actual for o in outcomes] == latest != []
+
+
 def test_the_flag_that_an_ambiguous_table_asks_for_settles_it(real, tmp_path, capsys):
     real.install()
     (log := tmp_path / "trip.csv").write_text("time,Speed (km/h)\n0,0\n100,0\n200,36\n")

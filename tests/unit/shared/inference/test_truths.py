@@ -51,6 +51,14 @@ def test_a_pair_is_scored_by_the_output_of_the_earlier_release(car, graphs, numb
     assert car.errors("active") + car.errors("candidate") == errors
 
 
+def test_a_running_application_gets_no_outputs_that_lack_its_own(car):
+    model, statuses = car.runner(), []
+    for graph in (SAME, RENAMED, EXTRA):
+        car.install(graph)
+        statuses.append(model.predict([3], key="a").status), model.observe("a", 4)
+    assert statuses == ["ok", "model_failed", "ok"]
+
+
 def test_a_truth_can_name_its_output(car):
     car.install(EXTRA)
     car.once([3], {"y": 4})
