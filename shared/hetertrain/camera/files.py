@@ -12,7 +12,7 @@ import numpy as np
 from hetertrain.camera.clip import Clip, cause_of
 from hetertrain.camera.levels import PixelRange, checked_range
 from hetertrain.camera.tables import ImageTables
-from hetertrain.camera.timing import ImageTimes, TimeOf, given_time, warnings_of
+from hetertrain.camera.timing import ImageTimes, TimeOf, given_time, with_remedy
 from hetertrain.errors import LogError, SettingsError, install_advice
 from hetertrain.logs.cache import Cache
 from hetertrain.logs.folders import normalised, walk
@@ -99,7 +99,7 @@ class CameraFiles:
             self._skip(path, str(error), 0)
             return
         if time is None and named is not None:
-            time, warnings = named.times[path.name], warnings_of(named)
+            time, warnings = named.times[path.name], with_remedy(named.doubts)
         with self._skipping(path):
             if path.suffix.lower() in _OTHER_VIDEOS:
                 command = f"ffmpeg -i NAME{path.suffix} -c copy NAME.mkv"

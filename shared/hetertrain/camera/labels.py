@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -31,7 +33,10 @@ Times = NDArray[np.float64]
 class Labeller:
     """Looks up the signals of frames in a set of trips."""
 
-    def __init__(self, trips: Trips) -> None:
+    def __init__(self, trips: Trips, clips: Sequence[Clip] = ()) -> None:
+        self._own_clips = defaultdict[Path | None, set[str]](set)
+        for clip in clips:
+            self._own_clips[clip.table].add(clip.name)
         self._trips, self._paths = trips, [normalised(trip.path) for trip in trips]
         self._logs = {*logs_of(trips), *self._paths}
         self._starts = np.array([trip.start for trip in trips])
@@ -53,7 +58,7 @@ class Labeller:
             ranks = (
                 4 * closeness + 2 * is_own_row + (times <= self._ends[number] + ROUNDING_SECONDS)
             )
-            owners[is_known & (best == ranks) & (values != labels).any(1)] = _DISPUTED
+            owners[is_known & ~is_own_row & (best == ranks) & (values != labels).any(1)] = _DISPUTED
             is_new = is_known & (best < ranks)
             owners[is_new], labels[is_new], best[is_new] = number, values[is_new], ranks[is_new]
         if (best < 0).all():
@@ -87,9 +92,18 @@ class Labeller:
         numbers = np.flatnonzero(overlaps).tolist()
         if clip.table in self._logs:
             return [(0, number) for number in numbers if self._paths[number] == clip.table]
+        numbers = [n for n in numbers if not self._is_of_other_images(self._paths[n], clip, times)]
         # Undated drives all count from 0, so only the closest logs can be of the same drive.
         least = max(map(closeness, self._logs), default=0) if times[0] < DATED_SECONDS else 0
         return [(c, n) for n in numbers if (c := closeness(self._paths[n])) >= least]
+
+    def _is_of_other_images(self, log: Path, clip: Clip, times: Times) -> bool:
+        """Tell whether a table names another part of this camera's images, or another drive's."""
+        if not (own := self._own_clips.get(log)):
+            return False
+        if times[0] < DATED_SECONDS:
+            return clip.table is not None or not clip.path.is_relative_to(log.parent)
+        return clip.table is not None and clip.name in own
 
 
 def _span(trip: Trip) -> tuple[float, float]:

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from functools import partial
 
-from hetertrain.logs.name_times import times_in
+from hetertrain.logs.name_times import times_in, without_counters
 
 NO_TIME = (
     "its name has no time: name files by their time, as in 20260921_141320.250 or 1790000000250, "
     "or pass time_of to read_frames"
 )
-_NUMBER = re.compile(r"\d+", re.ASCII)
-_CAMERAS_MAX = 8
-"""A number with more values than this is no camera's."""
+_DECIMAL = re.compile(r"(\d+)(?:\.(\d+))?", re.ASCII)
 
 
 def time_in(name: str, *, is_image: bool) -> float | None:
@@ -23,21 +22,13 @@ def time_in(name: str, *, is_image: bool) -> float | None:
 
 def in_order(names: list[str]) -> list[str]:
     """Sort names by the values of their numbers, so that ``9.jpg`` precedes ``10.jpg``."""
-    return sorted(names, key=lambda name: _NUMBER.sub(lambda number: number[0].zfill(24), name))
+    return sorted(names, key=partial(_DECIMAL.sub, lambda n: f"{n[1]:0>24}{n[2] or 0:0<24}"))
 
 
 def numbered_series(names: list[str]) -> dict[str, list[str]]:
     """Group names by what one camera's images share, such as ``cam1_*``."""
-    shapes = defaultdict[tuple[str, ...], list[str]](list)
-    for name in names:
-        shapes[tuple(_NUMBER.split(name.rpartition(".")[0]))].append(name)
-    series = defaultdict[str, list[str]](list)
-    for (first, *texts), own in shapes.items():
-        rows = [_NUMBER.findall(name) for name in own]
-        counts = [len(set(column)) for column in zip(*rows, strict=True)]
-        are_kept = [count < max(counts) and count <= _CAMERAS_MAX for count in counts]
-        for name, numbers in zip(own, rows, strict=True):
-            parts = zip(numbers, are_kept, texts, strict=True)
-            rest = ((n if is_kept and len(n) < 3 else "*") + text for n, is_kept, text in parts)
-            series[first + "".join(rest)].append(name)
+    stems = [name.rpartition(".")[0] for name in names]
+    series, patterns = defaultdict[str, list[str]](list), without_counters(stems, are_timed=False)
+    for name, stem in zip(names, stems, strict=True):
+        series[patterns[stem]].append(name)
     return series

@@ -131,7 +131,7 @@ def labelled_index(
     if not isinstance(offset_seconds, Real) or not math.isfinite(offset_seconds):
         raise SettingsError(f"offset_seconds is a finite number, not {offset_seconds!r}")
     _warn_of_other_cameras(clips)
-    labeller, width = (None, 0) if trips is None else (Labeller(trips), len(trips.signals))
+    labeller, width = (None, 0) if trips is None else (Labeller(trips, clips), len(trips.signals))
     parts = [empty_index(0, width)]
     for number, clip in enumerate(clips):
         rows = empty_index(len(clip.times), width)
@@ -151,10 +151,13 @@ def _warn_of_other_cameras(clips: Sequence[Clip]) -> None:
             first.table == second.table and (first.table or first.path == second.path)
         )
         if is_one_clock and second.times[len(second.times) // 2] < first.times[-1]:
+            remedy = ", their labels are wrong: pass time_of"
+            if first.table and first.path != second.path:
+                remedy = " or different drives, write each image's folder into the table"
             second.warnings += (
                 f"{first.name} and {second.name} were recorded at the same time. To use only one "
                 "of several cameras, pass camera with a part of its name. If they are parts of one "
-                "recording, their labels are wrong: pass time_of.",
+                f"recording{remedy}.",
             )
             return
 

@@ -7,11 +7,11 @@ from the folder that has such names and fits the path and the table's own place 
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,7 +24,8 @@ from hetertrain.logs.folders import common_length
 from hetertrain.logs.log import Selection, Signal
 from hetertrain.logs.name_times import STEP_SECONDS_MIN
 from hetertrain.logs.samples import logs_of
-from hetertrain.logs.table_images import split_path
+from hetertrain.logs.split import DATED_SECONDS
+from hetertrain.logs.table_images import is_image, split_path
 from hetertrain.logs.table_options import NO_OPTIONS, TableOptions, is_table
 from hetertrain.logs.trips import Trips
 
@@ -38,8 +39,8 @@ class Fit(NamedTuple):
     common_depth: int
     common_end: int
     """The number of folders at the end of the cells' path that are the same."""
-    is_named: bool
-    """Whether its path has the name of the column, of the table or of the table's folder."""
+    common_words: int
+    """The words and numbers that its path shares with the column, the table and its folder."""
     shallowness: int
 
 
@@ -62,7 +63,7 @@ class Listed:
     def rank(self) -> tuple[int, ...]:
         """Of the tables that name an image, the one with the largest rank gives its time."""
         fit = self.fit
-        return self.has_labels, fit.is_exact, fit.common_depth, fit.common_end, fit.is_named
+        return self.has_labels, fit.is_exact, fit.common_depth, fit.common_end, fit.common_words
 
 
 class ImageTables:
@@ -79,6 +80,10 @@ class ImageTables:
         """``folders`` has the names of the images in each absolute folder."""
         self.errors: list[str] = []
         self._folders, self._listed = folders, defaultdict[Path, list[Listed]](list)
+        self._below = defaultdict[Path, list[Path]](list)
+        for folder in folders:
+            for parent in (folder, *folder.parents):
+                self._below[parent].append(folder)
         logs = logs_of(trips)
         usual = next(iter(logs.values()), NO_OPTIONS)
         options = {p: o for p, o in (dict.fromkeys(paths, usual) | logs).items() if is_table(p)}
@@ -112,7 +117,11 @@ class ImageTables:
                 if (owner := owners.setdefault(name, listed)) is not listed:
                     time, _ = listed.rows.pop(name)
                     is_rival = owner.rank == listed.rank and owner.table != listed.table
-                    if is_rival and abs(time - owner.rows[name][0]) > STEP_SECONDS_MIN:
+                    # Undated drives can have the very same times, and so can a table's export.
+                    is_other = time < DATED_SECONDS and owner.table.stem != listed.table.stem
+                    if is_rival and (
+                        is_other or abs(time - owner.rows[name][0]) > STEP_SECONDS_MIN
+                    ):
                         owner.rows[name] = np.nan, 0
         return [each for each in found if each.rows]
 
@@ -121,24 +130,30 @@ class ImageTables:
     ) -> list[tuple[Fit, Path]]:
         stated = Path(os.path.normpath(table.parent / written))
         fit = partial(_fit, table.parent.parts, stated.parts, tuple(written.split("/")))
-        hints = {column, table.name.partition(".")[0], table.parent.name}
-        ranked = sorted(((fit(hints, each.parts), each) for each in self._folders), reverse=True)
-        for _, tied in groupby(ranked, lambda each: each[0]):
-            if found := [each for each in tied if not self._folders[each[1]].isdisjoint(names)]:
-                return found
+        hints = column, table.name.partition(".")[0]
+        for folders in (self._folders.keys() & {stated}, self._below[table.parent], self._folders):
+            own = (each for each in folders if not self._folders[each].isdisjoint(names))
+            if found := sorted((fit(hints, each.parts), each) for each in own):
+                return [each for each in found if each[0] == found[-1][0]]
         return []
 
 
 Parts = tuple[str, ...]
 
 
-def _fit(home: Parts, stated: Parts, written: Parts, hints: set[str], folder: Parts) -> Fit:
+def _fit(home: Parts, stated: Parts, written: Parts, hints: Parts, folder: Parts) -> Fit:
     depth = common_length(home, folder)
     end = common_length(written[::-1], folder[::-1])
-    is_named = not hints.isdisjoint(folder[depth:])
+    words = len(_words(*hints, *home[depth:]) & _words(*folder[depth:]))
+    is_named = not {*hints, *home[depth:]}.isdisjoint(folder[depth:])
     is_beside = depth >= len(home) - 1 and len(folder) - depth <= max(end, 1)
     is_near = folder == stated or depth == len(home) or is_beside or is_named
-    return Fit(is_near, folder == stated, depth, end, is_named, -len(folder))
+    return Fit(is_near, folder == stated, depth, end, words, -len(folder))
+
+
+def _words(*names: str) -> set[str]:
+    found = re.findall(r"\d+|[^\W\d_]+", " ".join(names).lower())
+    return {each.removesuffix("s") for each in found}
 
 
 def _decode(options: TableOptions, path: Path) -> Decoded:
@@ -153,13 +168,16 @@ def _decode(options: TableOptions, path: Path) -> Decoded:
         return _decode(NO_OPTIONS, path)  # The trips' options may be meant for other tables.
     groups, pairs = [], list[tuple[float, int]]()
     for column in columns:
-        folders = defaultdict[str, dict[str, tuple[float, int]]](dict)
+        folders = defaultdict[tuple[int, str], dict[str, tuple[float, int]]](dict)
         for cell, time, row in _first_rows(column):
-            written, name = split_path(cell)
-            if folders[written].setdefault(name, (time, row))[0] != time:
-                folders[written][name] = np.nan, 0  # A counter has restarted.
+            # A cell may name one image of each camera.
+            for place, (written, name) in enumerate(
+                map(split_path, filter(is_image, cell.split(";")))
+            ):
+                if folders[place, written].setdefault(name, (time, row))[0] != time:
+                    folders[place, written][name] = np.nan, 0  # A counter has restarted.
         is_dense = 2 * np.count_nonzero(np.isnan(column.values)) < len(column.values)
-        for written, rows in folders.items():
+        for (_, written), rows in folders.items():
             groups.append((column.name, bool(is_dense), written, list(rows)))
             pairs += rows.values()
     return {"groups": groups}, np.array(pairs, np.float64).reshape(-1).view(np.float32)

@@ -16,8 +16,7 @@ from hetertrain.camera.names import NO_TIME, in_order, numbered_series
 from hetertrain.camera.tables import ImageTables, Listed
 from hetertrain.errors import LogError, SettingsError
 from hetertrain.logs.log import Samples
-from hetertrain.logs.name_times import NamedTimes, are_alike, times_in
-from hetertrain.logs.split import DATED_SECONDS
+from hetertrain.logs.name_times import STEP_SECONDS_MIN, are_alike, times_in
 from hetertrain.signals.timing import JITTER_SECONDS
 from hetertrain.text import many
 
@@ -27,9 +26,7 @@ _SAME_TIME = (
     "its name gives the same time as other images' names: name images by their time with "
     "milliseconds, or pass time_of to read_frames"
 )
-_SEVERAL_ROWS = (
-    "rows of different times name it: give each drive's table and images a folder of their own"
-)
+_SEVERAL_ROWS = "several rows name it: give each drive's table and images a folder of their own"
 
 
 class Series(NamedTuple):
@@ -71,9 +68,9 @@ def _as_seconds(given: ArrayLike) -> Samples | None:
     return None
 
 
-def warnings_of(named: NamedTimes) -> tuple[str, ...]:
-    """Return what is ambiguous in a series of names, with the remedy."""
-    return tuple(f"{doubt}: pass time_of to read_frames to settle it." for doubt in named.doubts)
+def with_remedy(doubts: tuple[str, ...]) -> tuple[str, ...]:
+    """Complete the doubts about a series of names to warnings."""
+    return tuple(f"{doubt}: pass time_of to read_frames to settle it." for doubt in doubts)
 
 
 class ImageTimes:
@@ -85,6 +82,7 @@ class ImageTimes:
         self.lost: list[tuple[list[str], str]] = []
         """The names that get no time, with the reason."""
         self._folder, self._left = folder, dict.fromkeys(names)
+        self._contradicted: dict[str, Path] = {}
         self._named = list(times_in(names, are_images=True))
         untimed = self._left.keys() - {name for each in self._named for name in each.times}
         self._groups = {each.pattern: list(each.times) for each in self._named}
@@ -134,7 +132,7 @@ class ImageTimes:
         """Match a list with one camera's images, or else with all of the folder's."""
         for own in (names, list(self._left)):
             if len(own) == len(times):
-                # As text or as a number, the decimals of 10.25 would follow those of 10.5.
+                # Times such as 1 PM, or unpadded nanoseconds, do not sort by their numbers.
                 dates = {name: time for each in self._named for name, time in each.times.items()}
                 ordered = sorted(in_order(own), key=lambda name: dates.get(name, 0))
                 return dict(zip(ordered, times.tolist(), strict=True))
@@ -144,13 +142,16 @@ class ImageTimes:
 
     def _by_tables(self, columns: list[Listed]) -> Iterator[Series]:
         patterns = {name: pattern for pattern, own in self._groups.items() for name in own}
-        dated = {n for e in self._named if not are_alike([*e.times.values()]) for n in e.times}
+        clear = (e.times for e in self._named if not (e.doubts or are_alike([*e.times.values()])))
+        dated = {name: time for each in clear for name, time in each.items()}
         spans = defaultdict[str, list[tuple[float, float, str]]](list)
         for listed in columns:
             times = {name: time for name, (time, _) in listed.rows.items() if name in self._left}
             seconds = np.array(list(times.values()))
-            is_vague = not (seconds >= DATED_SECONDS).all() or are_alike(seconds)
-            if is_vague and not listed.has_labels and dated.issuperset(times):
+            # Such a table may have the times of annotations or detections.
+            if not listed.has_labels and times.keys() <= dated.keys():
+                others = (n for n, t in times.items() if abs(t - dated[n]) > STEP_SECONDS_MIN)
+                self._contradicted |= {patterns[name]: listed.table for name in others}
                 continue
             self._lose((name for name in times if math.isnan(times[name])), _SEVERAL_ROWS)
             if not (times := {name: times[name] for name in self._take(times)}):
@@ -174,7 +175,11 @@ class ImageTimes:
             if are_alike(list(times.values())):
                 self._lose(times, _SAME_TIME)
             elif self._take(times):
-                yield Series(named.pattern, times, warnings_of(named))
+                table = self._contradicted.get(named.pattern)
+                doubt = f"The times in its names are read, although {table} gives others"
+                yield Series(
+                    named.pattern, times, with_remedy(named.doubts + (doubt,) * bool(table))
+                )
 
 
 def _doubts(listed: Listed, seconds: Samples) -> tuple[str, ...]:

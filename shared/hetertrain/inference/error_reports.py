@@ -37,7 +37,7 @@ class Subject(NamedTuple):
     burst: int
     """How many reports may be written at once after a pause: enough for a verdict."""
     output: str = ""
-    """The output that a truth without a name belongs to. If this is empty, it is the first."""
+    """The output that a truth belongs to. If this is empty, it is the first."""
 
     @classmethod
     def of(cls, active: Released, shadow: Shadow | None = None, output: str = "") -> Subject:
@@ -72,8 +72,8 @@ class ErrorReports:
             group = subject if len(row) > 1 else subject._replace(shadow="", output="")
             self._rows.setdefault(group, []).append(row)
 
-    def write(self, now: float, *, is_forced: bool = False) -> None:
-        """Report what was collected, if that is due."""
+    def write(self, now: float, *, is_forced: bool = False, backlog: int = 0) -> None:
+        """Report what was collected, if that is due. ``backlog`` counts the pairs still to come."""
         with self._lock:
             if not (self._rows and (is_forced or now >= self._reported_at + REPORT_SECONDS)):
                 return
@@ -81,7 +81,9 @@ class ErrorReports:
         for subject, rows in groups.items():
             credit_seconds = subject.burst * REPORT_SECONDS * self._has_bursts
             since = max(self._spent_until.get(subject, -math.inf), now - credit_seconds)
-            num = max(1, min(len(rows), round((now - since) / REPORT_SECONDS)))
+            # All reports weigh the same, so the first few pairs must not use up a burst.
+            share = len(rows) / (len(rows) + backlog * bool(subject.shadow))
+            num = max(1, min(len(rows), round(share * (now - since) / REPORT_SECONDS)))
             self._spent_until[subject] = min(now, since + num * REPORT_SECONDS)
             rows.sort(key=lambda row: [each is None for each in row])  # Failures spoil few reports.
             for at in range(num if self.has_fair_pairs or not subject.shadow else 0):

@@ -2,7 +2,8 @@
 
 A few values of each output serve as markers. A marker counts only if the model has computed it, no
 recent input had it, and it has too many digits to recur by chance. Feedback is certain when markers
-keep arriving at the same place of an input. Values that the application has changed are not found.
+keep arriving at the same place of an input. A counter, or a slow or rounded state, has no such
+values, and is found because a whole input beside others keeps following an output.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import json
 import math
 from collections import OrderedDict, deque
 from functools import lru_cache
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +24,7 @@ MARKERS, END_VALUES = 16, 128
 """How many values of an output are markers, and how many at each end of an input are searched."""
 MARKERS_MAX, SEEN_MAX = 1 << 11, 1 << 13
 HITS_MIN, RECENT_STEPS = 6, 9
-ROUND_DIGITS = 5
+STREAK_MIN, ROUND_DIGITS = 6, 5
 CHANGE_SHARE_MIN = 1e-5
 """A good forecast of a value that changes by less, such as a latitude, can be exact in float32."""
 WHOLE = -1
@@ -50,6 +52,7 @@ class Feedback:
         self._seen: set[float] = set()
         self._last: dict[str, list[float]] = {}
         self._hits: deque[set[_Route]] = deque(maxlen=RECENT_STEPS)
+        self._before: dict[_Route, tuple[Any, Any, int]] = {}
         self._copies: set[str] = set()
         """The outputs that only repeat values of an input."""
         self.advice = ""
@@ -59,21 +62,40 @@ class Feedback:
         """Note a prediction, and tell whether its inputs may contain earlier outputs."""
         if self.advice:
             return True
-        arrays = {n: a for n, a in inputs.items() if n not in self._state and _has_floats(a)}
+        arrays = {n: a for n, a in inputs.items() if n not in self._state and _has_numbers(a)}
         values = {name: _sample(each, END_VALUES) for name, each in arrays.items()}
         hits = {hit for n, a in arrays.items() for hit in self._find(n, a.size, values[n])}
+        hits.update(self._followers(inputs, outputs, scored) if len(inputs) > 1 else ())
         self._hits.append(hits)
         self._last = values
         if len(self._seen) > SEEN_MAX:
             self._seen.clear()
         self._seen.update(*values.values())
         for name, output in outputs.items():
-            if name not in self._copies and _has_floats(output):
+            if name not in self._copies and _has_numbers(output):
                 self._mark(name, output, arrays)
         counts = {hit: self._count(hit) for hit in hits if hit.output not in self._copies}
         if any(count >= HITS_MIN for count in counts.values()):
             self.advice = self._advise(scored)
         return any(count > 1 or hit.place == WHOLE for hit, count in counts.items())
+
+    def _followers(self, inputs: Arrays, outputs: Arrays, scored: str) -> list[_Route]:
+        """Return the inputs whose last few changes each led to an output's previous value."""
+        found = []
+        for name, output in product(inputs.keys() - self._state.keys(), outputs):
+            arrays = inputs[name], outputs[output]
+            if not all(_has_numbers(a, "fi") and a.size == arrays[0].size for a in arrays):
+                continue
+            now, returned = (a.flat[_places(a.size, 0)].astype(np.float64) for a in arrays)
+            route = _Route(name, output, WHOLE)
+            last, expected, streak = self._before.get(route, (now, now, 0))
+            if last.shape == now.shape and (last != now).any():
+                # The scored output may be a good forecast of the input, so it must be exact.
+                limit = min(abs(now - last).sum() / 2, abs(now).sum() / 1000) * (output != scored)
+                streak = (streak + 1) * bool(abs(now - expected).sum() <= limit)
+                found += [route] * (streak > STREAK_MIN)
+            self._before[route] = now, returned, streak
+        return found
 
     def _count(self, route: _Route) -> int:
         return sum(route in each for each in self._hits)
@@ -121,8 +143,8 @@ class Feedback:
         )
 
 
-def _has_floats(value: Any) -> bool:
-    return not isinstance(value, list | str) and value.dtype.kind == "f" and value.size > 0
+def _has_numbers(value: Any, kinds: str = "f") -> bool:
+    return not isinstance(value, list | str) and value.dtype.kind in kinds and value.size > 0
 
 
 def _sample(array: Any, num_ends: int) -> list[float]:

@@ -71,14 +71,14 @@ class Model:
         scored, outputs = scored or ScoredOutput(release.path.parent), self.interface.outputs
         self.output = scored.choose(release, outputs, self.target)
         """The name of the output that is scored by default."""
-        if self.target and outputs:  # Outcomes and calibrations take the first output.
+        if self.output not in outputs:  # Looking it up would end the application.
+            self.failure = self.failure or (
+                f"{what} has no output {self.output}, only {', '.join(outputs)}: if that is "
+                "intended, give hetertrain.runner the new name as output"
+            )
+        elif self.target:  # Outcomes and calibrations take the first output.
             outputs = {self.output: outputs[self.output]} | outputs
             self.interface = self.interface._replace(outputs=outputs)
-
-    def require(self, output: str) -> None:
-        """Fail from now on without this output, since looking it up would end the application."""
-        if output and not (self.failure or self.target or output in self.interface.outputs):
-            self.failure = f"the release of version {self.release.version} has no output {output}"
 
     @property
     def is_broken(self) -> bool:
@@ -113,10 +113,14 @@ class ActiveModel:
     """Follows the link ``current`` in a model's ``folder``."""
 
     def __init__(
-        self, folder: Path, runtime: Runtime = ONE_CPU_THREAD, state: State | None = None
+        self,
+        folder: Path,
+        runtime: Runtime = ONE_CPU_THREAD,
+        state: State | None = None,
+        output: str = "",
     ) -> None:
         self.runtime, self.state = runtime, state
-        self.scored = ScoredOutput(folder, (state or {}).values())
+        self.scored = ScoredOutput(folder, (state or {}).values(), output)
         self.folder, self._current = folder, str(folder / CURRENT)
         self.model: Model | None = None
         self.reason = ""

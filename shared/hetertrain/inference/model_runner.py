@@ -54,6 +54,7 @@ def runner(
     config: Path | str | None = None,
     folder: Path | str | None = None,
     metrics: Callable[[Mapping[str, Any], Any], Mapping[str, Any]] | None = None,
+    output: str | None = None,
     state: Mapping[str, str] | None = None,
     providers: Sequence[str | tuple[str, Mapping[str, Any]]] | None = None,
     threads: int = 1,
@@ -66,8 +67,9 @@ def runner(
         folder: the vehicle's folder ``STATE/NODE/releases``, as in ``release``.
         metrics: a function of a model's outputs by name and the truth, which returns numbers or
             objects of ``hetertrain.metrics`` by name. Another thread may call it. By default, one
-            output is scored as a regression or a classification. It is the first output that is no
-            state, and later releases are scored by that output's name.
+            output is scored as a regression or a classification.
+        output: the name of that output. A release without it fails. By default, it is the first
+            output that is no state, in the first release that this vehicle has run with a key.
         state: the outputs that the application feeds back, as ``{"input name": "output name"}``.
             A shadow then gets its own earlier outputs in those inputs. ``{}`` declares that
             nothing is fed back, so that the runner does not check for it.
@@ -93,12 +95,16 @@ def runner(
     check_name("job", job)
     if metrics is not None and not callable(metrics):
         raise SettingsError(f"metrics is a function of outputs and truth, not {metrics!r}")
+    if not isinstance(output, str | None):
+        raise SettingsError(f"output is the name of one of the model's outputs, not {output!r}")
     runtime = checked_runtime(providers, threads)
     configure_once("warning")
     releases = releases_folder(job, config, "runner") if folder is None else Path(folder)
     if state is not None:
         state = checked_state(state, releases / job / CURRENT / GRAPH)
-    return ModelRunner(ActiveModel(releases.absolute() / job, runtime, state), metrics)
+    return ModelRunner(
+        ActiveModel(releases.absolute() / job, runtime, state, output or ""), metrics
+    )
 
 
 class ModelRunner:
@@ -121,8 +127,9 @@ class ModelRunner:
         self._active, self._state, self._warn = active, active.state or {}, Warnings(folder.name)
         self._reports = reports or ErrorReports(folder, self._warn, has_bursts=True)
         self._pending = Pending(None if self._is_driven else PendingFile(folder), self._warn)
-        self._scorer = Scorer(metrics, self._warn, is_driven=self._is_driven)
-        self._observer = Observer(self._pending, self._scorer, self._reports, self._warn)
+        self._has_metrics = metrics is not None
+        scorer = Scorer(metrics, self._warn, is_driven=self._is_driven)
+        self._observer = Observer(self._pending, scorer, self._reports, self._warn)
         self._sequences = Sequences(self._state, self._warn) if self._state else None
         self._feedback = None if self._is_driven or active.state == {} else Feedback(self._state)
         self._shadow: ShadowRun | None = None
@@ -188,9 +195,9 @@ class ModelRunner:
         Args:
             key: the prediction's key, from any process of this vehicle. Observe a failed
                 prediction too.
-            truth: the true values or classes of the scored output, ``{"output name": values}``,
-                or whatever your ``metrics`` function takes. The default metrics leave out NaN,
-                infinity, and the void labels 255, -1 and -100.
+            truth: the true values or classes of the scored output, or whatever your ``metrics``
+                function takes. The default metrics leave out NaN, infinity, and the void labels
+                255, -1 and -100.
 
         Returns:
             True if a score or a failure is reported. An output that does not fit the truth is the
@@ -243,7 +250,6 @@ class ModelRunner:
             self._active.follow(now)
         if (model := self._active.model) is None:
             return self._unkept(key, Prediction(time.time(), Status.NO_MODEL, self._active.reason))
-        model.require(self._scorer.relied_on)
         if self._sequences:
             inputs = self._sequences.fitted(model, inputs)
         prediction = model.predict(time.time(), inputs)
@@ -302,11 +308,8 @@ class ModelRunner:
             self._shadow.close()
         self._followed, self._shadow = followed, None
         self._subject = Subject.of(release, None, model.output)
-        try:
-            if not model.failure:
-                self._active.scored.keep(model.output, model.target)
-        except OSError as error:
-            self._warn("scored_output_not_saved", error)
+        if not model.failure:
+            self._keep_output(model)
         try:
             if self._reports.has_fair_pairs and (shadow := release.shadow()) is not None:
                 has_signals = release.manifest.get("input") or shadow.manifest.get("input")
@@ -319,6 +322,15 @@ class ModelRunner:
         except (HetertrainError, OSError) as error:
             self._warn("shadow_not_run", error, followed[-1] or "")
 
+    def _keep_output(self, model: Model) -> None:
+        scored = self._active.scored
+        if not self._has_metrics and (doubt := scored.doubt(model.interface.outputs, model.output)):
+            self._warn("output_assumed", doubt)
+        try:
+            scored.keep(model.output, model.target)
+        except OSError as error:
+            self._warn("scored_output_not_saved", error)
+
     def _run(self) -> None:
         while not self._closed.wait(TICK_SECONDS):
             self._tick(time.monotonic())
@@ -327,7 +339,8 @@ class ModelRunner:
         with self._writing:
             self._observer.match_early(math.inf if self._closed.is_set() else now)
             self._pending.save(now, is_forced=is_forced)
-            self._reports.write(now, is_forced=is_forced)
+            backlog = shadow.backlog if (shadow := self._shadow) else 0
+            self._reports.write(now, is_forced=is_forced, backlog=backlog)
             # A model that hangs must fall silent, so that the agent rolls it back.
             if self._pending and now - (self._busy_since or now) < TICK_SECONDS:
                 with suppress(HetertrainError, OSError):  # The agent reports a damaged release.

@@ -1,4 +1,4 @@
-"""Decides which output a truth without a name belongs to.
+"""Decides which output the application reads, and a truth belongs to.
 
 The name is chosen once and kept in the model's folder, so that neither a release nor a restart
 changes what is scored.
@@ -16,24 +16,40 @@ from hetertrain.errors import HetertrainError
 from hetertrain.export import GRAPH
 from hetertrain.inference.graph_names import OUTPUTS, graph_names
 from hetertrain.inference.pending_file import without_links
+from hetertrain.inference.shadow_process import Tensors
 from hetertrain.ota.released import SCORED, Released, Shadow
 
 
 class ScoredOutput:
     """The scored output of the model in a ``folder``, whose ``state`` outputs are fed back."""
 
-    def __init__(self, folder: Path, state: Collection[str] = ()) -> None:
-        self._path, self._state = folder / SCORED, state
+    def __init__(self, folder: Path, state: Collection[str] = (), given: str = "") -> None:
+        self._path, self._state, self._given = folder / SCORED, state, given
         self._unsaved: dict[str, str] = {}
 
-    def choose(self, release: Released, outputs: Collection[str], target: str) -> str:
+    def choose(self, release: Released, outputs: Tensors, target: str) -> str:
         """Return the name, which the release may lack unless it declares a ``target`` signal."""
+        if self._given:
+            return self._given
         own = self._candidates(outputs)
         name = self._kept().get(target)
-        if not name or (name in self._state and name not in own):
+        if not name or (
+            name in self._state and name not in own and not self._is_rival(name, outputs)
+        ):
             name = self._first(release, own)
         # Such a task promises that its first output predicts the target, whatever its name.
         return own[0] if target and own and name not in own else name
+
+    def doubt(self, outputs: Tensors, chosen: str) -> str:
+        """Return advice if the first output is a state, but may be the prediction too."""
+        if self._given or not self._is_rival(first := next(iter(outputs)), outputs):
+            return ""
+        names = f"{first} or {self._candidates(outputs)[0]}"
+        return f"{chosen} is scored: give hetertrain.runner {names} as output"
+
+    def _is_rival(self, name: str, outputs: Tensors) -> bool:
+        own = self._candidates(outputs)
+        return name in outputs and name not in own and outputs[name] == outputs[own[0]]
 
     def keep(self, name: str, target: str) -> None:
         """Make a choice last; raises ``OSError`` if it will last only in this process."""

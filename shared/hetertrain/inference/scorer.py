@@ -22,7 +22,7 @@ from hetertrain.inference.scoring import (
     OutputError,
     Score,
     default_score,
-    named_truth,
+    truth_array,
 )
 from hetertrain.inference.truth import has_gaps, without_gaps
 from hetertrain.metrics import Metric
@@ -54,13 +54,11 @@ class Scorer:
         self._fitting: set[str] = set()
         """The digests of the releases whose outputs have fitted a truth."""
         self._histories: dict[str, History] = {}
-        self.relied_on = ""
-        """The output that truths without a name have belonged to, which the application reads."""
 
     def check(self, truth: Any) -> None:
         """Raise ``SettingsError`` for a truth that no release could fit."""
         if self._metrics is None:
-            named_truth(truth)
+            truth_array(truth)
 
     def score(self, outputs: Arrays, truth: Any, subject: Subject, digest: str) -> Result:
         """Score the model with a ``digest``, whose outputs are empty if it has failed."""
@@ -83,14 +81,9 @@ class Scorer:
         return Result(score)
 
     def _by_default(self, outputs: Arrays, truth: Any, subject: Subject) -> Score | None:
-        given, values = named_truth(truth)
-        name = given or subject.output or next(iter(outputs))
+        name, values = subject.output or next(iter(outputs)), truth_array(truth)
         if name not in outputs:
-            raise OutputError(
-                f"the model has no output {name}, only {', '.join(outputs)}: to score another "
-                'one, observe {"NAME": truth}'
-            )
-        self.relied_on = "" if given else name
+            raise OutputError(f"the model has no output {name}, only {', '.join(outputs)}")
         history = self._histories.setdefault(name, History())
         return default_score({name: outputs[name]}, values, subject.watched, self._warn, history)
 
@@ -114,6 +107,9 @@ def _by_function(metrics: Metrics, outputs: Arrays, truth: Any, subject: Subject
     undefined = {name for name, each in numbers.items() if not math.isfinite(each)}
     if not (undefined and has_gaps(truth)):
         return score
+    with suppress(Exception):  # The function may not take the filled truth.
+        filled = with_counts(metrics(outputs, without_gaps(truth)))
+        undefined = {name for name in undefined if math.isfinite(filled[name])}
     rest = {name: each for name, each in score.items() if name not in undefined}
     has_watched = undefined.isdisjoint(subject.watched) or rest.keys() >= set(COUNTS)
     return rest if rest and has_watched else None

@@ -36,27 +36,23 @@ class History:
     """What earlier scores have shown of an output, which one truth may leave open."""
 
     is_regression: bool = False
+    class_axis: int | None = None
     classes: set[int] = field(default_factory=set)
     """The ``VOID_LABELS`` that a model has predicted, and that are therefore not void."""
 
 
-def named_truth(truth: Any) -> tuple[str, Any]:
-    """Return the output that a truth names, or "", and its values as an array.
+def truth_array(truth: Any) -> Any:
+    """Return a truth as an array.
 
     Raises:
         SettingsError: the default metrics cannot take this truth, whatever the model.
     """
-    name = ""
     try:
-        if isinstance(truth, Mapping):
-            if len(truth) != 1:
-                raise TypeError("a dict must name exactly one output")
-            ((name, truth),) = truth.items()
         if (values := as_array(truth)).dtype.kind not in "biufU":
             raise TypeError("it is not an array of numbers or strings")
     except (TypeError, ValueError, RuntimeError) as error:  # The last is torch's.
         raise SettingsError(f"the truth does not fit any output ({error}): {ADVICE}") from error
-    return name, values
+    return values
 
 
 def default_score(
@@ -85,7 +81,7 @@ def default_score(
         # A widened output must not pass for a classifier's whenever the truth is 0 or 1.
         if is_regression or (history.is_regression and not _watches_classes(watched)):
             raise ValueError(misfit)
-        return _by_class_scores(output, truth, known, misfit)
+        return _by_class_scores(output, truth, known, misfit, history)
     output, truth = output[known], truth[known]
     if not is_regression and (void := _void_labels(output, truth, watched, history)):
         known = ~np.isin(truth, list(void))
@@ -101,15 +97,21 @@ def _watches_classes(watched: Collection[str]) -> bool:
     return "accuracy" in watched or not FROM_COUNTS.isdisjoint(watched)
 
 
-def _by_class_scores(output: Any, truth: Any, known: Any, misfit: str) -> Score | None:
+def _by_class_scores(
+    output: Any, truth: Any, known: Any, misfit: str, history: History
+) -> Score | None:
     shape, order = output.shape, (output.ndim - 1, *range(output.ndim)) if output.ndim else ()
     axes = [axis for axis in order if shape[:axis] + shape[axis + 1 :] == truth.shape]
-    for axis in axes:
-        valid = np.isin(truth, range(shape[axis]))
-        if np.isin(truth[known & ~valid], list(VOID_LABELS)).all():
-            pair = output.argmax(axis)[valid], truth[valid]
-            return _classified(*pair, is_binary=shape[axis] == 2) if valid.any() else None
-    raise (OutputError if axes else ValueError)(misfit)
+    is_labelled = known & ~np.isin(truth, list(VOID_LABELS))
+    fitting = [axis for axis in axes if np.isin(truth[is_labelled], range(shape[axis])).all()]
+    # Among sound labels, one for which the model has no class is a wrong prediction.
+    if not (fitting := fitting or [axis for axis in axes if axis == history.class_axis]):
+        raise (OutputError if axes else ValueError)(misfit)
+    history.class_axis = axis = fitting[0]
+    valid = is_labelled | np.isin(truth, range(shape[axis]))
+    pair = output.argmax(axis)[valid], truth[valid]
+    is_binary = shape[axis] == 2 and bool(np.isin(pair[1], (0, 1)).all())
+    return _classified(*pair, is_binary=is_binary) if valid.any() else None
 
 
 def _void_labels(

@@ -1,14 +1,16 @@
 """Finds out which earlier prediction the state in each of the active model's inputs comes from.
 
 A row of state is recognised by its bytes, so the application may copy, regroup and interleave its
-sequences. Only hashes are kept.
+sequences. Only hashes are kept. Rows of equal bytes are told apart by the array that has them, or
+by their place in the batch.
 """
 
 from __future__ import annotations
 
+import weakref
 from collections import OrderedDict
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -26,7 +28,7 @@ HALF_VALUES_MIN = 4
 RESET, UNKNOWN = -1, -2
 ALTERED = (
     "the state that is fed is neither an earlier output nor zeros, so no pairs are reported: "
-    "feed the outputs back unchanged"
+    "start each sequence from the same state, and feed the outputs back unchanged"
 )
 
 
@@ -46,6 +48,10 @@ class _Origin(NamedTuple):
     digest: str = ""
 
 
+_Places = dict[tuple[int, int], _Origin]
+"""The rows of one prediction, by their place in its batch and their hash."""
+
+
 class Sequences:
     """Follows the ``state`` through one runner's predictions, one at a time."""
 
@@ -54,6 +60,10 @@ class Sequences:
         self._origins: OrderedDict[int, _Origin] = OrderedDict()
         self._initial: set[int] = set()
         """The rows of the first prediction. An application that repeats one resets its state."""
+        self._arrays: dict[int, tuple[weakref.ref[Any], _Places]] = {}
+        """The rows of each returned state that the application still has, by its array's id."""
+        self._latest: _Places = {}
+        self._feeds_originals = False
         self._layouts: dict[str, StateLayout] = {}
         self._num_rows = self._num_unknown = 0
 
@@ -87,15 +97,26 @@ class Sequences:
         except (TypeError, ValueError) as error:
             self._warn("state_not_followed", error, digest)
             return None
-        origins = [self._origin(row, digest) for row in rows]
+        fed, output = next(iter(self._state.items()))
+        _, own = self._arrays.get(id(inputs[fed]), (None, {}))
+        origins = [self._origin(row, place, own, digest) for place, row in enumerate(rows)]
+        self._feeds_originals |= bool(own)
+        self._latest = {}
         self._initial = self._initial or set(map(_hash, rows))
         is_settled = not any(each.unsettled_steps for each in origins)
         step = Step(self._num_rows, [each.row for each in origins], is_settled)
         self._num_rows += len(rows)
         with suppress(KeyError, TypeError, ValueError):  # The model has given no usable state.
             returned = zip(layout.split_next(feed, outputs), origins, strict=True)
-            for number, (row, origin) in enumerate(returned, step.first_row):
-                self._keep(row, _Origin(number, max(0, origin.unsettled_steps - 1), digest))
+            for place, (row, origin) in enumerate(returned):
+                new = _Origin(step.first_row + place, max(0, origin.unsettled_steps - 1), digest)
+                self._latest[place, _hash(row)] = new
+                self._keep(row, new)
+            key = id(array := outputs[output])
+            self._arrays[key] = (
+                weakref.ref(array, lambda _: self._arrays.pop(key, None)),
+                self._latest,
+            )
         is_altered = any(each.row == UNKNOWN and not each.digest for each in origins)
         is_followed = is_settled and RESET not in step.sources
         self._num_unknown = 0 if is_followed else self._num_unknown + is_altered
@@ -103,12 +124,15 @@ class Sequences:
             self._warn("state_not_followed", ALTERED)
         return step
 
-    def _origin(self, row: Row, digest: str) -> _Origin:
+    def _origin(self, row: Row, place: int, own: _Places, digest: str) -> _Origin:
         key = _hash(row)
-        is_filled = not self._initial and all(a.size > 1 and (a == a.flat[0]).all() for a in row)
+        is_filled = not self._initial and all(map(_is_filled, row))
         is_start = is_filled or key in self._initial or _is_zero(row)
-        # A model can return zeros too. They continue its sequence once, and are a reset after that.
-        found = self._origins.pop(key, None) if is_start else self._origins.get(key)
+        if not is_start:
+            found = self._latest.get((place, key)) or self._origins.get(key)
+        else:  # A model can return zeros too. A copy of them continues its sequence once.
+            found = None if self._feeds_originals else self._origins.pop(key, None)
+        found = own.get((place, key), found)
         if found and found.digest == digest:
             return found
         if is_start:
@@ -129,6 +153,13 @@ class Sequences:
 
 def _hash(row: Row) -> int:
     return hash(tuple(np.asarray(each).tobytes() for each in row))
+
+
+def _is_filled(array: Any) -> bool:
+    """Tell whether an application has made a state, which then is no saved one."""
+    if array.size == 1 and array.dtype.kind == "f":
+        return bool(array == array.round(2))
+    return bool(array.size and (array == array.flat[0]).all())
 
 
 def _is_zero(row: Row) -> bool:

@@ -77,6 +77,11 @@ class ShadowRun:
             self._wake.set()
         return answer
 
+    @property
+    def backlog(self) -> int:
+        """The number of inputs that await their answers."""
+        return len(self._queue)
+
     def wait(self, seconds: float) -> None:
         """Wait until the queued inputs are answered, and the answers' callbacks have run."""
         deadline = time.monotonic() + seconds

@@ -21,6 +21,8 @@ from hetertrain.text import printable
 
 LATENCY_SECONDS_MAX = 2.0
 """The least delay of a plausible series is at most this, and at least ``-JITTER_SECONDS``."""
+USUAL_DELAY_SECONDS, _WINDOW_SECONDS = (-0.05, 0.4), 5.0
+"""The least delay in any such window is in this range, or else there is a warning."""
 STALL_SECONDS_MAX = 60.0
 """No plausible stamp has a longer delay."""
 STUCK_SECONDS = 0.1
@@ -56,7 +58,7 @@ def _get(value: Any, name: str) -> Any:
 
 
 def capture_times(topic: str, logged: Samples, stamps: Samples) -> tuple[Samples, tuple[str, ...]]:
-    """Return the time of each message of one publisher, and a warning if stamps were rejected.
+    """Return the time of each message of one publisher, and a warning about doubtful stamps.
 
     Both arrays are in seconds and in the order of the file. A missing stamp is 0. Without any
     stamp, the result is ``logged`` itself.
@@ -70,11 +72,23 @@ def capture_times(topic: str, logged: Samples, stamps: Samples) -> tuple[Samples
             times[first:end] = _filled(logged[first:end], stamps[first:end], good)
             is_good[first + good] = True
     if is_good.all():
-        return times, ()
+        return times, _doubts(topic, logged, stamps)
     which, less = ("Some", ", less the usual delay") if is_good.any() else ("The", "")
     return times, (
         f"{which} stamps of {printable(topic)} stand still or do not fit the recorder's clock, so "
         f"their messages have the log time{less}. Synchronise the clocks of sensor and recorder.",
+    )
+
+
+def _doubts(topic: str, logged: Samples, stamps: Samples) -> tuple[str, ...]:
+    """Warn of a lasting delay, which may be the sensor's latency as well as a wrong clock."""
+    count = min(int(np.ptp(logged) // _WINDOW_SECONDS), len(logged) // 2)
+    least = [each.min() for each in np.array_split(logged - stamps, max(count, 1))]
+    if USUAL_DELAY_SECONDS[0] <= min(least) <= max(least) <= USUAL_DELAY_SECONDS[1]:
+        return ()
+    return (
+        f"The stamps of {printable(topic)} are used, but stay {max(map(abs, least)):.1f} s from "
+        "the log time. Unless that is latency, synchronise the clocks of sensor and recorder.",
     )
 
 

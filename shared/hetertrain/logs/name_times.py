@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hetertrain.logs.dates import DAY_SECONDS
 from hetertrain.logs.log import Samples
 
 IMAGES = (".jpg", ".jpeg", ".png", ".webp")
@@ -36,7 +37,11 @@ _IN_VIDEO, _IN_IMAGE = (
     re.compile(rf"(?<!\d)(?:{_DATE}){_FRACTION % more}{_HALF}{_ZONE}", re.ASCII)
     for more in ("", _SEPARATED)
 )
-_COUNTER = re.compile(r"\d{3,}|(?<=\*[-_])\d\d$")
+_COUNTER = re.compile(r"\*\.?\d+|\*[-_]\d{2,}$|\d{3,}")
+_NUMBER = re.compile(r"\d+", re.ASCII)
+_CAMERAS_MAX = 9
+_AS_DECIMALS = "The digits after a name's seconds may lack leading zeros, but are read as decimals"
+_AS_COUNT = "The number after a name's seconds may be a counter, but is read as their fraction"
 _WIDTHS = (3, 6, 9)
 """The digits of milliseconds, microseconds and nanoseconds."""
 
@@ -75,11 +80,27 @@ def times_in(names: Sequence[str], *, are_images: bool) -> Iterator[NamedTimes]:
         times, doubts = _choose(list(zip(*group.values(), strict=True)))
         # A number that is no fraction may tell cameras apart.
         mask = "*" if (times % 1).any() else r"*\g<tail>"
-        for name, time in zip(group, times.tolist(), strict=True):
-            stem = regex.sub(mask, name.rpartition(".")[0])
-            pattern = _COUNTER.sub("*", re.sub(r"\*\.?\d+", "*", stem))
+        stems = [_COUNTER.sub("*", regex.sub(mask, name.rpartition(".")[0])) for name in group]
+        patterns = map(without_counters(stems, are_timed=True).__getitem__, stems)
+        for name, time, pattern in zip(group, times.tolist(), patterns, strict=True):
             series.setdefault(pattern, NamedTimes(pattern, {}, doubts)).times[name] = time
     return iter(series.values())
+
+
+def without_counters(stems: Sequence[str], *, are_timed: bool) -> dict[str, str]:
+    """Map names to patterns that keep only such numbers as may tell cameras apart."""
+    shapes, patterns = defaultdict[tuple[str, ...], list[str]](list), {}
+    for stem in dict.fromkeys(stems):
+        shapes[tuple(_NUMBER.split(stem))].append(stem)
+    for (first, *texts), own in shapes.items():
+        rows = [_NUMBER.findall(stem) for stem in own]
+        counts = [len(set(column)) for column in zip(*rows, strict=True)]
+        are_kept = [n <= _CAMERAS_MAX and (are_timed or n < max(counts)) for n in counts]
+        for stem, numbers in zip(own, rows, strict=True):
+            parts = zip(numbers, are_kept, texts, strict=True)
+            rest = ((n if is_kept and len(n) < 3 else "*") + text for n, is_kept, text in parts)
+            patterns[stem] = first + "".join(rest)
+    return patterns
 
 
 def are_alike(times: Sequence[float] | Samples) -> bool:
@@ -108,39 +129,39 @@ def _choose(places: list[tuple[_Stamp, ...]]) -> tuple[Samples, tuple[str, ...]]
     first, last = readings[tied[0]], readings[tied[-1]]
     if (np.abs(first[0] - last[0]) < 1).all():
         return first if (first[0] % 1).any() else last
-    # Two times of one form are usually a start and an end.
+    # Two times of one form are usually a start and an end. A distant one is a serial number.
     is_range = places[tied[0]][0].is_unix == places[tied[-1]][0].is_unix
-    (times, doubts), which = (first, "first") if is_range else (last, "last")
+    is_distant = abs(last[0][0] - first[0][0]) > DAY_SECONDS
+    (times, doubts), which = (first, "first") if is_range or is_distant else (last, "last")
     return times, (*doubts, f"A name has several times, of which the {which} is read")
 
 
 def _with_fractions(stamps: Sequence[_Stamp]) -> tuple[Samples, tuple[str, ...]]:
     """Read the digits after the seconds as decimals, or as a count that lacks its leading zeros."""
     seconds = np.array([each.seconds for each in stamps], np.float64)
-    has_points = any(each.tail.startswith(".") for each in stamps)
-    if not has_points and _have_counter(stamps):
+    is_separated = any(each.tail.startswith(("_", "-")) for each in stamps)
+    written = {each.digits for each in stamps if each.digits not in ("", "0")}
+    widths, has_leading_zeros = set(map(len, written)), any(e.startswith("0") for e in written)
+    is_usual, varies = max(widths, default=0) in _WIDTHS, len(widths) > 1
+    if is_separated and (not (is_usual or (varies and has_leading_zeros)) or _have_counter(stamps)):
         return seconds, ()
-    fractions = [
-        float(f"0.{each.digits}") * (each.tail.startswith(".") or len(each.digits) in _WIDTHS)
-        for each in stamps
-    ]
-    decimals, written = seconds + fractions, {e.digits for e in stamps if e.digits.strip("0")}
-    widths = set(map(len, written))
-    if len(widths) < 2 or any(each.startswith("0") for each in written):
-        return decimals, ()
+    decimals = seconds + np.array([float(f"0.{each.digits}") for each in stamps])
     # Decimals of varying width never end in 0.
-    is_count = not has_points or any(each.endswith("0") for each in written)
-    doubt = "The digits after the seconds in names may lack leading zeros, but are read as decimals"
-    if max(widths) not in _WIDTHS:
-        return decimals, (doubt,) * (is_count and has_points)
-    counted = seconds + np.array([int(e.digits[:9] or 0) for e in stamps]) / 10 ** max(widths)
+    is_count = varies and any(each.endswith("0") for each in written)
+    if has_leading_zeros or not (varies and is_usual):
+        return decimals, (_AS_DECIMALS,) * (not has_leading_zeros and (is_count or widths == {8}))
+    counted = seconds + np.array([int(each.digits or 0) for each in stamps]) / 10 ** max(widths)
     if is_count or 2 * _unevenness(counted) < _unevenness(decimals):
-        return counted, ()
-    return decimals, () if 2 * _unevenness(decimals) < _unevenness(counted) else (doubt,)
+        # Unlike a frame's number or a label, a fraction falls steeply at a new second.
+        wraps = (np.diff(np.sort(counted) % 1) < -0.4).any()
+        return counted, (_AS_COUNT,) * bool(is_separated and not wraps)
+    return decimals, () if 2 * _unevenness(decimals) < _unevenness(counted) else (_AS_DECIMALS,)
 
 
 def _have_counter(stamps: Sequence[_Stamp]) -> bool:
     numbers = sorted({(each.seconds, int(each.digits or 0)) for each in stamps})
+    if len(dict(numbers)) == len(numbers) and all(len(each.digits) == 3 for each in stamps):
+        return False  # The milliseconds of a loop that sleeps for a second rise in ones too.
     return sum(two - one == 1 for (_, one), (_, two) in pairwise(numbers)) > 0.75 * len(numbers)
 
 

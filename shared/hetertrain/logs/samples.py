@@ -154,7 +154,7 @@ class TripSamples(NamedTuple):
             if rows is not None:
                 own = each.in_rows(rows[inside], moments)
                 latest = np.where(own >= 0, own, latest)
-                is_own_row[inside] |= own >= 0
+                is_own_row[inside] |= (own >= 0) & (moments >= reach.began - ROUNDING_SECONDS)
             is_held = (latest >= 0) & is_fresh(moments - each.times[latest], each.hold)
             is_held &= moments >= reach.began - ROUNDING_SECONDS
             values[inside[is_held], column] = each.values[latest[is_held]]

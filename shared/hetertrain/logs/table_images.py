@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import numpy as np
 
 from hetertrain.logs.log import Samples, Signal
 from hetertrain.logs.name_times import IMAGES, times_in
+from hetertrain.logs.split import DATED_SECONDS
 from hetertrain.logs.table_columns import Texts
 from hetertrain.logs.table_head import Head
 
@@ -50,3 +52,19 @@ def as_signal(name: str, column: Texts, times: Samples) -> Signal:
     choices = {code: cell for code, cell in enumerate(column.distinct) if is_image(cell)}
     is_named = np.isin(column.codes, list(choices)) & np.isfinite(times)
     return Signal(name, "", times, np.where(is_named, column.codes, np.nan), choices=choices)
+
+
+def unshuffled(signals: list[Signal]) -> list[Signal]:
+    """Sort dated samples that were shuffled or sorted by name, as tables of labels often are."""
+    is_shuffled = any(
+        (np.diff(each.times) < 0).sum() > 2 + len(each.times) / 100
+        and each.times.min() >= DATED_SECONDS
+        for each in signals
+    )
+    return list(map(_sorted, signals)) if is_shuffled else signals
+
+
+def _sorted(signal: Signal) -> Signal:
+    order = np.argsort(signal.times, kind="stable")
+    rows = None if (places := signal.places) is None else places[order]
+    return replace(signal, times=signal.times[order], values=signal.values[order], rows=rows)

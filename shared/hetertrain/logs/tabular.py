@@ -16,7 +16,7 @@ from hetertrain.logs.log import NEEDS_DBC, Log, Samples, Selection, Signal
 from hetertrain.logs.table_columns import Column, Mask, Numbers, Texts, as_texts
 from hetertrain.logs.table_frames import FrameColumns
 from hetertrain.logs.table_head import Head, Name, signal_names, split_unit, unit_in_name
-from hetertrain.logs.table_images import as_signal, image_columns, is_image
+from hetertrain.logs.table_images import as_signal, image_columns, is_image, unshuffled
 from hetertrain.logs.table_sources import Grouping, Rows, groups
 from hetertrain.logs.table_times import TableTimes
 from hetertrain.logs.table_values import Cells, TableValues
@@ -118,6 +118,8 @@ class Layout:
         if self._grouping.sources:
             log = self._by_source(log)
         self._grouping.check(s for each in log.sources.values() or [log] for s in each.signals)
+        if not log.sources and image_columns(self._head):
+            log = replace(log, signals=unshuffled(log.signals))
         skipped, midnight = log.skipped_rows + rows_skipped, self._times.first_midnight
         log = replace(log, skipped_rows=skipped, first_midnight=midnight, left_out=self._left_out)
         return self._head.annotate(log)

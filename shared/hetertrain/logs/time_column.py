@@ -132,8 +132,8 @@ def _timed_images(head: Head) -> list[int]:
     timed = [n for n in columns if np.isfinite(times_of_images(head.cells(n))[0]).any()]
     if columns and not timed:
         raise LogError(
-            f"neither it nor its images' names have a time, {head.listing()}: add a column of "
-            "times, or pass time_column, which may also number the frames"
+            f"its images' names have no time, and it has no column named time, {head.listing()}: "
+            "add a column of times, or pass time_column, which may also number the frames"
         )
     return timed[:1]
 

@@ -25,7 +25,7 @@ from hetertrain.csv_file.body import SAMPLE_ROWS
 from hetertrain.csv_file.cells import AMBIGUOUS_NUMBER, COMMA_NUMBER, POINT_NUMBER, split_quantity
 from hetertrain.csv_file.content import Content, PlainFile
 from hetertrain.csv_file.sections import join_sections
-from hetertrain.errors import TableError
+from hetertrain.errors import LogError, TableError
 from hetertrain.logs.log import BYTES_MAX, Log, Selection, check_size
 from hetertrain.logs.table_columns import Column, Numbers, Texts, from_arrow, number_in
 from hetertrain.logs.table_head import Head
@@ -70,6 +70,12 @@ def _with_header(file: CsvFile) -> Content:
     """Number the columns of a file whose first row is data."""
     header = file.separator.join(f"column{n + 1}" for n in range(len(file.columns)))
     rows = file.content.open().read().splitlines(keepends=True)[file.header_line - 1 :]
+    num_misfits = sum(row.count(b",") not in (0, rows[0].count(b",")) for row in rows)
+    if file.separator == "," and num_misfits > 2 + len(rows) / 100:
+        raise LogError(
+            "it has no header, and its rows differ in length, as they do with decimal commas: "
+            "write its numbers with decimal points"
+        )
     return Content(b"".join([f"{header}\n".encode(), *rows]), "utf-8-sig", False)
 
 

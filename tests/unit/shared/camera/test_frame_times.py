@@ -20,6 +20,7 @@ NAMES = {
     "unpadded ms": lambda s, ns: f"2026-09-21_14-13-{20 + s}-{ns // 10**6}",
     "shortest decimals": lambda s, ns: str(START + s + ns / 1e9),
     "shortest ms": lambda s, ns: str(round(START + s + ns / 1e9, 3)),
+    "decimals without a point": lambda s, ns: str(round(START + s + ns / 1e9, 6)).replace(".", "_"),
     "long decimals": lambda s, ns: f"{START + s + ns / 1e9:.12f}",
     "drive first": lambda s, ns: f"n8-2026-09-21-10-13-00-0400__CAM__{START + s}{ns // 1000:06}",
     "drive last": lambda s, ns: f"{START + s}{ns:09}_20260921_141300",
@@ -40,11 +41,16 @@ def test_a_series_of_names_gives_the_true_times(tmp_path, kind, first, step):
 
 
 @pytest.mark.parametrize(
-    "names", [[f"{START}.9123456", f"{START}.249123456"], [f"{START}_{START + 60}"]]
+    "names",
+    [
+        [f"{START}.9123456", f"{START}.249123456"],
+        [f"{START}_{START + 60}"],
+        [f"{START}_{5 * n}" for n in range(30)],
+    ],
 )
 def test_ambiguous_names_are_told_to_pass_time_of(tmp_path, names):
     assert "pass time_of" in str(read_named(tmp_path, names).skipped)
-    assert not read_named(tmp_path, names, time_of=lambda path: len(path.name)).skipped
+    assert not read_named(tmp_path, names, time_of=lambda path: names.index(path.stem)).skipped
 
 
 def test_a_cameras_number_or_a_counter_after_the_seconds_is_no_fraction(tmp_path):
@@ -52,6 +58,17 @@ def test_a_cameras_number_or_a_counter_after_the_seconds_is_no_fraction(tmp_path
     assert (frames.times - START).tolist() == 2 * list(range(6))
     frames = read_named(tmp_path, [f"c{START + n}_{95 + n}" for n in range(9)], camera="c")
     assert (frames.times - START).tolist() == list(range(9))
+
+
+@pytest.mark.parametrize("mark", ["", "_"])
+def test_milliseconds_that_rise_in_ones_are_no_counter(tmp_path, mark):
+    frames = read_named(tmp_path, [f"{START + n}{mark}{700 + n}" for n in range(20)])
+    np.testing.assert_allclose(frames.times - START, 0.7 + 1.001 * np.arange(20), atol=1e-6)
+
+
+def test_a_list_follows_the_values_of_decimals_in_names(tmp_path):
+    frames = read_named(tmp_path, [9.95, 10, 10.05, 10.1, 10.15], time_of=lambda _: range(5))
+    assert all_shown(frames) == list(range(5))
 
 
 def test_videos_start_at_the_time_that_differs_between_their_names(tmp_path):

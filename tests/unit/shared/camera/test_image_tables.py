@@ -9,7 +9,7 @@ from pyarrow import csv, parquet
 from hetertrain import Node, read_frames, read_trips
 from hetertrain.cli import main
 from hetertrain.errors import NoDataError, SignalError
-from tests.support.logs.camera import SIZE, START, all_shown, jpeg
+from tests.support.logs.camera import SIZE, START, all_shown, jpeg, write_images
 from tests.support.paths import ROOT
 
 NUMBERS = list(range(12))
@@ -117,7 +117,49 @@ def test_images_and_rows_that_do_not_pair_up_are_reported(tmp_path):
     assert numbers == [1, 2, *NUMBERS[4:]]
     assert "names 1 image that cannot be found" in notes
     assert "/40_cam_.jpg: skipped the file: no row of a table names it" in notes
-    assert "/0_cam_.jpg: skipped the file: rows of different times" in notes
+    assert "/0_cam_.jpg: skipped the file: several rows name it" in notes
+
+
+def test_a_table_of_detections_does_not_move_images_that_are_named_by_time(drive):
+    rows = "".join(f"{START + 5.5},{path.name}\n" for path in write_images(drive, [0, 100]))
+    (drive / "detections.csv").write_text(f"time,file\n{rows}")
+    numbers, notes = read(drive, "clock")
+    assert (numbers, "detections.csv gives others" in notes) == ([0, 100], True)
+
+
+def test_a_table_labels_neither_another_tub_nor_another_tables_share(tmp_path):
+    log, _ = (write_tub(tmp_path / f"tub{k}", first=12 * k, time=lambda n: 50 * n) for k in (0, 1))
+    header, *rows = log.read_text().splitlines(keepends=True)
+    log.write_text(header + "".join(rows[::2]))
+    log.with_name("validation.csv").write_text(header + "".join(rows[1::2]))
+    frames = read_frames(tmp_path, read_trips(log, ["angle"], rate=10), size=SIZE)
+    assert frames.labels[:, 0].tolist() == all_shown(frames) == NUMBERS[::2]
+
+
+def test_tables_beside_each_other_find_their_folders_by_name_or_not_at_all(tmp_path):
+    for k in (0, 1):
+        log = write_tub(tmp_path / f"run{k}", first=12 * k, time=lambda n: 50 * n)
+        log.rename(tmp_path / f"log_{k}.csv")
+    assert read(tmp_path) == (list(range(24)), "")
+    for k, name in enumerate("ab"):
+        (tmp_path / f"log_{k}.csv").rename(tmp_path / f"{name}.csv")
+    with pytest.raises(NoDataError, match="several rows name it"):
+        read(tmp_path)
+
+
+def test_a_cell_may_name_several_cameras_and_rows_may_be_in_any_order(tmp_path):
+    log = write_tub(tmp_path, "{0};rear/{0}", time=lambda n: 1000 * START + 701 * n)
+    header, *rows = log.read_text().splitlines(keepends=True)
+    log.write_text(header + "".join(reversed(rows)))
+    shutil.copytree(tmp_path / "images", tmp_path / "rear")
+    assert read(tmp_path, camera="images") == read(tmp_path, camera="rear") == (NUMBERS, "")
+
+
+def test_decimal_commas_without_a_header_are_refused(tmp_path):
+    rows = (f"{START + n}.jpg,{'0' if n % 2 else '-0,25'},1\n" for n in NUMBERS)
+    (tmp_path / "log.csv").write_text("".join(rows))
+    with pytest.raises(NoDataError, match="decimal commas"):
+        read_trips(tmp_path, ["column2"], rate=10)
 
 
 def test_a_log_in_an_unknown_format_is_told_what_table_to_write(tmp_path):

@@ -250,7 +250,7 @@ def test_wrong_arguments_are_refused_and_lose_no_prediction(car):
     for call, text in (
         (lambda: model.predict(None), "takes an array"),
         (lambda: model.predict([1], key=1.5), "a key is"),
-        (lambda: model.observe("a", {"y": 1, "z": 2}), "exactly one"),
+        (lambda: car.runner(output=0), "output is the name"),
         (lambda: model.observe("a", None), "does not fit"),
         (lambda: car.runner(metrics="mae"), "a function"),
         (lambda: hetertrain.report("fuel", "fuel-3", {}), "64 hexadecimal"),

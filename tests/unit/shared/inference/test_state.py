@@ -211,3 +211,37 @@ def test_copies_constants_and_exact_forecasts_are_no_feedback(series, window, mo
     for each in np.lib.stride_tricks.sliding_window_view(np.float32(series), window):
         feedback.suspects({"x": each}, {"y": model(each)}, "y")
     assert not feedback.advice
+
+
+SUM = """(float[n, 1] x, float[n, 1] s) => (float[n, 1] y, float[n, 1] t)
+    { y = Add(s, x) t = %s(y) }"""
+
+
+@pytest.mark.parametrize(
+    ("limit", "inputs", "change"),
+    [("Relu", [[-1], [-1]], np.asarray), ("Sign", [[2], [5]], np.array)],
+)
+def test_equal_states_of_the_active_model_stay_apart_in_the_second(car, limit, inputs, change):
+    car.install(SUM % limit), car.install(SUM % "Identity", "shadow")
+    with car.runner(state={"s": "t"}) as model:
+        state = None
+        for key in range(6):
+            feed = {"x": inputs, "s": change(state) if key % 3 else np.zeros((2, 1))}
+            state = model.predict(feed, key=key).outputs["t"]
+            model.observe(key, np.multiply(inputs, key % 3 + 1))
+    assert car.errors("candidate") == [0] * 6
+
+
+def test_a_scored_output_stays_so_when_it_is_declared_as_state(car):
+    car.install(SUM % "Neg")
+    car.once({"x": [1], "s": [0]}, 1), car.once({"x": [1], "s": [0]}, 1, state={"s": "y"})
+    assert (car.errors(), list(car.warned())) == ([0, 0], ["output_assumed"])
+
+
+@pytest.mark.parametrize(("step", "kind"), [(1, np.int64), (-5e-4, np.float32), (1.37, np.float16)])
+def test_an_undeclared_counter_or_a_slow_or_rounded_state_is_noticed(step, kind):
+    feedback, state, other = Feedback({}), np.float32([80]), np.zeros(1)
+    for _ in range(15):
+        inputs, state = {"x": other, "s": kind(state)}, state + np.float32(step)
+        feedback.suspects(inputs, {"y": other, "t": state}, "y")
+    assert feedback.advice.endswith('state={"s": "t"}')

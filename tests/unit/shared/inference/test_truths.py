@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from hetertrain.inference import observer
+from hetertrain.inference.error_reports import ErrorReports, Subject
 from hetertrain.inference.graph_names import OUTPUTS, graph_names
 from hetertrain.inference.pending_file import PendingFile
 from hetertrain.inference.shadow_process import encode
@@ -51,18 +52,37 @@ def test_a_pair_is_scored_by_the_output_of_the_earlier_release(car, graphs, numb
     assert car.errors("active") + car.errors("candidate") == errors
 
 
-def test_a_running_application_gets_no_outputs_that_lack_its_own(car):
-    model, statuses = car.runner(), []
+@pytest.mark.parametrize("metrics", [None, one_error])
+def test_an_application_gets_no_outputs_that_lack_its_own(car, metrics):
+    statuses = []
     for graph in (SAME, RENAMED, EXTRA):
         car.install(graph)
-        statuses.append(model.predict([3], key="a").status), model.observe("a", 4)
+        statuses.append(car.once([3], 4, metrics=metrics).status)
     assert statuses == ["ok", "model_failed", "ok"]
 
 
-def test_a_truth_can_name_its_output(car):
+def test_an_application_can_name_another_output(car):
     car.install(EXTRA)
-    car.once([3], {"y": 4})
-    assert car.errors() == [1]
+    car.once([3], 4), car.once([3], 4, output="y")
+    assert car.errors() == [2, 1]
+
+
+def test_a_stray_label_is_a_wrong_prediction_and_no_failure(car):
+    car.install(WIDE)
+    with car.runner() as model:
+        for truth in (0, 254):
+            model.predict([1], key="a"), model.observe("a", truth)
+    assert [each["accuracy"] for each in car.lines()] == [1, 0]
+
+
+def test_the_first_pairs_of_a_backlog_get_only_their_share_of_the_reports(car):
+    subject = Subject(car.install(), "b" * 64, (), 40)
+    reports = ErrorReports(car.folder, print, has_bursts=True)
+    for error, count, backlog in ((10, 100, 900), (0, 900, 0)):
+        for _ in range(count):
+            reports.add(subject, {"mae": error}, {"mae": error})
+        reports.write(0, is_forced=True, backlog=backlog)
+    assert np.mean(car.errors("candidate")) == 1
 
 
 def test_a_cut_graph_or_a_damaged_name_ends_no_application(car, tmp_path):
@@ -79,6 +99,7 @@ def test_a_cut_graph_or_a_damaged_name_ends_no_application(car, tmp_path):
     ("metric", "errors", "lost"),
     [
         (np.nanmean, [1], {}),
+        (lambda _: math.nan, [None], {}),
         (np.mean, [], {"missing_truth": 1}),
         (lambda each: np.asarray_chkfinite(each).mean(), [], {"metrics_failed": 1}),
         (lambda each: each.item(), [None], {"metrics_failed": 1}),
