@@ -55,9 +55,8 @@ class Labeller:
             values, is_own_row = _look_up(self._trips[number], times, rows, warnings)
             is_known = ~np.isnan(values[:, 0]) | is_own_row
             # The end of a log gives way to the log that continues it.
-            ranks = (
-                4 * closeness + 2 * is_own_row + (times <= self._ends[number] + ROUNDING_SECONDS)
-            )
+            is_inside = times <= self._ends[number] + ROUNDING_SECONDS
+            ranks = 4 * closeness + 2 * is_own_row + is_inside
             owners[is_known & ~is_own_row & (best == ranks) & (values != labels).any(1)] = _DISPUTED
             is_new = is_known & (best < ranks)
             owners[is_new], labels[is_new], best[is_new] = number, values[is_new], ranks[is_new]

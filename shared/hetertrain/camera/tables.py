@@ -119,9 +119,8 @@ class ImageTables:
                     is_rival = owner.rank == listed.rank and owner.table != listed.table
                     # Undated drives can have the very same times, and so can a table's export.
                     is_other = time < DATED_SECONDS and owner.table.stem != listed.table.stem
-                    if is_rival and (
-                        is_other or abs(time - owner.rows[name][0]) > STEP_SECONDS_MIN
-                    ):
+                    is_other |= abs(time - owner.rows[name][0]) > STEP_SECONDS_MIN
+                    if is_rival and is_other:
                         owner.rows[name] = np.nan, 0
         return [each for each in found if each.rows]
 
@@ -171,9 +170,8 @@ def _decode(options: TableOptions, path: Path) -> Decoded:
         folders = defaultdict[tuple[int, str], dict[str, tuple[float, int]]](dict)
         for cell, time, row in _first_rows(column):
             # A cell may name one image of each camera.
-            for place, (written, name) in enumerate(
-                map(split_path, filter(is_image, cell.split(";")))
-            ):
+            paths = map(split_path, filter(is_image, cell.split(";")))
+            for place, (written, name) in enumerate(paths):
                 if folders[place, written].setdefault(name, (time, row))[0] != time:
                     folders[place, written][name] = np.nan, 0  # A counter has restarted.
         is_dense = 2 * np.count_nonzero(np.isnan(column.values)) < len(column.values)

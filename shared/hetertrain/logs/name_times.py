@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -32,6 +32,7 @@ _ZONE = r"(\+\d\d:?\d\d(?!\d)|-\d\d:\d\d|-(?:0[1-9]|1[012])[03]0(?!\d))?"
 _SEPARATED = (
     r"|(?!-\d\d:|-(?:0[1-9]|1[012])[03]0(?!\d)|.20\d\d[-_.]?\d\d[-_.]?\d\d[-_T ]\d)[-_]\d{1,9}"
 )
+"""Digits after a hyphen or an underscore, unless they begin a time zone or a second date."""
 # Dash cameras append a running number to a video's time, as in 2026_0921_141320_017F.MP4.
 _IN_VIDEO, _IN_IMAGE = (
     re.compile(rf"(?<!\d)(?:{_DATE}){_FRACTION % more}{_HALF}{_ZONE}", re.ASCII)
@@ -40,6 +41,7 @@ _IN_VIDEO, _IN_IMAGE = (
 _COUNTER = re.compile(r"\*\.?\d+|\*[-_]\d{2,}$|\d{3,}")
 _NUMBER = re.compile(r"\d+", re.ASCII)
 _CAMERAS_MAX = 9
+"""A number with more values is a counter, unless each of them has several images."""
 _AS_DECIMALS = "The digits after a name's seconds may lack leading zeros, but are read as decimals"
 _AS_COUNT = "The number after a name's seconds may be a counter, but is read as their fraction"
 _WIDTHS = (3, 6, 9)
@@ -90,12 +92,13 @@ def times_in(names: Sequence[str], *, are_images: bool) -> Iterator[NamedTimes]:
 def without_counters(stems: Sequence[str], *, are_timed: bool) -> dict[str, str]:
     """Map names to patterns that keep only such numbers as may tell cameras apart."""
     shapes, patterns = defaultdict[tuple[str, ...], list[str]](list), {}
-    for stem in dict.fromkeys(stems):
+    for stem in (repeats := Counter(stems)):
         shapes[tuple(_NUMBER.split(stem))].append(stem)
     for (first, *texts), own in shapes.items():
         rows = [_NUMBER.findall(stem) for stem in own]
         counts = [len(set(column)) for column in zip(*rows, strict=True)]
-        are_kept = [n <= _CAMERAS_MAX and (are_timed or n < max(counts)) for n in counts]
+        most = math.inf if min(repeats[stem] for stem in own) > 1 else _CAMERAS_MAX
+        are_kept = [n <= most and (are_timed or n < max(counts)) for n in counts]
         for stem, numbers in zip(own, rows, strict=True):
             parts = zip(numbers, are_kept, texts, strict=True)
             rest = ((n if is_kept and len(n) < 3 else "*") + text for n, is_kept, text in parts)

@@ -66,6 +66,10 @@ def test_milliseconds_that_rise_in_ones_are_no_counter(tmp_path, mark):
     np.testing.assert_allclose(frames.times - START, 0.7 + 1.001 * np.arange(20), atol=1e-6)
 
 
+def test_a_dozen_cameras_may_share_their_times(tmp_path):
+    assert len(read_named(tmp_path, [f"cam{n % 12}_{START + n // 12}" for n in range(36)])) == 36
+
+
 def test_a_list_follows_the_values_of_decimals_in_names(tmp_path):
     frames = read_named(tmp_path, [9.95, 10, 10.05, 10.1, 10.15], time_of=lambda _: range(5))
     assert all_shown(frames) == list(range(5))
