@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from hetertrain.camera.clip import Clip, Size
 from hetertrain.errors import LogError, NoDataError, SettingsError
+from hetertrain.logs.log import Rows
 from hetertrain.logs.split import is_held_out
-from hetertrain.logs.trips import Rows
 from hetertrain.skipped import Skipped, report, without_repeats
 
 if TYPE_CHECKING:

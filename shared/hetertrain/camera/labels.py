@@ -13,9 +13,10 @@ from numpy.typing import NDArray
 from hetertrain.camera.clip import Clip
 from hetertrain.errors import LogError
 from hetertrain.logs.folders import common_length, normalised
-from hetertrain.logs.samples import Found, logs_of
+from hetertrain.logs.log import Rows
+from hetertrain.logs.samples import Found
 from hetertrain.logs.split import DATED_SECONDS
-from hetertrain.logs.trips import Rows, Trip, Trips, samples_of
+from hetertrain.logs.trips import Trip, Trips, logs_of, samples_of
 from hetertrain.signals.timing import ROUNDING_SECONDS
 
 NO_TRIP, _DISPUTED = -1, -2

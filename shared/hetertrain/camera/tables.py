@@ -23,11 +23,10 @@ from hetertrain.logs.files import decode_log
 from hetertrain.logs.folders import common_length
 from hetertrain.logs.log import Selection, Signal
 from hetertrain.logs.name_times import STEP_SECONDS_MIN
-from hetertrain.logs.samples import logs_of
 from hetertrain.logs.split import DATED_SECONDS
 from hetertrain.logs.table_images import is_image, split_path
 from hetertrain.logs.table_options import NO_OPTIONS, TableOptions, is_table
-from hetertrain.logs.trips import Trips
+from hetertrain.logs.trips import Trips, logs_of
 
 
 class Fit(NamedTuple):

@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.logs import cache_files
-from hetertrain.logs.trips import Rows
+from hetertrain.logs.log import Rows
 
 FORMAT = 6
 """Raise it when a file would be decoded differently."""

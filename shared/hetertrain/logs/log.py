@@ -27,6 +27,7 @@ NEEDS_DBC = (
 _PADDING = bytes(64)
 
 Samples = NDArray[np.float64]
+Rows = NDArray[np.float32]
 
 
 @dataclass(frozen=True, slots=True, eq=False)

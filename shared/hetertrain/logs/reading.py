@@ -15,13 +15,13 @@ from hetertrain.errors import LogError, NoDataError, SettingsError, SignalError,
 from hetertrain.logs.cache import Cache, Decoded
 from hetertrain.logs.drives import Part, drive_keys
 from hetertrain.logs.files import OTHER_FORMATS, Paths, dbc_paths, find_logs, read_log
-from hetertrain.logs.log import Log, Signal
+from hetertrain.logs.log import Log, Rows, Signal
 from hetertrain.logs.mcap_stamps import as_logged
 from hetertrain.logs.precision import precision_warnings
 from hetertrain.logs.resampling import VALUES_MAX, parts_of, resample
 from hetertrain.logs.samples import LogSamples, Reach, TripSamples, encoded, reaches
 from hetertrain.logs.table_options import TableOptions
-from hetertrain.logs.trips import Rows, Trip, Trips
+from hetertrain.logs.trips import Trip, Trips
 from hetertrain.signals.names import SIGNALS_MAX
 from hetertrain.signals.timing import PAUSE_SECONDS, RATE_MAX, RATE_MIN
 from hetertrain.signals.units import conversion, is_same_unit
@@ -273,8 +273,9 @@ class _Request:
         rows, first = rows.reshape(-1, len(self.names)), 0
         for part, start, size, reach in stretches:
             key = keys[first_part + part]
-            own = path, key, start, self.rate, self.names, rows[first : first + size]
-            yield Trip(*own, TripSamples(logs, Reach(*reach), Trip(*own)))
+            own = rows[first : first + size]
+            samples = TripSamples(logs, Reach(*reach), path, start, self.rate, own)
+            yield Trip(path, key, start, self.rate, self.names, own, samples)
             first += size
 
 

@@ -13,8 +13,7 @@ import numpy as np
 
 from hetertrain.errors import LogError
 from hetertrain.logs.drives import Part
-from hetertrain.logs.log import Samples, Signal
-from hetertrain.logs.trips import Rows
+from hetertrain.logs.log import Rows, Samples, Signal
 from hetertrain.signals.timing import (
     JITTER_SECONDS,
     PAUSE_SECONDS,

@@ -17,12 +17,10 @@ from numpy.typing import NDArray
 from hetertrain.errors import LogError, SignalError, TableError
 from hetertrain.logs.cache import Cache, Decoded
 from hetertrain.logs.drives import Part
-from hetertrain.logs.folders import normalised
-from hetertrain.logs.log import Samples, Signal
+from hetertrain.logs.log import Rows, Samples, Signal
 from hetertrain.logs.resampling import Stretch, runs_with_rows
 from hetertrain.logs.table_columns import Mask
 from hetertrain.logs.table_options import TableOptions
-from hetertrain.logs.trips import Rows, Trip, samples_of
 from hetertrain.signals.timing import JITTER_SECONDS, ROUNDING_SECONDS, is_fresh
 
 _MILLISECOND = 1e-3
@@ -117,12 +115,14 @@ class LogSamples:
 
 
 class TripSamples(NamedTuple):
-    """Where a trip's samples are."""
+    """Where a trip's samples are, and the rows that were made from them."""
 
     logs: LogSamples
     reach: Reach
-    original: Trip
-    """The trip as it was read. The samples say nothing about a copy with other times or values."""
+    path: Path
+    start: float
+    rate: float
+    values: Rows
 
     def at(
         self, times: Samples, rows: NDArray[np.int64] | None = None, *, are_frames: bool = False
@@ -137,11 +137,13 @@ class TripSamples(NamedTuple):
         Raises:
             LogError: the log has been changed or deleted.
         """
-        trip, reach = self.original, self.reach
-        series = self.logs.series(trip.path, reach)
-        for each, column in zip(series, trip.values.T, strict=True):
-            numbers = np.linspace(0, len(trip) - 1, 8).astype(int)[:-1]  # The last may still grow.
-            grid = (round(trip.start * trip.rate) + numbers) / trip.rate
+        reach = self.reach
+        series = self.logs.series(self.path, reach)
+        for each, column in zip(series, self.values.T, strict=True):
+            numbers = np.linspace(0, len(column) - 1, 8).astype(int)[
+                :-1
+            ]  # The last may still grow.
+            grid = (round(self.start * self.rate) + numbers) / self.rate
             if (each.values[each.latest(grid)] != column[numbers]).any():
                 raise LogError(_CHANGED).data_free()
         values = np.full((len(times), len(series)), np.nan, np.float32)
@@ -160,12 +162,6 @@ class TripSamples(NamedTuple):
             values[inside[is_held], column] = each.values[latest[is_held]]
         values[~np.isfinite(values).all(1)] = np.nan
         return Found(values, is_own_row)
-
-
-def logs_of(trips: Iterable[Trip] | None) -> dict[Path, TableOptions]:
-    """Return the absolute paths of all logs that were read with these trips, and their options."""
-    readings = dict.fromkeys(each.logs for each in map(samples_of, trips or ()) if each)
-    return {normalised(path): each.table for each in readings for path in each.paths}
 
 
 class _Series(NamedTuple):

@@ -17,9 +17,10 @@ from pydantic import ValidationError
 
 from hetertrain.core.results.metrics import EXAMPLES
 from hetertrain.errors import TaskError
+from hetertrain.logs.log import Rows
 from hetertrain.logs.reading import read_trips
 from hetertrain.logs.split import DATED_SECONDS, recording_date
-from hetertrain.logs.trips import Rows, Trip, Trips, Windows
+from hetertrain.logs.trips import Trip, Trips, Windows
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
 from hetertrain.task.interface import Batch, Node, Task
 

@@ -4,25 +4,24 @@ from __future__ import annotations
 
 import operator
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, SupportsIndex
+from typing import SupportsIndex
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from hetertrain.errors import LogError, NoDataError, SettingsError, SignalError
+from hetertrain.logs.folders import normalised
+from hetertrain.logs.log import Rows
+from hetertrain.logs.samples import TripSamples
 from hetertrain.logs.split import is_held_out
+from hetertrain.logs.table_options import TableOptions
 from hetertrain.signals.names import unknown_signal
 from hetertrain.signals.timing import ROUNDING_SECONDS
 from hetertrain.skipped import Skipped
-
-if TYPE_CHECKING:
-    from hetertrain.logs.samples import TripSamples
-
-Rows = NDArray[np.float32]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -102,9 +101,15 @@ class Trip:
 
 def samples_of(trip: Trip) -> TripSamples | None:
     """Return a trip's raw samples, unless a program has made or changed its rows."""
-    if (samples := trip._samples) is None or trip.values is not (own := samples.original).values:
+    if (samples := trip._samples) is None or trip.values is not samples.values:
         return None
-    return samples if (trip.start, trip.rate) == (own.start, own.rate) else None
+    return samples if (trip.start, trip.rate) == (samples.start, samples.rate) else None
+
+
+def logs_of(trips: Iterable[Trip] | None) -> dict[Path, TableOptions]:
+    """Return the absolute paths of all logs that were read with these trips, and their options."""
+    readings = dict.fromkeys(each.logs for each in map(samples_of, trips or ()) if each)
+    return {normalised(path): each.table for each in readings for path in each.paths}
 
 
 class Windows:
