@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 import threading
@@ -248,6 +249,14 @@ def test_rows_arrive_in_order_and_all_rows_judge(learning, tmp_path) -> None:
         assert lesson.examples(0) == count
         assert [row.number("y") for row in lesson.learner(0, life).task.rows] == [*range(count)]
         assert lesson.results(lesson.initial)[0].examples == 8
+
+
+def test_a_task_that_caches_its_table_by_path_still_sees_it_grow(learning, tmp_path, monkeypatch):
+    monkeypatch.setitem(globals(), "read_table", functools.cache(read_table))
+    lesson = Lesson(Learning(**learning, arrives=True), 3, 1, tmp_path / "growing")
+    for count in (1, 2, 4):
+        lesson.reveal(0, count / 4)
+        assert lesson.examples(0) == count
 
 
 @pytest.mark.slow

@@ -20,6 +20,8 @@ from hetertrain_lab.sim.folders import files_in, is_hidden, link_files
 
 TABLE_BYTES_MAX = 8 << 20
 """A larger table is not copied in order to arrive row by row."""
+RELOAD_FACTOR = 1.25
+"""Data that has grown by this factor is worth loading again."""
 
 
 def with_share(node: Node, share: float, drift: float) -> Node:
@@ -76,7 +78,7 @@ class GrowingFolder:
         self._tables = {} if whole_files else {folder / f.name: read_rows(f) for f in files}
         self._series = series_in(self._source) if whole_files else []
         self._fleet, self._node = fleet, replace(node, data_directory=folder)
-        self._share = 0.0
+        self._share = self._renamed_at = 0.0
 
     def reveal(self, share: float) -> Node:
         """Write a share of the data. The first is doubled until the task can train on it, as a
@@ -96,6 +98,11 @@ class GrowingFolder:
             start, end = (math.ceil(each * len(files)) for each in (self._share, share))
             link_files(self._source, files[start:end], self._folder)
         self._share = share
+        if share >= min(RELOAD_FACTOR * self._renamed_at, 1.0):
+            # A restart empties a vehicle's ``functools.cache``. Here, that takes a new path.
+            alias, self._renamed_at = self._folder.with_name(f"{self._folder.name}-{share}"), share
+            alias.symlink_to(".")
+            self._node = replace(self._node, data_directory=alias / self._folder.name)
 
     def _can_train(self) -> bool:
         try:
