@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from pydantic import Field
 
+import hetertrain_lab
 from hetertrain.cli import PARAMETERS, Command
 from hetertrain.cli.renamed import add_argument
 from hetertrain.cli.table import PIPED_COLUMNS, print_json, stdout_console
@@ -28,7 +29,7 @@ from hetertrain_cloud.operator.scaling import SCALING, scaling_parameters
 if TYPE_CHECKING:
     from hetertrain_lab.demo.run import DemoSettings
 
-NEEDS = ("torch", "iotcore", "matplotlib")
+NEEDS = hetertrain_lab.NEEDS
 VEHICLES, VEHICLES_WITH_CONSOLE = 12, 8
 SECONDS = 60.0
 """How long the demo trains."""
@@ -137,7 +138,7 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         type=_at_least(2),
         metavar="N",
         help="size of the fleet (8, or one for each subfolder of --data); a fleet that is larger "
-        "than the data is forecast",
+        "than the data repeats it",
     )
     parser.add_argument(
         "--data",
@@ -155,7 +156,7 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         metavar="NAME=A,B,C",
         help="train with each of these values of one task parameter or job option, and mark the "
-        "best",
+        "best; or compare sizes of the fleet, as vehicles=30,300",
     )
     parser.add_argument(
         "--option",
@@ -222,37 +223,27 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_try(arguments: argparse.Namespace) -> int:
     """Try a task on a small fleet."""
-    from hetertrain_lab.trial.run import run_trial
-    from hetertrain_lab.trial.settings import TrialSettings, read_comparison
+    from hetertrain_lab.trial.api import try_task
+    from hetertrain_lab.trial.settings import read_comparison
 
-    keys = ("minutes_a_day", "trips_a_day", "never_together")
+    same = (
+        "data by vehicles steps step_seconds days minutes_a_day trips_a_day never_together options "
+        "explain equal_hardware epsilon privacy seed skip_export output"
+    )
     given = {key: value for key, value in vars(arguments).items() if value is not None}
     compare, values = read_comparison(given.get("compare", ()))
     scaling = scaling_parameters(arguments.scaling, {*arguments.parameters, compare})
-    settings = TrialSettings(
-        task=arguments.task,
-        num_vehicles=arguments.vehicles,
-        steps=arguments.steps,
-        days=given.get("days"),
-        schedule={key: given[key] for key in keys if key in given},
+    result = try_task(
+        arguments.task,
         parameters=arguments.parameters | {name: repr(value) for name, value in scaling.items()},
-        data=arguments.data,
-        by=arguments.by,
-        seed=arguments.seed,
-        directory=arguments.output,
-        is_quiet=arguments.json,
-        privacy=given.get("privacy", {}) | {k: given[k] for k in ("epsilon",) if k in given},
-        exports=not given.get("skip_export"),
-        step_seconds=given.get("step_seconds"),
-        compare=compare,
-        compare_values=values,
-        options=given.get("options", {}),
-        equal_hardware=given.get("equal_hardware", False),
-        explains=given.get("explain", False),
+        compare={compare: values} if compare else None,
+        parallel=True,
+        **{key: given[key] for key in same.split() if key in given},
     )
-    results = run_trial(settings)
     if arguments.json:
-        _print_json("try", {"task": arguments.task, "seed": arguments.seed}, results)
+        _print_json("try", {"task": arguments.task, "seed": arguments.seed}, result.details)
+    else:
+        result.show()
     return 0
 
 

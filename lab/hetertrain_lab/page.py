@@ -10,14 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import matplotlib as mpl
-
-mpl.use("Agg")
-import matplotlib.pyplot as plt
+from matplotlib.figure import Figure
 from rich.table import Table
 
 from hetertrain.cli.table import build_table
 
 BLUE, ORANGE, GREEN, GREY = "#0b6bcb", "#d9730d", "#2f8f5b", "#7a828c"
+COLOURS = (BLUE, ORANGE, GREEN, "#8e4ec6", "#c62f4b", "#39424e")
 STYLE = {
     "figure.dpi": 150,
     "figure.facecolor": "white",
@@ -70,15 +69,14 @@ th {{ color: var(--soft); font-weight: 600; }}
 """
 
 
-def draw(paint: Callable[[Any], None], size: tuple[float, float]) -> bytes:
-    """Draw on axes of ``size`` inches; return a PNG."""
+def draw(paint: Callable[[Any], None], size: tuple[float, float], columns: int = 1) -> bytes:
+    """Draw a PNG of ``size`` inches. ``paint`` gets the axes, or an array of them by column."""
     with mpl.rc_context(STYLE):  # type: ignore[arg-type]  # its keys are a long union of literals
-        figure, axes = plt.subplots(figsize=size)
-        paint(axes)
+        figure = Figure(figsize=size)  # Unlike pyplot, this leaves a notebook's backend alone.
+        paint(figure.subplots(ncols=columns))
         figure.tight_layout()
         buffer = BytesIO()
         figure.savefig(buffer, format="png")
-        plt.close(figure)
     return buffer.getvalue()
 
 
@@ -103,14 +101,15 @@ def image(png: bytes, text: str) -> str:
     return f'<img alt="{escape(text)}" src="data:image/png;base64,{encoded}">'
 
 
-def section(rows: Rows, notes: Sequence[str] = ()) -> str:
+def section(rows: Rows, notes: Sequence[str] = (), heading: str = "h2") -> str:
     """Return a table as HTML, with a paragraph below it for each note."""
     title, header, lines = rows
     head = "".join(f"<th>{escape(name)}</th>" for name in header)
     cells = ("".join(f"<td>{escape(cell)}</td>" for cell in line) for line in lines)
     body = "".join(f"<tr>{line}</tr>" for line in cells)
     below = "".join(f"<p>{escape(note)}</p>" for note in notes)
-    return f"<section><h2>{escape(title)}</h2><table><tr>{head}</tr>{body}</table>{below}</section>"
+    above = f"<{heading}>{escape(title)}</{heading}>"
+    return f"<section>{above}<table><tr>{head}</tr>{body}</table>{below}</section>"
 
 
 def markdown(rows: Rows) -> str:

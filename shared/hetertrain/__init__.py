@@ -1,9 +1,9 @@
 """Heter-Train: federated training over a fleet of vehicles, gateways and a cloud.
 
 To train a PyTorch model, subclass ``Task``, or ``SignalTask`` if the model takes windows of vehicle
-signals. A task reads its data with ``read_table``, ``read_trips`` or ``read_frames``. To keep your
-own training loop, in any framework, call ``join``. To use the trained model in a vehicle's
-application, call ``runner``, ``predictions`` or ``release``.
+signals. A task reads its data with ``read_table``, ``read_trips`` or ``read_frames``. ``try_task``
+trains it on a simulated fleet. To keep your own training loop, in any framework, call ``join``. To
+use the trained model in a vehicle's application, call ``runner``, ``predictions`` or ``release``.
 
 ``hetertrain.metrics`` has metrics that are pooled over the fleet, ``hetertrain.site`` lets several
 machines train as one node, and ``hetertrain.errors`` has the error classes. Names that are neither
@@ -40,6 +40,8 @@ if TYPE_CHECKING:  # Editors find the lazy exports and their docstrings here.
     from hetertrain.ota.released import release, report
     from hetertrain.tables import read_table
     from hetertrain.task import Node, Step, Task, load_model
+    from hetertrain_lab.trial.api import try_task
+    from hetertrain_lab.trial.result import TrialResult
 
 __all__ = [
     "Calibration",
@@ -53,6 +55,7 @@ __all__ = [
     "Step",
     "Strategy",
     "Task",
+    "TrialResult",
     "is_held_out",
     "join",
     "load_model",
@@ -65,6 +68,7 @@ __all__ = [
     "report",
     "runner",
     "save_initial",
+    "try_task",
 ]
 __version__ = "0.8.0.dev0"
 
@@ -79,6 +83,7 @@ _LATER = {
     "Step": "hetertrain.task",
     "Strategy": "hetertrain.core.strategies",
     "Task": "hetertrain.task",
+    "TrialResult": "hetertrain_lab.trial.result",
     "is_held_out": "hetertrain.logs.split",
     "join": "hetertrain.client",
     "load_model": "hetertrain.task",
@@ -91,9 +96,14 @@ _LATER = {
     "report": "hetertrain.ota.released",
     "runner": "hetertrain.inference",
     "save_initial": "hetertrain.arrays",
+    "try_task": "hetertrain_lab.trial.api",
 }
 """Imported when they are used: an agent needs few of them, and the sandbox must be entered before
 numpy starts its threads."""
+
+
+def __dir__() -> list[str]:
+    return [*__all__, "errors", "metrics", *(name for name in globals() if name.startswith("__"))]
 
 
 def __getattr__(name: str) -> Any:

@@ -20,15 +20,17 @@ from hetertrain.errors import SettingsError
 from hetertrain_lab import cli
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.demo.run import listen_for_interrupts
-from hetertrain_lab.trial import explanation
+from hetertrain_lab.trial import explanation, turns
 from hetertrain_lab.trial import run as trial
-from hetertrain_lab.trial.duration import _projected, time_to_gain
+from hetertrain_lab.trial.duration import time_to_gain
 from hetertrain_lab.trial.explanation import Cause
+from hetertrain_lab.trial.fleet import references_of
 from hetertrain_lab.trial.forecast import forecast
 from hetertrain_lab.trial.gap import Scale
 from tests.support.simulation.trials import no_forecast
 
 SHORT = "--steps 40 --step-seconds 0.1"
+LONG = "--steps 200 --step-seconds 0.1"
 ERROR, ACCURACY = Headline("error", "min"), Headline("accuracy", "max")
 
 
@@ -95,6 +97,8 @@ def run(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
     monkeypatch.setattr(trial, "rehearsal_warnings", lambda *_, **__: [])
 
+    monkeypatch.setattr(turns, "STEPS_MIN", 1000)
+
     def run(flags, *, forecasts=False):
         monkeypatch.setattr(trial, "forecast", forecast if forecasts else no_forecast)
         parser = argparse.ArgumentParser()
@@ -136,15 +140,15 @@ def test_a_comparison_of_fixed_statistics_says_when_they_were_fixed_and_why(run)
 
 
 def test_a_short_run_is_told_so_and_shows_each_vehicle_beside_itself_alone(run):
-    found = run(f"{SHORT} --set rate=0.005 --json")
+    found = run(f"{LONG} --set rate=0.005 --json")
     assert (found["is_still_improving"], found["is_behind"]) == (True, True)
     assert list(found["by_vehicle"]) == ["car-0", "car-1", "car-2"]
     values = [(each["fleet"], each["alone"]) for each in found["by_vehicle"].values()]
     means = [sum(column) / 3 for column in zip(*values, strict=True)]
     assert means == pytest.approx([found["fleet"], found["alone_own"]])
 
-    text = run(f"{SHORT} --set rate=0.005")
-    assert all(part in text for part in ("Try --steps 160", "Add --explain", "of 3 vehicles"))
+    text = run(f"{LONG} --set rate=0.005")
+    assert all(part in text for part in ("--steps 800", "clearly behind", "of 3 vehicles"))
 
 
 def test_a_fleet_that_is_not_behind_gets_no_controls(run):
@@ -225,6 +229,8 @@ def test_a_parameter_of_the_task_takes_precedence_over_a_job_option(run):
         ("--compare pacing=fixed,adaptive", "needs --days"),
         ("--compare strategy=auto,fedavg --option strategy=auto", "both --option and --compare"),
         ("--option stratgy=fedadam", "did you mean strategy"),
+        ("--compare vehicles=1,30", "different numbers from 2"),
+        ("--compare vehicles=3,30 --vehicles 4", "both --vehicles and --compare"),
         ("--explain --days 2", "takes no --days"),
         ("--equal-hardware --e 4", "takes no --equal-hardware"),
     ],
@@ -237,7 +243,7 @@ def test_an_option_that_cannot_take_effect_is_refused_before_training(run, runs,
 
 @pytest.mark.slow
 def test_three_folders_forecast_500_vehicles_that_train_continuously(run):
-    found = run(f"{SHORT} --vehicles 500 --minutes-a-day 720 --json", forecasts=True)
+    found = run(f"{LONG} --vehicles 500 --minutes-a-day 720 --json", forecasts=True)
     ahead = found["forecast"]
     first, cloud = ahead["first_month_megabytes"], ahead["cloud_first_month_megabytes"]
 
@@ -290,11 +296,80 @@ def test_ctrl_c_ends_the_work_after_the_baselines(run, monkeypatch):
     assert signal.getsignal(signal.SIGINT) is before
 
 
-def test_more_steps_and_more_data_move_the_gain_later_but_never_beyond_perfect():
-    simulated = Scale(ACCURACY, [(0, 0.1), (1, 0.6), (2, 0.7), (4, 0.8)])
-    plain, longer, larger = (
-        _projected(simulated, range(31), 50, data_gain, outlook)
-        for data_gain, outlook in ((0.0, 0.0), (0.0, 1.0), (0.3, 2.0))
-    )
-    assert 0.8 == plain.best() < longer.best() < larger.best() < 1
-    assert time_to_gain(plain)[0] == 4 < time_to_gain(longer)[0]
+def test_a_run_of_few_versions_ranks_neither_values_nor_baselines(run):
+    flags = "--steps 10 --step-seconds 0.1 --compare rate=0.001,0.05"
+    found, text = run(f"{flags} --json"), run(flags)
+    assert (found["is_too_short"], found["is_behind"]) == (True, None)
+    assert found["comparison"]["best"] is None
+    assert found["is_still_improving"] is not False
+    assert "too short to rank" in text
+    assert not any(claim in text for claim in ("* best", "behind", "better on"))
+
+
+def test_a_curve_that_still_falls_steeply_is_too_short_however_many_versions_it_has(run):
+    assert "still improving steeply" in run(f"{LONG} --set rate=0.0002")
+
+
+def test_the_terminal_has_no_methods_and_one_next_command_that_runs(run, tmp_path):
+    text = run("--steps 3 --step-seconds 0.1 --seed 0 --set 'policy=a b'", forecasts=True)
+    assert not any(method in text for method in ("projected", "A simulated step"))
+    _, command = text.split("hetertrain ")
+    found = run(f"{command.partition(':Line')[2]} --json")
+    assert found["steps"] == 12
+    assert f"--set 'policy=a b' --seed 0 --output {tmp_path / 'out'}" in found["next"]
+
+
+def test_interrupted_baselines_leave_the_model_and_no_comparison(run, monkeypatch, tmp_path):
+    monkeypatch.setattr(References, "measure", lambda *_: {})
+    text = run(LONG)
+    assert "baselines were interrupted" in text
+    assert not any(claim in text for claim in ("behind", "better on"))
+    assert (tmp_path / "out" / "best-model.safetensors").is_file()
+
+
+def test_days_are_unknown_for_a_fleet_that_would_need_a_month_to_record_the_sample(run):
+    found = run(f"{LONG} --minutes-a-day 720 --json", forecasts=True)["forecast"]
+    assert (found["days"], found["days_to_95_percent"], found["level"]) == (None, None, None)
+    assert "records in 30 days" in found["notes"][-1]
+
+
+def test_the_fleet_that_was_asked_for_leads_and_is_promised_only_what_it_reached(run, runs):
+    found = run(f"{SHORT} --set rate=0.01 --vehicles 300 --json", forecasts=True)
+    values = [value for _, value in found["curves"]["error"]]
+    assert (found["fleet_vehicles"], found["vehicles"]) == (300, 3)
+    assert found["fleet"] == min(values) < found["sample"] / 2
+    assert found["forecast"]["reaches"] in values
+    assert "repeated from 3" in found["advice"][0]
+    assert references_of(runs[0], 1).pooled_steps == pytest.approx(runs[0].result.steps, abs=2)
+
+
+def test_values_are_ranked_on_the_fleet_that_was_asked_for(run):
+    found = run(f"{SHORT} --vehicles 300 --compare rate=0.0001,0.05 --json")
+    assert found["comparison"]["best"] == "0.05"
+    assert found["comparison"]["rows"][1]["fleet"] == found["fleet"] != found["sample"]
+
+
+def test_each_size_has_its_error_days_and_megabytes_and_says_if_it_repeats_data(run):
+    found = run("--steps 80 --step-seconds 0.1 --compare vehicles=300,12 --json")
+    large, small = found["comparison"]["rows"]
+    assert (found["comparison"]["best"], found["fleet"]) == (None, large["fleet"])
+    assert 1 == large["days"]["likely"] < small["days"]["likely"]
+    assert all(r["repeats_data"] and r["first_month_megabytes"]["likely"] for r in (large, small))
+
+
+def test_sizes_that_train_continuously_are_simulated_in_full_or_else_unknown(run, runs):
+    found = run(f"{SHORT} --minutes-a-day 720 --compare vehicles=2,5,300 --json")
+    rows = [(r["fleet"] is None, r["repeats_data"]) for r in found["comparison"]["rows"]]
+    assert rows == [(False, False), (False, True), (True, False)]
+    assert len(runs[0].result.vehicles) == found["fleet_vehicles"] == 5
+    assert found["basis"]["fleet"].startswith("3 nodes")
+
+
+def test_turns_that_end_before_the_data_has_arrived_are_too_short(run):
+    text = run("--steps 10 --step-seconds 0.1 --never-together --vehicles 4")
+    assert "% of the sample's data had arrived" in text
+
+
+def test_an_option_that_turns_lack_leaves_a_large_fleet_unknown(run):
+    text = run(f"{SHORT} --vehicles 300 --option compression=off")
+    assert text.startswith("300 vehicles: unknown. The sample of 3 vehicles")

@@ -24,7 +24,7 @@ from hetertrain_lab.trial.comparison import has_diverged
 from hetertrain_lab.trial.timing import time_step
 from tests.support.simulation.trials import no_forecast
 
-SHORT = "--steps 50 --step-seconds 0.2"
+SHORT = "--steps 80 --step-seconds 0.2"
 
 
 class Price(Task):
@@ -127,7 +127,7 @@ def test_clamped_updates_are_counted_and_explained(run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "length", [SHORT, "--days 1 --minutes-a-day 1 --never-together --step-seconds 0.2"]
+    "length", [SHORT, "--days 4 --minutes-a-day 1 --never-together --step-seconds 0.2"]
 )
 def test_the_best_value_has_the_results_of_a_run_of_its_own(run, length) -> None:
     found = run(f"{length} --compare rate=0.001,0.05,0 --json")

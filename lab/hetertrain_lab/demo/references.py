@@ -6,6 +6,7 @@ are averaged, evaluated and selected as a job's versions are.
 
 from __future__ import annotations
 
+import itertools
 import multiprocessing
 import random
 import signal
@@ -45,6 +46,12 @@ _steps_made: Any = None
 """In a worker process: the count of all workers' steps, which it shares with the parent."""
 
 
+def _count_step() -> None:
+    if _steps_made is not None:
+        with _steps_made.get_lock():
+            _steps_made.value += 1
+
+
 def _prepare_worker(steps_made: Any = None) -> None:
     global _steps_made  # noqa: PLW0603  # A shared value can only be inherited, not sent.
     _steps_made = steps_made
@@ -73,6 +80,8 @@ class References:
     on_nodes: bool = False
     """Evaluate on the vehicles' held-out data, not on the cloud's."""
     seed: int
+    model_seed: int | None = None
+    """The seed that builds the model, by default ``seed``."""
     alone_steps: int = 1500
     pooled_steps: int = 3000
     seconds_max: float = 12.0
@@ -86,6 +95,7 @@ class References:
     """The fleet's. A reference's steps are divided into as many, to average and for schedules."""
     evaluations: int = 10
     """Candidates for the best model, after version 0."""
+    on_step: Callable[[], None] = _count_step
 
     def add_to(self, report: Report, found: Mapping[str, Reference]) -> Report:
         """Return a report with the references' figures and warnings."""
@@ -158,6 +168,16 @@ class References:
                     return {}
         return dict(sorted(results.items()))
 
+    def measure_here(self, on_progress: Callable[[float], None]) -> dict[str, Reference]:
+        """Do what ``measure`` does, in this process."""
+        share = (len(self.nodes) + 1) / (self.pooled_steps + self.alone_steps * len(self.nodes))
+        done = itertools.count(share, share)
+        counted = replace(self, on_step=lambda: on_progress(next(done)))
+        try:
+            return counted.pooled() | counted.alone(self.nodes)
+        except KeyboardInterrupt:
+            return {}
+
     def pooled(self, *, mixes: bool = True) -> dict[str, Reference]:
         """Train one model on all vehicles' data. Unless it ``mixes``, a batch is one vehicle's."""
         fleet, judges = self._load()
@@ -184,7 +204,8 @@ class References:
 
     def _load(self) -> tuple[FleetTask, list[Trainer]]:
         torch.set_num_threads(1)
-        fleet = FleetTask(self.task, self.parameters, self.seed, self.names)
+        seed = self.seed if self.model_seed is None else self.model_seed
+        fleet = FleetTask(self.task, self.parameters, seed, self.names)
         return fleet, [fleet.trainer(node) for node in self.nodes if self.on_nodes]
 
     def _train(
@@ -217,9 +238,7 @@ class References:
         ends_at = self.clock() + self.seconds_max
         for done in range(1, steps + 1):
             trainer.step()
-            if _steps_made is not None:
-                with _steps_made.get_lock():
-                    _steps_made.value += 1
+            self.on_step()
             version = done * max(self.versions, 1) // steps
             is_late = done < steps and self.clock() >= ends_at
             if version > trainer.version or is_late:
@@ -257,7 +276,7 @@ class PooledTrainer(Trainer):
         pooled: Iterator[Batch] | None = None,
     ) -> None:
         typical = min(vehicles, key=lambda each: len(differing(each.frozen, each.job_frozen)))
-        super().__init__(fleet.new_task(), typical.node, model_seed=seed)
+        super().__init__(fleet.new_task(), typical.node, model_seed=fleet.seed)
         self._vehicles, self._weights = vehicles, [fleet.examples(each) for each in vehicles]
         self._rng = random.Random(seed)  # noqa: S311  # replayed, not secret
         self._done, self._is_pooled = 0, pooled is not None

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
 from hetertrain.core.results.evaluation import Headline
-from hetertrain_cloud.forecast.schedule import time_unit
-from hetertrain_lab.page import BLUE, GREEN, ORANGE, Rows, draw
-from hetertrain_lab.reports.report import LOG_SCALE_RATIO, Curve, Lead, format_number
+from hetertrain_cloud.forecast.costs import Span, rounded
+from hetertrain_lab.page import COLOURS, Rows, draw
+from hetertrain_lab.reports.report import LOG_SCALE_RATIO, Curve, Lead, format_number, plot_unit
+from hetertrain_lab.sim.step_log import TrainingCurves
 
-COLOURS = (BLUE, ORANGE, GREEN, "#8e4ec6", "#c62f4b", "#39424e")
 MARKERS = "osD^v"
 LABEL_LENGTH_MAX = 24
 
@@ -24,6 +24,23 @@ class Status(StrEnum):
     DIVERGED = "diverged"
     FAILED = "failed"
     INCOMPARABLE = "incomparable"
+    TOO_SHORT = "too short"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SizeFigures:
+    """What a comparison of fleet sizes adds to a row."""
+
+    days: Span | None
+    level: float | None
+    """The headline metric after these days."""
+    first_month_megabytes: Span
+    data: str
+    """Whose data the vehicles have."""
+    repeats_data: bool
+    simulated: str
+    """What was simulated, such as ``2 days of trips``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +59,8 @@ class Candidate:
     refused: dict[str, int] | None = None
     curve: Curve = ()
     warnings: tuple[str, ...] = ()
+    training: TrainingCurves = field(default_factory=TrainingCurves)
+    size: SizeFigures | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,10 +71,28 @@ class Comparison:
     headline: Headline = field(default_factory=lambda: Headline("metric", "max"))
     rows: tuple[Candidate, ...] = ()
     is_job_option: bool = False
+    subject: str = "The fleet"
+    """Whose results the rows are."""
+    too_short: str = ""
+    """Why the runs are too short to rank the values, or empty."""
+    shown: str = ""
+    """The value whose run the rest of the report describes."""
+
+    @property
+    def is_of_sizes(self) -> bool:
+        """Whether the values are sizes of the fleet, of which none is the best."""
+        return any(row.size for row in self.rows)
+
+    @property
+    def has_short_row(self) -> bool:
+        """Whether the run of any size is too short."""
+        return any(row.status is Status.TOO_SHORT for row in self.rows)
 
     @property
     def best(self) -> Candidate | None:
-        """The trained value with the best figure, the first of equals, or None if none trained."""
+        """The trained value with the best figure, the first of equals, or None if unranked."""
+        if self.too_short or self.is_of_sizes:
+            return None
         trained = (row for row in self.rows if row.status is Status.TRAINED)
         return max(trained, key=lambda row: self.headline.score(row.figure or 0.0), default=None)
 
@@ -66,6 +103,8 @@ class Comparison:
 
     def table(self) -> Rows:
         """Return a row for each value, with the best one marked."""
+        if self.is_of_sizes:
+            return self._sizes_table()
         header = (self.parameter, "result", "best version", "last version", "clamped", "refused")
         rows = [
             (
@@ -80,14 +119,38 @@ class Comparison:
         ]
         return self._title, header, rows
 
+    def _sizes_table(self) -> Rows:
+        name = self.headline.name
+        header = ("vehicles", name, "days", "MB", "data", "simulated")
+        rows = [
+            (
+                row.value,
+                "unknown" if row.figure is None else format_number(row.figure),
+                "unknown" if size.days is None else rounded(size.days.likely),
+                rounded(size.first_month_megabytes.likely),
+                size.data,
+                size.simulated,
+            )
+            for row in self.rows
+            if (size := row.size)
+        ]
+        return self._title, header, rows
+
     def lead(self) -> Lead:
-        """Draw the comparison, to open the report of its best value."""
-        best, notes = self.best, self.reasons
-        assert best is not None, "only a best value gets a report"
-        if equal := [r.value for r in self.rows if r is not best and r.curve == best.curve]:
+        """Draw the comparison, to open the report of the value that is ``shown``."""
+        notes, curves = self.reasons, {row.value: row.curve for row in self.rows}
+        own = curves.pop(self.shown, None)
+        if equal := [value for value, curve in curves.items() if own and curve == own]:
             hint = "" if self.is_job_option else f": check that the task uses {self.parameter}"
-            notes.append(f"{best.value} and {', '.join(equal)} give identical results{hint}.")
-        notes.append(f"The results below, baselines included, use {self.parameter}={best.value}.")
+            notes.append(f"{self.shown} and {', '.join(equal)} give identical results{hint}.")
+        if self.is_of_sizes:
+            notes.append(
+                "Days count until a fleet is near its result. MB are a vehicle's first month."
+            )
+        if any(row.size and row.size.repeats_data for row in self.rows):
+            notes.append("Repeated data shows a larger fleet's speed, but not its greater variety.")
+        first = ", which was named first" * bool(self.too_short)
+        notes.append(f"The results below use {self.parameter}={self.shown}{first}.")
         return Lead(self.table(), tuple(notes), draw(self._paint, (8.6, 3.9)))
 
     def results(self) -> dict[str, object]:
@@ -102,6 +165,7 @@ class Comparison:
                 "clamped": row.num_clamped,
                 "refused": row.refused,
                 "warnings": list(row.warnings),
+                **({} if row.size is None else asdict(row.size)),
             }
             for row in self.rows
         ]
@@ -112,14 +176,16 @@ class Comparison:
         if not any(row.curve for row in self.rows):
             return "No run has finished"
         better = "lower" if self.headline.direction == "min" else "higher"
-        return f"The fleet's {self.headline.name} on held-out data ({better} is better)"
+        return f"{self.subject}: {self.headline.name} on held-out data ({better} is better)"
 
     def _verdict(self, row: Candidate) -> str:
         return "* best" if row is self.best else row.status.value
 
     def _paint(self, axes: Any) -> None:
-        unit, unit_seconds = time_unit(max(at for row in self.rows for at, _ in row.curve))
-        for index, row in enumerate(self.rows):
+        unit, unit_seconds = plot_unit(max((at for r in self.rows for at, _ in r.curve), default=0))
+        # Sizes differ by orders of magnitude in time, and a logarithmic axis has no time 0.
+        rows = [replace(r, curve=r.curve[1:]) for r in self.rows] if self.is_of_sizes else self.rows
+        for index, row in enumerate(rows):
             label = row.value[:LABEL_LENGTH_MAX] + "…" * (len(row.value) > LABEL_LENGTH_MAX)
             axes.plot(
                 [at / unit_seconds for at, _ in row.curve],
@@ -128,15 +194,17 @@ class Comparison:
                 marker=MARKERS[index % len(MARKERS)],
                 markersize=4,
                 linewidth=2.8 if row is self.best else 1.4,
-                linestyle="-" if row.status is Status.TRAINED else ":",
+                linestyle="-" if row.status in (Status.TRAINED, Status.TOO_SHORT) else ":",
                 # Matplotlib hides a label that begins with an underscore.
                 label=f" {label}: {self._verdict(row)}",
             )
         # A diverged run leaves the frame, so that it does not flatten the others.
-        _fit_axis(
-            axes, [v for r in self.rows if r.status is not Status.DIVERGED for _, v in r.curve]
-        )
-        axes.set_xlim(0, None)
+        _fit_axis(axes, [v for r in rows if r.status is not Status.DIVERGED for _, v in r.curve])
+        if self.is_of_sizes:
+            axes.set_xscale("log")
+            axes.xaxis.set_major_formatter("{x:g}")
+        else:
+            axes.set_xlim(0, None)
         axes.set_xlabel(f"{unit} since training began")
         axes.set_title(self._title, parse_math=False)
         legend = axes.legend(
@@ -147,10 +215,10 @@ class Comparison:
 
 
 def _fit_axis(axes: Any, values: list[float]) -> None:
-    low, high = min(values), max(values)
+    low, high = min(values, default=0), max(values, default=0)
     if 0 < LOG_SCALE_RATIO * low < high:
         axes.set_yscale("log")
         axes.set_ylim(low / 1.5, high * 1.5)
     else:
-        margin = (high - low) / 15
+        margin = (high - low) / 15 or 1
         axes.set_ylim(low - margin, high + margin)

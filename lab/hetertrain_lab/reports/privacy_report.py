@@ -10,9 +10,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from rich.console import Group, RenderableType
-from rich.text import Text
-
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Summary
 from hetertrain.privacy.reports import WORD
 from hetertrain_cloud.privacy_options import STEPS, PrivacyOptions
@@ -24,16 +22,18 @@ from hetertrain_lab.page import (
     draw,
     image,
     section,
-    terminal_table,
     write_page,
 )
 from hetertrain_lab.reports.live import human_bytes
+from hetertrain_lab.reports.overview import Overview, Part
 from hetertrain_lab.reports.report import (
+    draw_training,
     evaluation_warnings,
     format_number,
     replacing_report,
     scale_axis,
 )
+from hetertrain_lab.sim.step_log import TrainingCurves
 
 LOST_SHARE = 0.2
 """Of the gain over the untrained model; noise that costs more is worth a warning."""
@@ -67,6 +67,9 @@ class PrivateRun:
     """Reports that were zeros, because the loss was not finite."""
     tried: Mapping[float, float | None] = field(default_factory=dict)
     """The headline metric by server rate."""
+    model: Checkpoint | None = None
+    """The last version."""
+    training: TrainingCurves = field(default_factory=TrainingCurves)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,19 +153,26 @@ class PrivacyReport:
         }
 
 
-def privacy_summary(report: PrivacyReport) -> RenderableType:
-    """Return the summary for a terminal."""
-    return Group(
-        terminal_table(_outcome(report)),
-        Text(f"{report.traffic}\n\nFor the job's file:\n\n{report.job_file}\n"),
-        *(Text(text, "yellow") for text in report.all_warnings()),
+def privacy_overview(report: PrivacyReport) -> Overview:
+    """Return the results for a terminal or a notebook."""
+    note = f"{report.traffic}\n\nFor the job's file:\n\n{report.job_file}\n"
+    return Overview(
+        [Part(_outcome(report), (note,))], report.all_warnings(), partial(_plots, report)
     )
 
 
+def _plots(report: PrivacyReport) -> dict[str, bytes]:
+    training = {run.label: run.training for run in (report.noisy, report.without)}
+    return {
+        "metric": draw(partial(_draw, report=report), (8.6, 3.9)),
+        "training": draw_training(training, ("versions", 1.0)),
+    }
+
+
 def write_privacy_report(report: PrivacyReport, directory: Path) -> Path:
-    """Write ``metric.png`` and ``report.html`` into ``directory``; return the latter's path."""
+    """Write PNG files and ``report.html`` into ``directory``; return the latter's path."""
     name, path = report.headline.name, directory / "report.html"
-    png = draw(partial(_draw, report=report), (8.6, 3.9))
+    plots = _plots(report)
     figures = "".join(
         f"<div><b>{format_number(value)}</b>{escape(f'{name}, {label}')}</div>"
         for label, value in report.values(name).items()
@@ -177,14 +187,15 @@ def write_privacy_report(report: PrivacyReport, directory: Path) -> Path:
         f"<h1>{escape(report.title)}</h1><p>Heter-Train: the cost of privacy</p>",
         f'<section class="figures">{figures}</section>',
         *(f"<section>{escape(text)}</section>" for text in report.all_warnings()),
-        f"<section>{image(png, 'metric by version')}</section>",
+        *(f"<section>{image(png, f'{key} by version')}</section>" for key, png in plots.items()),
         section(_outcome(report)),
         section(("Server rates tried", ("", "server rate", name), tried)),
         f"<section><h2>For the job's file</h2><pre>{escape(report.job_file)}</pre></section>",
         f"<section><h2>How to read this</h2>{notes}</section>",
     ]
     with replacing_report(directory):
-        (directory / "metric.png").write_bytes(png)
+        for key, png in plots.items():
+            (directory / f"{key}.png").write_bytes(png)
         write_page(path, report.title, parts)
     return path
 

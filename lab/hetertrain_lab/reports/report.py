@@ -7,24 +7,25 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from html import escape
-from itertools import groupby
+from itertools import cycle, groupby
 from math import inf, isfinite, nan
 from pathlib import Path
 from typing import Any
 
-from rich.console import Group, RenderableType
-from rich.text import Text
+from rich.console import RenderableType
 
 from hetertrain.core.messages import NodeState
 from hetertrain.core.results.evaluation import Headline, Result, Summary, choose_headline
 from hetertrain.core.results.metrics import EXAMPLES
 from hetertrain.storage.outputs import check_entries, replacing
-from hetertrain_cloud.forecast.schedule import time_unit
+from hetertrain.text import duration
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, time_unit
 from hetertrain_lab.page import (
     BLUE,
+    COLOURS,
     GREEN,
     GREY,
     ORANGE,
@@ -33,10 +34,11 @@ from hetertrain_lab.page import (
     image,
     is_page,
     section,
-    terminal_table,
     write_page,
 )
 from hetertrain_lab.reports.live import human_bytes
+from hetertrain_lab.reports.overview import Overview, Part
+from hetertrain_lab.sim.step_log import TrainingCurves
 
 LEVELS = (0.9, 0.95)
 """Shares of the way from the fleet's first value to its best."""
@@ -44,9 +46,8 @@ LOG_SCALE_RATIO = 30
 """Values whose sizes are further apart get a logarithmic axis."""
 FEW_POINTS = 30
 """A curve of fewer evaluations shows each of them."""
-VEHICLES_SHOWN = 12
-"""A terminal lists this many vehicles."""
-REPORT_FILES = ("report.html", "metric.png", "bytes.png", "lag.png")
+HOUR_SECONDS = 3600.0
+REPORT_FILES = ("report.html", "metric.png", "training.png", "bytes.png", "lag.png")
 POOLED = "pooled"
 """The reference that was trained on all vehicles' data."""
 ALONE_OWN, ALONE_ALL = "alone, on its own data", "alone, on all data"
@@ -90,14 +91,6 @@ class Lead:
     png: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Part:
-    """A further table of a report, and the sentences below it."""
-
-    table: Rows
-    notes: tuple[str, ...] = ()
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """All that is shown."""
@@ -129,6 +122,14 @@ class Report:
     advice: tuple[str, ...] = ()
     """What the figures mean, and what to try next."""
     parts: tuple[Part, ...] = ()
+    training: Mapping[str, TrainingCurves] = field(default_factory=dict)
+    """The loss and the learning rate of the fleet, or of each compared value, by label."""
+    sample: Run | None = None
+    """The run that has simulated messages and traffic, if the fleet's run has not."""
+    subject: str = ""
+    """Whose results these are, such as ``300 vehicles``."""
+    ranks: bool = True
+    """Whether the run is long enough to call one model better than another."""
 
     @property
     def goal(self) -> Headline:
@@ -221,34 +222,46 @@ def replacing_report(directory: Path) -> AbstractContextManager[None]:
 
 
 def write_report(report: Report, directory: Path) -> Path:
-    """Write three PNG files and ``report.html`` into ``directory``; return the latter's path."""
+    """Write PNG files and ``report.html`` into ``directory``; return the latter's path."""
     with replacing_report(directory):
         return _write_report(report, directory)
 
 
 def _write_report(report: Report, directory: Path) -> Path:
-    fleet = report.runs[0]
-    pictures = {
-        "metric": draw(partial(_draw_metric, report=report), (8.6, 3.9)),
-        "bytes": draw(partial(_draw_bytes, report=report), (4.2, 3.4)),
+    messages = report if report.sample is None else replace(report, runs=(report.sample,))
+    fleet = messages.runs[0]
+    pictures = _main_plots(report) | {
+        "bytes": draw(partial(_draw_bytes, report=messages), (4.2, 3.4)),
         "lag": draw(partial(draw_lags, lags=fleet.updates_by_lag), (4.2, 3.4)),
     }
-    files = pictures if report.lead is None else pictures | {"metric": report.lead.png}
-    for name, png in files.items():
+    for name, png in pictures.items():
         (directory / f"{name}.png").write_bytes(png)
+    plots = image(_metric_plot(report) if report.lead else pictures["metric"], "metric over time")
+    if "training" in pictures:
+        plots += image(pictures["training"], "training loss and learning rate")
     tiles = [
         (format_number(value), f"{report.metric}, {label}", basis)
         for label, (value, basis) in report.figures(report.metric).items()
     ]
-    tiles.append((human_bytes(fleet.bytes_up), "sent by vehicles", f"{fleet.versions} versions"))
+    divider = ""
+    if report.sample is None:
+        tiles.append(
+            (human_bytes(fleet.bytes_up), "sent by vehicles", f"{fleet.versions} versions")
+        )
+    else:
+        divider = (
+            f"<section><h2>The sample's own run</h2><p>The figures below belong to the "
+            f"{len(fleet.vehicles)} vehicles of the sample, with every message simulated. They "
+            f"reached {escape(report.metric)} {format_number(fleet.final.get(report.metric))} in "
+            f"{duration(fleet.seconds)}.</p></section>"
+        )
     figures = "".join(
         "<div><b>{}</b>{}<br><small>{}</small></div>".format(*map(escape, t)) for t in tiles
     )
     settings = [(name, str(value)) for name, value in report.settings.items()]
     tables = (
-        _outcome(report),
-        _speed(report),
-        _vehicles(report),
+        _speed(messages),
+        _vehicles(messages),
         ("Settings", ("setting", "value"), settings),
     )
     notes = "".join(f"<p>{escape(note)}</p>" for note in report.notes)
@@ -257,8 +270,10 @@ def _write_report(report: Report, directory: Path) -> Path:
         *_lead_sections(report.lead),
         f'<section class="figures">{figures}</section>',
         *(f"<section>{escape(text)}</section>" for text in (*_warnings(report), *_advice(report))),
-        f"<section>{image(pictures['metric'], 'metric over time')}</section>",
-        *(section(part.table, part.notes) for part in (*_by_vehicle(report), *report.parts)),
+        f"<section>{plots}</section>",
+        section(_outcome(report)),
+        *(section(p.table, p.notes + p.method) for p in (*_by_vehicle(report), *report.parts)),
+        divider,
         f'<section class="pair">{image(pictures["bytes"], "traffic by bandwidth class")}'
         f"{image(pictures['lag'], 'staleness of updates')}</section>",
         *map(section, tables),
@@ -278,7 +293,7 @@ def _lead_sections(lead: Lead | None) -> list[str]:
 
 def _draw_metric(axes: Any, report: Report) -> None:
     figures, shown = report.figures(report.metric), []
-    unit, unit_seconds = time_unit(report.runs[0].seconds)
+    unit, unit_seconds = plot_unit(report.runs[0].seconds)
     for run, colour in zip(report.runs, (BLUE, ORANGE), strict=False):
         points = [(at / unit_seconds, value) for at, value in run.curve if isfinite(value)]
         shown += [value for _, value in points]
@@ -350,20 +365,60 @@ def draw_lags(axes: Any, lags: dict[int, int]) -> None:
     axes.grid(visible=False, axis="x")
 
 
+def draw_training(runs: Mapping[str, TrainingCurves], unit: tuple[str, float]) -> bytes:
+    """Plot the loss and the learning rate of runs, by label. ``unit`` is as from ``plot_unit``."""
+
+    def paint(both: Any) -> None:
+        for axes, name in zip(both, ("loss", "learning_rate"), strict=True):
+            shown: list[float] = []
+            for (label, run), colour in zip(runs.items(), cycle(COLOURS)):
+                values = [value for _, value in getattr(run, name)]
+                times = [at / unit[1] for at, _ in getattr(run, name)]
+                axes.plot(times, values, color=colour, linewidth=1.6, label=f" {label:.24}")
+                shown += values
+            scale_axis(axes, shown)
+            axes.set_xlim(0, None)
+            axes.set_xlabel(f"{unit[0]} since training began")
+        both[0].set_title("Training loss")
+        both[1].set_title("Learning rate")
+        if both[1].get_yscale() == "linear":
+            both[1].set_ylim(0, 1.1 * max(shown, default=0) or 1)
+        for text in both[0].legend(frameon=False).get_texts() if len(runs) > 1 else ():
+            text.set_parse_math(False)
+
+    return draw(paint, (8.6, 3.0), columns=2)
+
+
 def summary_table(report: Report) -> RenderableType:
-    """Return the summary for a terminal."""
-    parts = [
-        Part(_outcome(report), _advice(report)),
-        *_by_vehicle(report, VEHICLES_SHOWN),
-        Part(_speed(report)),
-        *report.parts,
-    ]
+    """Return the demo's summary for a terminal."""
+    parts = (Part(_outcome(report), _advice(report)), Part(_speed(report)))
+    return Overview(parts, _warnings(report)).terminal()
+
+
+def overview(report: Report) -> Overview:
+    """Return a trial's results, without its methods and its vehicles."""
+    counts = tuple(note for part in _by_vehicle(report) for note in part.notes)
+    parts = [Part(_outcome(report), report.advice + counts), *report.parts]
     if report.lead is not None:
         parts.insert(0, Part(report.lead.table, report.lead.notes))
-    shown: list[RenderableType] = []
-    for part in parts:
-        shown += [terminal_table(part.table), *map(Text, part.notes)]
-    return Group(*shown, *(Text(f"warning: {text}", "yellow") for text in _warnings(report)))
+    return Overview(parts, _warnings(report), partial(_main_plots, report))
+
+
+def _main_plots(report: Report) -> dict[str, bytes]:
+    plots = {"metric": _metric_plot(report) if report.lead is None else report.lead.png}
+    if ends := [each.loss[-1][0] for each in report.training.values() if each.loss]:
+        plots["training"] = draw_training(report.training, plot_unit(max(ends)))
+    return plots
+
+
+def _metric_plot(report: Report) -> bytes:
+    return draw(partial(_draw_metric, report=report), (8.6, 3.9))
+
+
+def plot_unit(seconds: float) -> tuple[str, float]:
+    """Return the unit in which to show a run of this length, and its seconds."""
+    is_hours = HOUR_SECONDS <= seconds < DAY_SECONDS
+    return ("hours", HOUR_SECONDS) if is_hours else time_unit(seconds)
 
 
 def _advice(report: Report) -> tuple[str, ...]:
@@ -374,23 +429,28 @@ def _advice(report: Report) -> tuple[str, ...]:
     return (unmixed,) * bool(report.unmixed) + report.advice
 
 
-def _by_vehicle(report: Report, num_shown: int | None = None) -> list[Part]:
+def _by_vehicle(report: Report) -> list[Part]:
     """Set the fleet's model beside each vehicle's own, beginning with those that gain least."""
     score, rows = report.goal.score, []
     for node, fleet in report.fleet_by_vehicle.items():
-        alone = report.own.get(node, {}).get(report.metric)
-        lead = -inf if fleet is None or alone is None else score(fleet) - score(alone)
+        alone, lead = report.own.get(node, {}).get(report.metric), -inf
+        if report.ranks and fleet is not None and alone is not None:
+            lead = score(fleet) - score(alone)
         better = "–" if lead in (0, -inf) else "the fleet" if lead > 0 else "alone"
         name = report.names.get(node, node)
         rows.append((lead, (name, format_number(fleet), format_number(alone), better)))
-    if not rows:
-        return []
-    shown = [row for _, row in sorted(rows)][:num_shown]
     title = f"{report.metric} on each vehicle's own data"
-    table = (title, ("vehicle", "the fleet's model", "alone", "better"), shown)
-    note = f"The fleet's model is better on {sum(lead > 0 for lead, _ in rows)} of {len(rows)}"
-    more = f"; the report also lists the other {len(rows) - len(shown)}" * (len(rows) > len(shown))
-    return [Part(table, (f"{note} vehicles{more}.",))]
+    table = (
+        title,
+        ("vehicle", "the fleet's model", "alone", "better"),
+        [r for _, r in sorted(rows)],
+    )
+    leads = [lead for lead, _ in rows if lead > -inf]
+    note = (
+        f"Against training alone, the fleet's model is better on {sum(x > 0 for x in leads)} of "
+        f"{len(leads)} vehicles, and worse on {sum(x < 0 for x in leads)}."
+    )
+    return [Part(table, (note,) * bool(leads))] * bool(rows)
 
 
 def _warnings(report: Report) -> list[str]:
@@ -411,15 +471,16 @@ def _outcome(report: Report) -> Rows:
     for bases, names in groupby(columns, lambda name: [basis for _, basis in columns[name]]):
         rows += [(name, *(format_number(value) for value, _ in columns[name])) for name in names]
         rows.append(("basis", *bases))
-    unit, unit_seconds = time_unit(report.runs[0].seconds)
+    unit, unit_seconds = plot_unit(report.runs[0].seconds)
     length = f"{_whole_or_small(report.runs[0].seconds / unit_seconds)} {unit[0]}"
-    title = f"Best models in {length} by {report.metric} ({_better(report)})"
+    start = f"{report.subject}: best" if report.subject else "Best"
+    title = f"{start} models in {length} by {report.metric} ({_better(report)})"
     return title, ("held out", *report.figures(report.metric)), rows
 
 
 def _speed(report: Report) -> Rows:
     rows, score = [], report.goal.score
-    unit, unit_seconds = time_unit(report.runs[0].seconds)
+    unit, unit_seconds = plot_unit(report.runs[0].seconds)
     curves = [tuple((at, score(value)) for at, value in run.curve) for run in report.runs]
     scores = [value for _, value in curves[0] if isfinite(value)]
     # Nodes vote on the best version, so it need not be at the top of the curve.

@@ -34,6 +34,7 @@ from hetertrain.task.failures import describe
 from hetertrain.task.private import with_frozen
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.options import JobOptions
+from hetertrain_lab.sim.step_log import StepLog
 from hetertrain_vehicle.training.trainer import Trainer
 
 
@@ -43,15 +44,17 @@ class FleetTask:
     def __init__(
         self, reference: str, parameters: Mapping[str, Any], seed: int, names: Mapping[str, str]
     ) -> None:
-        """``names``: what messages call a vehicle, by node id."""
+        """``seed`` builds the model, and ``names`` has what messages call a vehicle, by node id."""
         self._class, self._parameters = find_task(reference), parameters
-        self._seed, self._names = seed, names
+        self.seed, self._names = seed, names
+        self.log: StepLog | None = None
+        """If set, it records the steps of all vehicles."""
         with attributed_to("the cloud"):
             self.task = make_task(self._class, parameters)
             self._model = build_model(self.task, None, seed)
         self.layout = with_frozen(layout_of(self.task, self._model), self.task, self._model)
         self.initial = Checkpoint(0, *self.layout.flatten(read_tensors(self._model)))
-        self._frozen = frozen_of(self.task, self._model)
+        self.frozen = frozen_of(self.task, self._model)
 
     @property
     def has_batch_norm(self) -> bool:
@@ -63,6 +66,12 @@ class FleetTask:
     def model_bytes(self) -> int:
         """The size of the model's parameters, including those that do not travel."""
         return sum(each.numel() * each.element_size() for each in self._model.parameters())
+
+    def shares_weights_with(self, other: FleetTask) -> bool:
+        """Tell whether both have built their models on the same trainable parameters."""
+        own = {id(each) for each in self._model.parameters() if each.requires_grad}
+        trained = {place.name for place in self.layout.places if place.role.travels}
+        return any(id(p) in own and name in trained for name, p in other._model.named_parameters())
 
     def name(self, node: Node) -> str:
         """Return what messages call a vehicle."""
@@ -83,12 +92,17 @@ class FleetTask:
                 self.new_task(),
                 node,
                 learning_rate=learning_rate,
-                model_seed=self._seed,
-                job_frozen=self._frozen,
+                model_seed=self.seed,
+                on_step=self._on_step,
+                job_frozen=self.frozen,
                 job_layout=self.layout,
             )
             check_node_model(trainer.layout, self.layout)
             return trainer
+
+    def _on_step(self, loss: float, learning_rate: float) -> None:
+        if self.log is not None:
+            self.log.add(loss, learning_rate)
 
     def trainer_again(self, node: Node, learning_rate: float | None = None) -> Trainer:
         """Build a trainer that was dropped, and leave the global random generators as they are."""
@@ -127,7 +141,7 @@ class FleetTask:
             metrics=metrics,
             examples=weight,
             is_held_out=examples is not None,
-            differing=() if vehicle is None else differing(vehicle.frozen, self._frozen),
+            differing=() if vehicle is None else differing(vehicle.frozen, self.frozen),
         )
 
     def count(self, node: Node) -> int:

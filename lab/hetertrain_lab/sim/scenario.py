@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import asdict, dataclass, fields
+from itertools import chain, cycle
 from pathlib import Path
 from typing import Annotated, Any, Self, TypeVar, get_args
 
@@ -196,6 +197,11 @@ class Learning(_Part):
     """What errors call a vehicle, by its id (``vehicle-000``)."""
     left_out: tuple[str, ...] = ()
     """Ids of vehicles that neither train nor evaluate."""
+    sample: Annotated[int, Field(ge=1)] | None = None
+    """The number of vehicles that have data and evaluate, whatever the fleet's size. Further
+    vehicles repeat their data. By default, each vehicle has its own."""
+    model_seed: int | None = None
+    """The seed that builds the model, by default that of the simulation."""
     arrives: bool = False
     """A vehicle with a schedule gets an equal part of its data with each trip (``arrival``)."""
     whole_files: bool = False
@@ -214,17 +220,19 @@ class Learning(_Part):
         return self
 
     def nodes(self, num_vehicles: int, seed: int) -> tuple[Node, ...]:
-        """Return the vehicles as their task sees them."""
-        names = [f"vehicle-{index:03d}" for index in range(num_vehicles)]
-        folder = self.data_directory
+        """Return the vehicles as their task sees them, and at least those of the ``sample``."""
+        sample, folder = self.sample or num_vehicles, self.data_directory
+        names = [f"vehicle-{index:03d}" for index in range(max(num_vehicles, sample))]
+        repeated = cycle(i for i in range(sample) if names[i] not in self.left_out)
+        # A vehicle that repeats data needs the same seed, which may decide what is held out.
         return tuple(
             Node(
                 id=name,
-                labels={"index": str(index), "of": str(num_vehicles)} | self.labels,
-                data_directory=None if folder is None else folder / name,
-                seed=seed * 1000 + index,
+                labels={"index": str(source), "of": str(sample)} | self.labels,
+                data_directory=None if folder is None else folder / names[source],
+                seed=seed * 1000 + source,
             )
-            for index, name in enumerate(names)
+            for name, source in zip(names, chain(range(sample), repeated), strict=False)
         )
 
 

@@ -32,12 +32,15 @@ from hetertrain_lab.sim.garage import Garage
 from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.parked_trainer import ParkedTrainer
 from hetertrain_lab.sim.scenario import Learning, is_attacker
+from hetertrain_lab.sim.step_log import StepLog
 from hetertrain_vehicle.training.batches import repeated
 from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.schedules import Progress
 from hetertrain_vehicle.training.trainer import Trainer
 
 SYNTHETIC_EXAMPLES = 100
+STARTS_APART = 1000
+"""Vehicles that repeat the same data count their starts so far apart, to shuffle it differently."""
 HALTED_SECONDS = 0.5
 """A halted trainer answers an order after a step's time, and no sooner than this."""
 
@@ -167,8 +170,9 @@ class Lesson:
             self.initial = Checkpoint(0, *self.layout.flatten(tensors))
         else:
             torch.set_num_threads(1)
+            model_seed = seed if learning.model_seed is None else learning.model_seed
             self._fleet = fleet = FleetTask(
-                learning.task, learning.task_parameters, seed, learning.names
+                learning.task, learning.task_parameters, model_seed, learning.names
             )
             self.task, self.layout, self.initial = fleet.task, fleet.layout, fleet.initial
             if learning.arrives and learning.data_directory is None:
@@ -178,6 +182,12 @@ class Lesson:
     def model_bytes(self) -> int:
         """The size of a vehicle's model."""
         return max(self.initial.vector.nbytes, self._fleet.model_bytes if self._fleet else 0)
+
+    def log_steps(self) -> StepLog:
+        """Record the steps of all vehicles from now on, and return that log."""
+        assert self._fleet is not None, "only a task has a loss"
+        self._fleet.log = StepLog()
+        return self._fleet.log
 
     def _check_arrival(self, fleet: FleetTask) -> None:
         if all(fleet.count(with_share(n, 0.5, 0.0)) == fleet.count(n) for n in self._nodes):
@@ -255,7 +265,8 @@ class Lesson:
         elif index not in self._trainers:
             node = self._held[index].node if index in self._held else self._nodes[index]
             # The seed may decide a held-out split, so only the start differs between lives.
-            node = replace(node, start=life if life > 1 else 0)
+            repeats = index >= (self._learning.sample or len(self._nodes))
+            node = replace(node, start=(life if life > 1 else 0) + STARTS_APART * index * repeats)
             self._trainers[index] = self._fleet.trainer(node, self._learning.learning_rate)
         return self._trainers[index]
 
@@ -312,7 +323,7 @@ class Lesson:
             return [self.in_cloud(checkpoint)]
         return [
             self._on_vehicle(checkpoint, index)
-            for index, node in enumerate(self._nodes)
+            for index, node in enumerate(self._nodes[: self._learning.sample])
             if node.id not in self._learning.left_out
         ]
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from hetertrain.cli.progress import working
 from hetertrain.errors import SettingsError
@@ -19,6 +20,7 @@ from hetertrain_lab.sim.folders import Folders
 
 VEHICLES = 8
 NAMES_SHOWN = 3
+FRAME_FILE = "data.csv"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +40,36 @@ class TrialData:
     rows_dealt: int | None = None
     rows_dropped: int | None = None
     ignored: dict[str, str] = field(default_factory=dict)
+
+
+def as_path(data: Any, file_name: str | None, scratch: Path) -> Path | None:
+    """Return the path of a trial's data. A pandas DataFrame is written into ``scratch`` first.
+
+    Raises:
+        SettingsError: the data is of another type, or ``file_name`` does not suit it.
+    """
+    if data is None or isinstance(data, str | os.PathLike):
+        if file_name is not None:
+            raise SettingsError("file_name is for a DataFrame: files keep their own names")
+        return None if data is None else Path(data).expanduser()
+    import pandas as pd
+
+    frame = data.to_pandas() if hasattr(data, "to_pandas") else data
+    if not isinstance(frame, pd.DataFrame):
+        raise SettingsError(f"data must be a path or a DataFrame, not {type(data).__name__}")
+    path = scratch / (file_name or FRAME_FILE)
+    if path.parent != scratch or path.suffix not in (".csv", ".parquet"):
+        raise SettingsError(
+            f"file_name must be a name such as rows.csv or rows.parquet: {file_name!r}"
+        )
+    # An index without a name only numbers the rows.
+    named = [name for name in frame.index.names if name is not None and name not in frame.columns]
+    frame = frame.reset_index(named) if named else frame
+    try:
+        (frame.to_csv if path.suffix == ".csv" else frame.to_parquet)(path, index=False)
+    except (ValueError, TypeError, NotImplementedError) as error:
+        raise SettingsError(f"the DataFrame cannot be saved as {path.name}: {error}") from error
+    return path
 
 
 @working("Splitting the table among the vehicles")

@@ -15,7 +15,8 @@ from hetertrain.cli.progress import working
 from hetertrain.core.results.evaluation import summarise
 from hetertrain.errors import TaskError, TrainError
 from hetertrain_lab.demo.references import References
-from hetertrain_lab.reports.report import POOLED, Part, format_number
+from hetertrain_lab.reports.overview import Part
+from hetertrain_lab.reports.report import POOLED, format_number
 from hetertrain_lab.trial.fleet import Control, FleetRun, run_fleet
 from hetertrain_lab.trial.gap import Scale
 
@@ -132,18 +133,26 @@ class Explanation:
             (*TEXTS[c.name][:2], format_number(c.figure), _percent(c.share)) for c in self.causes
         ]
         rows.append(("unexplained", "", "", _percent(self.unexplained)))
-        notes = [f"{_title(c)}, {_percent(c.share)}: {c.remedy}" for c in self.ranked if c.remedy]
+        notes = [
+            f"{_title(c)}, {_percent(c.share)} of the gap: {c.remedy}"
+            for c in self.ranked
+            if c.remedy
+        ]
         if not notes:
             notes.append("No control closed much of the gap. Compare learning rates or strategies.")
         notes += [
             f"Not tested: {TEXTS[c.name][0]}, because {c.reason}." for c in self.causes if c.reason
         ]
-        notes.append(
+        method = (
             "A control keeps the changes above it that helped, and causes that act together share "
             "its gain. Each control ran once: confirm a close result with another --seed."
         )
         title = f"Why the fleet has {format_number(self.fleet)}, not {format_number(self.pooled)}"
-        return Part((title, ("cause", "control", "its result", "share"), rows), tuple(notes))
+        return Part(
+            (title, ("cause", "control", "its result", "share of the gap"), rows),
+            tuple(notes),
+            (method,),
+        )
 
 
 @working("Training a pooled model")

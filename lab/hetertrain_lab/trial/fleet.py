@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from math import inf
+from functools import cached_property
+from math import floor, inf
 from time import process_time
 
 from hetertrain.cli.progress import track
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.watch import Status
 from hetertrain.core.messages import NodeState
 from hetertrain.core.results.collapse import collapse_warnings
@@ -15,6 +17,8 @@ from hetertrain.core.results.evaluation import Headline
 from hetertrain.core.results.evaluation import Result as NodeResult
 from hetertrain.errors import TaskError
 from hetertrain.task import Batch
+from hetertrain.text import many
+from hetertrain_cloud.forecast.costs import Costs
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.report import Report, Run, by_reason, evaluation_warnings
@@ -23,6 +27,7 @@ from hetertrain_lab.sim.processes import VehicleProcess
 from hetertrain_lab.sim.refusals import ExplainedFleet
 from hetertrain_lab.sim.scenario import Scenario, Vehicles, parse_scenario, plan_vehicles
 from hetertrain_lab.sim.simulator import Result, memory_directory
+from hetertrain_lab.sim.step_log import StepLog, TrainingCurves
 from hetertrain_lab.sim.traffic import Traffic, over_days
 from hetertrain_lab.sim.world import Evaluation
 from hetertrain_lab.trial.gap import Scale
@@ -40,7 +45,21 @@ EVALUATIONS = 25
 STEP_JITTER = 0.1
 COLLECT_SECONDS = 120.0
 """A short run waits this much virtual time for its last updates, beyond a few slow steps."""
+VERSIONS_MIN, TURNS_MIN = 8, 16
+"""A run with fewer versions or turns does not show where its curve goes."""
+STEEP_SHARE = 0.15
+"""A run is also too short if its last quarter has made more than this share of its gain."""
+Curves = dict[str, list[tuple[float, float]]]
+"""Pairs of a time and a value, by the value's name."""
 FLEET = "the fleet"
+SIZE_NOTE = (
+    "The fleet has another size than the sample, and is evaluated on all of the sample. The pooled "
+    "model makes as many steps as this fleet, and the sample's lone vehicles share as many."
+)
+TURNS_NOTE = (
+    "The fleet's turns have real gradients and a job's merging rules, but no messages, compression "
+    "or stale updates. Data arrives as if a vehicle recorded its sample in one month."
+)
 NOTES = (
     "The fleet's clock is virtual, and its gradients are real. Unless the hardware is equal, links "
     "have 1 to 100 Mbit/s, and the seed decides which vehicle gets which link and step time.",
@@ -69,11 +88,13 @@ class Control:
     """A factor on the trial's steps."""
     target: float | None = None
     """The run ends once the headline metric has reached this value."""
+    vehicles: int | None = None
+    """The size of the fleet. Vehicles beyond the sample repeat its data."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FleetRun:
-    """The outcome of one run. It holds no model, so a comparison can keep many."""
+    """The outcome of one run. It holds no trainer, so a comparison can keep many."""
 
     probe: Probe
     timing: Timing
@@ -93,11 +114,68 @@ class FleetRun:
     """For each vehicle, the steps after which its learning rate collapsed early, or else 0."""
     batch_norm: Status | None = None
     """Whether the job has fixed BatchNorm's statistics; None if the rule does not concern it."""
+    model: Checkpoint
+    """The best version."""
+    training: TrainingCurves
+    size: int
+    """The number of vehicles that have trained."""
+    costs: dict[int, Costs] = field(default_factory=dict)
+    """The cache of ``forecast.costs_of``, by the size of the fleet."""
+    arrived: float = 1.0
+    """The share of the sample's data that the fleet had at the end."""
+    is_in_turns: bool = False
+    """Whether ``turns`` has simulated it. Its updates and traffic are then those of the sample."""
+
+    @property
+    def is_sample(self) -> bool:
+        """Whether the sample's own vehicles have run, in the full simulator."""
+        return self.size == len(self.probe.nodes) and not self.is_in_turns
+
+    @property
+    def is_on_trips(self) -> bool:
+        """Whether its clock is the calendar's, and includes the time in which vehicles park."""
+        return self.is_in_turns or self.timing.steps is None
+
+    @property
+    def has_all_days(self) -> bool:
+        """Whether it has followed the trips of all the days in question."""
+        return self.result.seconds >= self.planned_seconds if self.is_in_turns else self.is_on_trips
+
+    @property
+    def data_text(self) -> str:
+        """Words that say whose data the vehicles have."""
+        sample = len(self.probe.nodes)
+        return f"repeated from {sample:,}" if self.size > sample else "their own"
+
+    @property
+    def too_short(self) -> str:
+        """Why the run is too short to be ranked against another, or empty if it is not."""
+        least, unit = (TURNS_MIN, "turn") if self.is_in_turns else (VERSIONS_MIN, "version")
+        if self.result.versions < least:
+            return f"the fleet made only {many(self.result.versions, unit)}"
+        if self.has_all_days:
+            return ""
+        if self.arrived < 1:
+            return f"only {floor(100 * self.arrived)} % of the sample's data had arrived"
+        scale = self.scale
+        gain = scale.lead(scale.best(), scale.curve[0][1])
+        if scale.late_gain > STEEP_SHARE * gain:
+            return f"{self.headline.name} was still improving steeply at the end"
+        return ""
 
     @property
     def figure(self) -> float:
         """The best version's headline metric."""
         return self.best.metrics[self.headline.name]
+
+    @property
+    def curves(self) -> Curves:
+        """Each metric over the run's seconds."""
+        points = self.result.evaluations
+        return {
+            name: [(each.seconds, each.metrics[name]) for each in points if name in each.metrics]
+            for name in self.best.metrics
+        }
 
     @property
     def scale(self) -> Scale:
@@ -106,8 +184,9 @@ class FleetRun:
 
     @property
     def steps(self) -> int:
-        """The steps of an average vehicle."""
-        return self.timing.steps or max(round(self.result.steps / len(self.probe.nodes)), 1)
+        """The fleet's steps for each vehicle of the sample."""
+        planned = self.timing.steps if self.is_sample else None
+        return planned or max(round(self.result.steps / len(self.probe.nodes)), 1)
 
     @property
     def evaluated_nodes(self) -> set[str]:
@@ -117,6 +196,29 @@ class FleetRun:
 
 class TrialFleet(ExplainedFleet):
     """A fleet that merges its remaining work at the end of a short run, where it matters."""
+
+    best_model: Checkpoint
+    step_log: StepLog
+
+    def run(self) -> Result:
+        """Run to the end, and record every step."""
+        self.step_log = self.lesson.log_steps()
+        return super().run()
+
+    @cached_property
+    def _by_name(self) -> dict[str, VehicleProcess]:
+        return {vehicle.name: vehicle for vehicle in self.vehicles}
+
+    def stepped(self, node: str, steps: int) -> None:
+        """Count a vehicle's steps, and log when it made them."""
+        super().stepped(node, steps)
+        seconds = steps * self._by_name[node].trainer.step_seconds
+        self.step_log.place(max(self.clock.now - seconds, 0.0), self.clock.now)
+
+    def _evaluate(self, checkpoint: Checkpoint) -> None:
+        super()._evaluate(checkpoint)
+        if self._best is self._last:
+            self.best_model = replace(checkpoint, vector=checkpoint.vector.copy())
 
     @property
     def best_results(self) -> Mapping[str, NodeResult]:
@@ -195,6 +297,9 @@ def run_fleet(
         num_parameters=fleet.layout.size,
         planned_seconds=scenario.seconds,
         rate_collapsed_after=tuple(each.rate_collapsed_after for each in fleet.lesson.progress()),
+        model=fleet.best_model,
+        training=fleet.step_log.curves(),
+        size=len(fleet.vehicles),
         batch_norm=fleet.cloud.driver.batch_norm,
         by_vehicle={n: each.value(result.headline.name) for n, each in fleet.best_results.items()},
     )
@@ -207,14 +312,18 @@ def _scenario(probe: Probe, timing: Timing, control: Control) -> Scenario:
         timing, rates = replace(timing, spread=1.0), (EQUAL_RATE, EQUAL_RATE)
     if control.is_lossless:
         options, rates = options | {"compression": "off"}, (LOSSLESS_RATE, LOSSLESS_RATE)
+    count = sample = len(probe.nodes) + len(probe.left_out)
+    if (size := control.vehicles) is not None:
+        is_smaller = size < len(probe.nodes)
+        count = int(probe.nodes[size].labels["index"]) if is_smaller else size + len(probe.left_out)
     group = Vehicles(
-        count=len(probe.nodes) + len(probe.left_out),
+        count=count,
         step_seconds=timing.bounds,
         rate_bits_per_second=rates,
         step_jitter=STEP_JITTER,
         hardware_seed=probe.settings.seed,
     )
-    learning = probe.learning.model_copy(update={"target": control.target})
+    learning = probe.learning.model_copy(update={"target": control.target, "sample": sample})
     plain = {"name": "trial", "installed": True, "vehicles": (group,), "learning": learning}
     return parse_scenario(plain | {"job": options})
 
@@ -249,6 +358,7 @@ def references_of(run: FleetRun, seconds_max: float) -> References:
         nodes=nodes,
         on_nodes=True,
         seed=settings.seed,
+        model_seed=run.probe.learning.model_seed,
         alone_steps=run.steps,
         pooled_steps=run.steps * len(nodes),
         seconds_max=seconds_max,
@@ -261,8 +371,8 @@ def references_of(run: FleetRun, seconds_max: float) -> References:
     )
 
 
-def fleet_report(fleet: FleetRun, traffic: Traffic) -> Report:
-    """Return the report of a run, without its baselines."""
+def fleet_report(fleet: FleetRun, traffic: Traffic, sample: FleetRun) -> Report:
+    """Return the report of a run, without its baselines. ``sample`` is the run it came from."""
     result, best = fleet.result, fleet.best
     settings, names = fleet.probe.settings, fleet.probe.learning.names
     at_end = evaluation_warnings(None, fleet.last.summary, names)
@@ -272,21 +382,12 @@ def fleet_report(fleet: FleetRun, traffic: Traffic) -> Report:
     if not best.version:
         flag = "--steps" if settings.days is None else "--days"
         warnings.append(f"the untrained model is the best: check the direction, or use more {flag}")
-    run = Run(
-        label=FLEET,
-        curve=tuple(result.curve()),
-        final=best.metrics,
-        summary=best.summary,
-        seconds=result.seconds,
-        versions=result.versions,
-        updates_by_lag=result.lags,
-        vehicles=fleet.vehicles,
-    )
     return Report(
-        title=f"{settings.task}: {len(run.vehicles)} vehicles",
+        title=f"{settings.title}: {fleet.size:,} vehicles",
+        subject=many(fleet.size, "vehicle"),
         settings={
-            "vehicles": len(run.vehicles),
-            "steps per vehicle": fleet.steps,
+            "vehicles": fleet.size,
+            "steps per vehicle": sample.steps,
             "seconds per step, median vehicle": fleet.timing.step_seconds,
             "best version": best.version,
             "clamped updates": fleet.updates.num_clamped,
@@ -298,11 +399,32 @@ def fleet_report(fleet: FleetRun, traffic: Traffic) -> Report:
             **settings.options,
             **settings.parameters,
         },
-        runs=(run,),
+        runs=(_reported(fleet, FLEET),),
+        sample=_reported(sample, "the sample") if fleet.is_in_turns else None,
+        training={FLEET: fleet.training},
         dense_bytes_per_update=4 * fleet.num_parameters,
-        notes=(fleet.timing.text, *NOTES),
+        notes=(
+            *[TURNS_NOTE] * fleet.is_in_turns,
+            *[SIZE_NOTE] * (not fleet.is_sample),
+            fleet.timing.text,
+            fleet.updates.text,
+            *NOTES,
+        ),
         fleet_by_vehicle=fleet.by_vehicle,
         headline=result.headline,
         names=names,
         warnings=tuple(warnings),
+    )
+
+
+def _reported(fleet: FleetRun, label: str) -> Run:
+    return Run(
+        label=label,
+        curve=tuple(fleet.result.curve()),
+        final=fleet.best.metrics,
+        summary=fleet.best.summary,
+        seconds=fleet.result.seconds,
+        versions=fleet.result.versions,
+        updates_by_lag=fleet.result.lags,
+        vehicles=fleet.vehicles,
     )

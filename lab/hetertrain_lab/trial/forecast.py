@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from math import inf
 from pathlib import Path
 from statistics import fmean
@@ -20,13 +21,22 @@ from hetertrain.ota.packages import files_of
 from hetertrain.text import duration
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import Costs, estimate, rounded
-from hetertrain_cloud.forecast.schedule import MONTH_DAYS
-from hetertrain_lab.reports.report import Part, format_number
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
+from hetertrain_lab.reports.overview import Part
+from hetertrain_lab.reports.report import format_number
 from hetertrain_lab.sim.simulator import memory_directory
-from hetertrain_lab.trial.duration import Duration, project_duration
+from hetertrain_lab.trial.duration import Duration, measure_duration, time_to_gain, unknown
 from hetertrain_lab.trial.fleet import FleetRun
-from hetertrain_lab.trial.turns import TurnLoop
+from hetertrain_lab.trial.turns import (
+    TurnLoop,
+    obstacle_to,
+    run_turns,
+    steps_wanted,
+)
 from hetertrain_lab.trial.updates import UPDATES_MIN
+
+CPU_SECONDS = 90.0
+"""The limit for turns that are simulated only to find the days."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +47,13 @@ class Forecast:
     duration: Duration
     metric: str
     num_simulated: int
+    most_gain: Duration | None = None
+    """Until 95 % of the gain over the untrained model, or None if the final gain is unknown."""
 
     def results(self) -> dict[str, object]:
         """Return the forecast as ``--json`` has it."""
         costs, work, days = self.costs, self.costs.workload, self.duration.days
+        most = self.most_gain or Duration(None, "")
         return {
             "vehicles": work.vehicles,
             "minutes_a_day": work.schedule.minutes_a_day,
@@ -50,8 +63,10 @@ class Forecast:
             "cloud_later_month_megabytes": asdict(costs.later_megabytes.times(work.vehicles)),
             "package_megabytes": costs.package_bytes / 1e6,
             "cpu_minutes_a_day": asdict(costs.cpu_minutes),
-            "days_to_95_percent": None if days is None else asdict(days),
-            "level": self.duration.level,
+            "days": days and asdict(days),
+            "reaches": self.duration.level,
+            "days_to_95_percent": most.days and asdict(most.days),
+            "level": most.level,
             "trains_continuously": costs.trains_continuously,
             "continuous_megabytes_per_hour": costs.continuous_megabytes_per_hour,
             "notes": list(self.notes),
@@ -76,7 +91,7 @@ class Forecast:
     def part(self) -> Part:
         """Return the forecast's table and notes."""
         costs, work = self.costs, self.costs.workload
-        level = f" ({self.metric} {format_number(self.duration.level)})"
+        level = f" until {self.metric} {format_number(self.duration.level)}"
         is_large = work.vehicles * costs.first_megabytes.likely >= 1000
         unit, factor = ("GB", work.vehicles / 1000) if is_large else ("MB", work.vehicles)
         figures = {
@@ -85,41 +100,56 @@ class Forecast:
             f"cloud traffic ({unit}), first month": costs.first_megabytes.times(factor),
             f"cloud traffic ({unit}), later months": costs.later_megabytes.times(factor),
             "CPU minutes a day, median vehicle": costs.cpu_minutes,
-            "days until 95 % of the gain" + level * bool(self.duration.days): self.duration.days,
+            "days" + level * bool(self.duration.days): self.duration.days,
         }
         rows = [
-            (name, "–", "–") if span is None else (name, rounded(span.likely), span.range_text)
+            (name, "unknown", "") if span is None else (name, rounded(span.likely), span.range_text)
             for name, span in figures.items()
         ]
         minutes = work.schedule.minutes_a_day
         title = f"Forecast for {work.vehicles:,} vehicles that drive {minutes:g} minutes a day"
-        return Part((title, ("", "likely", "range"), rows), self.notes)
+        return Part((title, ("", "likely", "range"), rows), method=self.notes)
 
 
-def forecast(run: FleetRun, vehicles: int) -> Forecast:
-    """Project a run's job to this many ``vehicles`` on the trial's schedule.
+def forecast(sample: FleetRun, vehicles: int, fleet: FleetRun | None = None) -> Forecast:
+    """Project a job to this many ``vehicles`` on the trial's schedule.
 
-    A task that fails on a part of its data gets no days, and the notes say why.
+    ``fleet`` is the run of that fleet, by default the ``sample``'s own. A task that fails on a part
+    of its data gets no days, and the notes say why.
     """
-    work, seed = _workload(run, vehicles), run.probe.settings.seed
-    with memory_directory() as folder:
+    costs, run = costs_of(sample, vehicles), fleet or sample
+    known = partial(Forecast, costs, metric=run.headline.name, num_simulated=sample.size)
+    if not run.is_on_trips and not obstacle_to(sample, costs):
+        steps = steps_wanted(sample, costs)
         try:
-            with working("Forecasting the costs"):
-                share = 1 / (MONTH_DAYS * work.schedule.trips_a_day)
-                first = TurnLoop(run.probe, folder / "first").first_examples(share)
-                costs = estimate(replace(work, first_examples=first), seed)
-            found = project_duration(run, costs, folder)
+            run = run_turns(sample, costs, steps, "Simulating turns", CPU_SECONDS)
         except HetertrainError as error:
-            costs = estimate(work, seed)
-            reason = (
-                f"Convergence time is unknown, because the task failed as its data grew: {error}"
-            )
-            found = Duration(None, reason)
+            return known(unknown(f"the task failed as its data grew: {error}"))
+    is_final = run.result.seconds >= MONTH_DAYS * DAY_SECONDS or not run.scale.late_gain
+    most_gain = measure_duration(run, costs, time_to_gain) if is_final else None
+    return known(measure_duration(run, costs), most_gain=most_gain)
+
+
+def costs_of(sample: FleetRun, vehicles: int) -> Costs:
+    """Project the traffic, the CPU time and the turns of this many ``vehicles``, once."""
+    if vehicles not in sample.costs:
+        sample.costs[vehicles] = _estimate(sample, vehicles)
+    return sample.costs[vehicles]
+
+
+@working("Forecasting the costs")
+def _estimate(run: FleetRun, vehicles: int) -> Costs:
+    work, settings = _workload(run, vehicles), run.probe.settings
+    # A task that fails on a part of its data is reported when its turns are simulated.
+    with memory_directory() as folder, suppress(HetertrainError):
+        share = 1 / (MONTH_DAYS * work.schedule.trips_a_day)
+        work = replace(work, first_examples=TurnLoop(run.probe, folder).first_examples(share))
+    costs = estimate(work, settings.seed)
     # A task that is installed, or cannot be packed, has no package.
     with suppress(OSError, TaskError):
-        files = files_of(Path(run.probe.settings.task.partition(":")[0]).resolve())
+        files = files_of(Path(settings.task.partition(":")[0]).resolve())
         costs = costs.with_package(sum(compressed_sizes(files.values())))
-    return Forecast(costs, found, run.headline.name, len(run.probe.nodes))
+    return costs
 
 
 def _workload(run: FleetRun, vehicles: int) -> Workload:

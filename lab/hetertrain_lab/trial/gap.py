@@ -67,3 +67,8 @@ class Scale:
         """The best values before and after the run's last part, or None if that gained little."""
         before, after = self.best((1 - LATE_SHARE) * self.curve[-1][0]), self.best()
         return (before, after) if self.is_behind(before, after, LATE_GAIN_SHARE) else None
+
+    @property
+    def late_gain(self) -> float:
+        """What the run's last part has gained, or 0 if that is little."""
+        return 0.0 if (late := self.late_values) is None else self.lead(late[1], late[0])

@@ -26,6 +26,7 @@ from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.reports.privacy_report import PrivacyReport, PrivateRun
 from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
 from hetertrain_lab.sim.private_fleet import JOB, PrivateFleet
+from hetertrain_lab.sim.step_log import StepLog
 from hetertrain_vehicle.training.trainer import Trainer
 
 RATE_FACTOR, RATES_MAX = 2.0, 5
@@ -164,7 +165,9 @@ class PrivateTrial:
         fleet = PrivateFleet(self.task, self._trainers, options, noise, self.seed, rate, self.steps)
         every, name = math.ceil(options.schedule().versions / EVALUATIONS), self._headline.name
         last, summaries = self.task.initial, {}
+        log = self.task.log = StepLog()
         for last in fleet.run(on_progress):
+            log.place(last.version - 1, last.version)
             if last.version % every == 0:
                 summaries[last.version] = self._evaluate(last)
         if last.version not in summaries:
@@ -179,6 +182,8 @@ class PrivateTrial:
             epsilon=fleet.epsilon,
             median_norm=float(np.median(fleet.norms)),
             num_failed=fleet.num_failed,
+            model=last,
+            training=log.curves(),
         )
 
     def _results(self, checkpoint: Checkpoint) -> list[Result]:

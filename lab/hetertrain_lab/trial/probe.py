@@ -9,8 +9,9 @@ from dataclasses import dataclass, field, replace
 import torch
 
 from hetertrain.cli.progress import track, working
+from hetertrain.core.description import differing
 from hetertrain.errors import TaskError
-from hetertrain.task import Node
+from hetertrain.task import MODEL_SEED, Node
 from hetertrain_lab.reports.report import (
     by_reason,
 )
@@ -23,6 +24,10 @@ from hetertrain_lab.trial.data import (
 from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.timing import time_step
 
+SHARED_MODEL = (
+    "model() returns the same parameters each time, so all simulated vehicles would train one "
+    "model: build a new one there, or return copy.deepcopy(model)"
+)
 NONE_HELD_OUT = "no held-out examples (add trips or drives, or hold out a larger share)"
 
 
@@ -43,11 +48,13 @@ class Probe:
     examples: dict[str, int] = field(default_factory=dict)
     """The number of training examples of each vehicle that can train, by id."""
     has_batch_norm: bool = False
+    warnings: tuple[str, ...] = ()
 
     def new_task(self) -> FleetTask:
         """Build the task with the probed parameters."""
         settings = self.settings
-        return FleetTask(settings.task, settings.parameters, settings.seed, self.learning.names)
+        seed = settings.seed if self.learning.model_seed is None else self.learning.model_seed
+        return FleetTask(settings.task, settings.parameters, seed, self.learning.names)
 
     @working("Pooling the data")
     def pool(self) -> Pool:
@@ -80,6 +87,12 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
     nodes = learning.nodes(data.num_vehicles, settings.seed)
     torch.set_num_threads(1)
     fleet = FleetTask(settings.task, settings.parameters, settings.seed, names)
+    of_job = FleetTask(settings.task, settings.parameters, MODEL_SEED, names)
+    is_shared = fleet.shares_weights_with(of_job)
+    if is_shared and settings.is_in_memory:  # Training would also overwrite the caller's model.
+        raise TaskError(SHARED_MODEL)
+    if differing(fleet.frozen, of_job.frozen):  # Other frozen tensors would not fit a job's model.
+        fleet, learning = of_job, learning.model_copy(update={"model_seed": MODEL_SEED})
     left_out, failures, examples = {}, {}, {}
     for done, node in enumerate(nodes):
         on_progress(done)
@@ -114,6 +127,7 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
         typical=sorted(nodes, key=lambda node: examples[node.id])[len(nodes) // 2],
         examples={node.id: examples[node.id] for node in nodes},
         has_batch_norm=fleet.has_batch_norm,
+        warnings=(SHARED_MODEL,) * is_shared,
     )
 
 

@@ -4,21 +4,33 @@ not ready to be sent, and for machines without a sandbox.
 
 from __future__ import annotations
 
+import io
 import sys
 import tempfile
 from collections.abc import Mapping
+from contextlib import redirect_stdout
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from warnings import catch_warnings
 
 from hetertrain.errors import TaskError
 from hetertrain.ota.hub_files import FLAG
 from hetertrain.ota.packages import files_of, import_root, locate, unpack_archive, write_archive
-from hetertrain.ota.rehearsal import PASS_FOLDER, Rehearsal, Rehearsed, fetch_hub_files, rehearse
+from hetertrain.ota.rehearsal import (
+    PASS_FOLDER,
+    Rehearsal,
+    Rehearsed,
+    fetch_hub_files,
+    rehearse,
+    rehearse_here,
+)
 from hetertrain.ota.requirements import declared_libraries
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain.task import Node
 from hetertrain.text import printable
+from hetertrain_lab.trial.process_state import IN_MEMORY
+from hetertrain_vehicle.training.rehearsal import run_stages
 
 REFUSED = "job create would refuse this task"
 
@@ -44,7 +56,8 @@ def rehearsal_warnings(
 ) -> list[str]:
     """Rehearse a task with one vehicle's data, as ``job create --sample`` does; return what that
     would say. If it cannot train in the sandbox, it is rehearsed without. The sandbox follows no
-    link, so it reads the ``original`` folder if the node's has links to one.
+    link, so it reads the ``original`` folder if the node's has links to one. A class that exists
+    only in this process is rehearsed here.
     """
     with tempfile.TemporaryDirectory(prefix="hetertrain-rehearsal-") as name:
         folder, warnings = Path(name), []
@@ -56,7 +69,11 @@ def rehearsal_warnings(
             node=node,
             exports=exports,
         )
-        if weak := weaknesses(allow_older_landlock=True):
+        if reference.startswith(f"{IN_MEMORY}:"):
+            # The exporter prints its progress, and warns of its own internals.
+            with redirect_stdout(io.StringIO()), catch_warnings(action="ignore"):
+                found = rehearse_here(plain, run_stages)
+        elif weak := weaknesses(allow_older_landlock=True):
             warnings.append(f"the dry run did not use a vehicle's sandbox ({weak[0]})")
             found = rehearse(plain)
         elif not (found := _in_sandbox(plain, folder, original)).trains:

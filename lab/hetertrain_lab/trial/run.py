@@ -9,25 +9,26 @@ would cost a fleet of any size.
 from __future__ import annotations
 
 import signal
+import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, replace
-from functools import partial
 from pathlib import Path
-
-from rich.console import Console
+from typing import Any
 
 from hetertrain.cli.progress import track, working
-from hetertrain.errors import TaskError, TrainError
+from hetertrain.text import printable
 from hetertrain.transport.mosquitto import raise_open_files_limit
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_cloud.privacy_options import STEPS as PRIVATE_STEPS
 from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_lab.demo.references import Reference, References
 from hetertrain_lab.demo.run import listen_for_interrupts
-from hetertrain_lab.page import terminal_table
-from hetertrain_lab.reports.comparison_report import Comparison, Status
-from hetertrain_lab.reports.privacy_report import privacy_summary, write_privacy_report
+from hetertrain_lab.reports.privacy_report import (
+    privacy_overview,
+    write_privacy_report,
+)
 from hetertrain_lab.reports.report import (
     ALONE_ALL,
     ALONE_OWN,
@@ -35,15 +36,22 @@ from hetertrain_lab.reports.report import (
     Report,
     by_reason,
     check_report_files,
-    format_number,
-    summary_table,
+    overview,
     write_report,
 )
 from hetertrain_lab.sim.dealing import deal_rows
 from hetertrain_lab.sim.folders import Folders, find_folders
 from hetertrain_lab.sim.scenario import GROUP_MAX, parse_scenario
-from hetertrain_lab.sim.traffic import measured_traffic, projected_traffic
-from hetertrain_lab.trial.comparison import check_values, compare_values, with_compared_option
+from hetertrain_lab.sim.step_log import TrainingCurves
+from hetertrain_lab.sim.traffic import Traffic, measured_traffic, projected_traffic
+from hetertrain_lab.trial.comparison import (
+    Chosen,
+    check_values,
+    compare_sizes,
+    compare_values,
+    single_value,
+    with_compared_option,
+)
 from hetertrain_lab.trial.data import (
     VEHICLES,
     TrialData,
@@ -52,14 +60,24 @@ from hetertrain_lab.trial.data import (
     from_table,
     reading_data,
 )
-from hetertrain_lab.trial.explanation import LENGTH_FACTOR, explain
-from hetertrain_lab.trial.fleet import FLEET, FleetRun, fleet_report, references_of, run_fleet
+from hetertrain_lab.trial.explanation import Explanation, explain, pooled_figure
+from hetertrain_lab.trial.fleet import (
+    FLEET,
+    Curves,
+    fleet_report,
+    references_of,
+    run_fleet,
+)
 from hetertrain_lab.trial.forecast import forecast
+from hetertrain_lab.trial.model_file import MODEL_FILE, check_model_file, write_model_file
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
 from hetertrain_lab.trial.probe import Probe, probe_task
 from hetertrain_lab.trial.rehearsal import library_warnings, rehearsal_warnings
-from hetertrain_lab.trial.settings import TrialSettings, check_settings
+from hetertrain_lab.trial.result import TrialResult
+from hetertrain_lab.trial.settings import SIZES, TrialSettings, check_settings
 from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
+from hetertrain_lab.trial.turns import STEPS_FACTOR
+from hetertrain_lab.trial.verdict import Verdict, job_command, try_command
 
 __all__ = ["TrialSettings", "deal_rows", "run_trial"]
 OPEN_FILES = 10_240
@@ -67,32 +85,51 @@ OPEN_FILES = 10_240
 
 
 def run_trial(settings: TrialSettings) -> dict[str, object]:
-    """Train the fleet and its references; write a report and return the summary.
+    """Run a trial, print its results unless it is quiet, and return them as ``--json`` has them.
 
     Raises:
         SettingsError, TaskError, TrainError: the data or the task cannot be used.
     """
-    check_settings(settings)
+    result = conduct(settings)
+    if not settings.is_quiet:
+        result.show()
+    return result.details
+
+
+def conduct(asked: TrialSettings) -> TrialResult:
+    """Train the fleet and its baselines, and write the report and the best model.
+
+    Raises:
+        SettingsError, TaskError, TrainError: the data or the task cannot be used.
+    """
+    check_settings(settings := asked)
     raise_open_files_limit(OPEN_FILES)
+    warnings = library_warnings(asked.task)
+    if asked.compare:
+        settings = with_compared_option(asked)
+    if settings.compare == SIZES:
+        settings = replace(settings, num_vehicles=max(settings.compare_values))
+    elif settings.compare:
+        check_values(settings)
     folders = _find_folders(settings)
     size = settings.num_vehicles or (VEHICLES if folders is None else folders.num_found)
-    privacy = None
-    if settings.privacy:
-        privacy = read_privacy(settings.privacy, size)
+    privacy = read_privacy(settings.privacy, size) if settings.privacy else None
     check_report_files(settings.directory)
+    check_model_file(settings.directory)
     _check_schedule(settings)
-    if settings.compare:
-        settings = with_compared_option(settings)
-        check_values(settings)
-    with tempfile.TemporaryDirectory(prefix="hetertrain-try-") as links:
+    with tempfile.TemporaryDirectory(prefix="hetertrain-try-") as links, reading_data() as skipped:
         if folders is not None:
             data = from_folders(folders, Path(links), arrives=settings.days is not None)
         elif settings.data is not None:
             data = from_table(settings.data, settings.by, size, settings.directory / "data")
         else:
             data = TrialData(num_vehicles=size)
-        with reading_data() as skipped:
-            return _run_on(data, settings, privacy, skipped)
+        sys.stderr.writelines(f"{printable(line)}\n" for line in data.summary.splitlines())
+        if privacy is not None:
+            probe = probe_task(settings, data)
+            return _run_private(probe, data, privacy, warnings + _rehearse(probe, data), skipped)
+        chosen, rehearsed = _train(settings, data)
+        return _conclude(asked, chosen, data, [*warnings, *rehearsed, *skipped()])
 
 
 def _find_folders(settings: TrialSettings) -> Folders | None:
@@ -109,43 +146,52 @@ def _check_schedule(settings: TrialSettings) -> None:
         parse_scenario({"name": "trial", "days": MONTH_DAYS, "vehicles": [group]})
 
 
-def _run_on(
-    data: TrialData,
-    settings: TrialSettings,
-    privacy: PrivacyOptions | None,
-    skipped: Callable[[], list[str]],
-) -> dict[str, object]:
-    console = Console(quiet=settings.is_quiet)
-    if data.summary:
-        console.print(data.summary, markup=False)
-    warnings = library_warnings(settings.task)
+def _train(settings: TrialSettings, data: TrialData) -> tuple[Chosen, list[str]]:
+    """Run the fleets. Return the one to report, and the warnings of its dry run."""
+    if settings.compare not in ("", SIZES):
+        chosen = compare_values(settings, data, _plan)
+        return chosen, _rehearse(chosen.sample.probe, data)
+    probe = probe_task(replace(settings, compare="", compare_values=()), data)
+    warnings = _rehearse(probe, data)
+    sample = run_fleet(probe, _plan([probe]))
     if settings.compare:
-        comparison, best = compare_values(settings, data, partial(_plan, console=console))
-        if best is None:
-            console.print(terminal_table(comparison.table()))
-            has_run = any(row.status is not Status.FAILED for row in comparison.rows)
-            kind = TrainError if has_run else TaskError
-            raise kind(f"training failed with every value: {'; '.join(comparison.reasons)}")
-        return _conclude(
-            best, data, [*warnings, *_rehearse(best.probe, data), *skipped()], console, comparison
-        )
-    probe = probe_task(settings, data)
-    warnings += _rehearse(probe, data)
-    if privacy is None:
-        run = run_fleet(probe, _plan([probe], console))
-        return _conclude(run, data, [*warnings, *skipped()], console)
-    title, steps = (
-        f"{settings.task}: {privacy.vehicles:,} vehicles",
-        settings.steps or PRIVATE_STEPS,
-    )
+        return compare_sizes(sample, settings.compare_values), warnings
+    return single_value(sample, data), warnings
+
+
+def _run_private(
+    probe: Probe,
+    data: TrialData,
+    privacy: PrivacyOptions,
+    warnings: list[str],
+    skipped: Callable[[], list[str]],
+) -> TrialResult:
+    settings = probe.settings
     with working("Loading the vehicles"):
+        steps = settings.steps or PRIVATE_STEPS
         trial = PrivateTrial(probe.new_task(), probe.nodes, steps, settings.seed)
-    cost = trial.compare(privacy, title)
+    cost = trial.compare(privacy, f"{settings.title}: {privacy.vehicles:,} vehicles")
     cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *skipped(), *cost.warnings))))
+    run, name = cost.noisy, cost.headline.name
+    assert run.model is not None, "the trial has set it"
+    model, file = write_model_file(probe, run.model)
     page = write_privacy_report(cost, settings.directory)
-    console.print(privacy_summary(cost))
-    console.print(f"report  {page.resolve()}", markup=False)
-    return cost.results() | {"report": str(page.resolve())}
+    curves = _curves({name: list(run.curve.items())}, run.training)
+    details: dict[str, Any] = (
+        cost.results() | _outputs(page, probe, data, None) | {"curves": curves}
+    )
+    return TrialResult(
+        vehicles=details["vehicles"],
+        metric=name,
+        metrics=run.summary.metrics,
+        baselines={key: details[key] for key in ("without_noise", "untrained")},
+        curves=curves,
+        model=model,
+        warnings=tuple(cost.all_warnings()),
+        details=details,
+        _overview=privacy_overview(cost),
+        _file=file,
+    )
 
 
 @working("Starting dry run")
@@ -156,83 +202,159 @@ def _rehearse(probe: Probe, data: TrialData) -> list[str]:
     warnings = rehearsal_warnings(
         settings.task, settings.parameters, sound, exports=settings.exports, original=original
     )
-    warnings += data.warnings
+    warnings += (*probe.warnings, *data.warnings)
     if probe.left_out:
         reasons = by_reason(probe.left_out, data.names)
         warnings.append(f"{len(probe.left_out)} left out, unable to train: {reasons}")
     return warnings
 
 
-def _plan(probes: Sequence[Probe], console: Console) -> Timing:
-    """Choose and print one timing for all probed values, by the slowest of them."""
-    timing = plan_timing(
-        probes[0].settings,
-        max(len(probe.nodes) for probe in probes),
-        lambda: max(probe.measure_step() for probe in probes),
-    )
-    console.print(timing.text, highlight=False, soft_wrap=True)
+def _plan(probes: Sequence[Probe]) -> Timing:
+    """Choose one timing for all probed values, by the slowest of them."""
+    settings, count = probes[0].settings, max(len(probe.nodes) for probe in probes)
+    if (settings.num_vehicles or 0) > count + len(probes[0].left_out):
+        count *= STEPS_FACTOR  # The larger fleet follows, and its steps take most of the time.
+    timing = plan_timing(settings, count, lambda: max(probe.measure_step() for probe in probes))
     if timing.measured_seconds is not None:
-        console.print(f"To repeat this run exactly, use {timing.flags}", highlight=False)
+        sys.stderr.write(f"To repeat this run, use {timing.flags}\n")
     return timing
 
 
 def _conclude(
-    run: FleetRun,
-    data: TrialData,
-    warnings: list[str],
-    console: Console,
-    comparison: Comparison | None = None,
-) -> dict[str, object]:
-    """Add baselines and a forecast to a run, write and print its report, and return the summary."""
-    settings, nodes = run.probe.settings, run.probe.nodes
-    ahead = forecast(run, _fleet_size(run, data))
-    traffic = projected_traffic(ahead.costs)
-    if settings.days is not None:
+    asked: TrialSettings, chosen: Chosen, data: TrialData, warnings: list[str]
+) -> TrialResult:
+    """Add a forecast and baselines to a run, and write its report and its model."""
+    run, sample, comparison = chosen.fleet, chosen.sample, chosen.comparison
+    ahead = forecast(sample, chosen.sizing.vehicles, run)
+    traffic, remarks = projected_traffic(ahead.costs), list[str]()
+    if asked.days is not None and not run.is_in_turns:
         traffic = measured_traffic(run.scheduled, run.result)
-    report = fleet_report(run, traffic)
-    report = replace(
-        report,
-        warnings=tuple(dict.fromkeys((*warnings, *report.warnings))),
-        lead=None if comparison is None else comparison.lead(),
-    )
+        remarks.append(f"In the simulated fleet of {run.size}, {traffic.text}.")
     references = references_of(run, SECONDS)
-    with track("Training the baselines", len(nodes) + 1) as on_progress, _own_signal_handlers():
-        found = references.measure(None, listen_for_interrupts(), on_progress)
-    report = references.add_to(report, found)
+    found = _baselines(references, is_parallel=asked.is_parallel)
+    report = references.add_to(_report(chosen, traffic, warnings), found)
     pooled, _ = report.figures(report.metric)[POOLED]
     is_behind = None if pooled is None else run.scale.is_behind(run.figure, pooled)
     if not is_behind and POOLED in found and found[POOLED].stopped:
-        is_behind = None  # A baseline that was cut short shows a gap, but not that there is none.
-    explanation = None
-    if settings.explains and is_behind and pooled is not None:
-        explanation = explain(run, pooled, references)
-    parts = (*(() if explanation is None else (explanation.part(),)), ahead.part())
-    report = replace(report, advice=_advice(run, is_behind), parts=parts)
-    page = write_report(report, settings.directory)
-    console.print(summary_table(report))
-    console.print(run.updates.text, highlight=False)
-    if settings.days is not None:
-        console.print(f"In the simulated fleet of {len(nodes)}, {traffic.text}.")
-    console.print(f"report  {page.resolve()}", markup=False)
-    return _figures(report) | {
-        "is_behind": is_behind,
+        # A baseline that was cut short shows a gap, but not that there is none.
+        is_behind = pooled = None
+    too_short = run.too_short or (comparison.too_short if comparison else "")
+    verdict = Verdict(
+        run=run,
+        too_short=too_short,
+        is_behind=None if too_short else is_behind,
+        is_interrupted=not found,
+        has_short_row=comparison is not None and comparison.has_short_row,
+    )
+    explanation = _explanation(chosen, pooled, remarks) if asked.explains else None
+    report = replace(
+        report,
+        advice=(*report.advice, *verdict.advice, *remarks),
+        parts=(*(() if explanation is None else (explanation.part(),)), ahead.part()),
+        ranks=not too_short,
+    )
+    model, file = write_model_file(run.probe, run.model)
+    page, curves = write_report(report, asked.directory), _curves(run.curves, run.training)
+    details: dict[str, Any] = _figures(report) | {
+        "fleet_vehicles": run.size,
+        "sample": sample.figure,
+        "is_behind": verdict.is_behind,
         "batch_norm": run.batch_norm and asdict(run.batch_norm),
-        "is_still_improving": run.scale.late_values is not None,
+        "is_still_improving": verdict.is_still_improving,
+        "is_too_short": bool(too_short),
+        "is_interrupted": verdict.is_interrupted,
         "explanation": None if explanation is None else explanation.results(),
         "forecast": ahead.results(),
         "megabytes_per_node_month": traffic.megabytes,
         "megabytes_basis": traffic.basis,
-        "days": settings.days,
-        "vehicles": len(nodes),
+        "days": asked.days,
+        "vehicles": sample.size,
         "left_out": {data.names.get(node, node): why for node, why in run.probe.left_out.items()},
         "rows_dealt": data.rows_dealt,
         "rows_dropped": data.rows_dropped,
         "ignored": data.ignored,
-        "steps": run.steps,
+        "steps": sample.steps,
         **run.timing.results(),
         **run.updates.results(),
         "comparison": None if comparison is None else comparison.results(),
+        **_outputs(page, run.probe, data, verdict.next_trial(asked)),
+        "curves": curves,
+    }
+    return TrialResult(
+        vehicles=run.size,
+        metric=report.metric,
+        metrics=run.best.metrics,
+        baselines={key: details[key] for key in ("pooled", "alone_own", "alone_mean")},
+        curves=curves,
+        model=model,
+        is_too_short=bool(too_short),
+        warnings=report.warnings,
+        details=details,
+        _overview=overview(report),
+        _file=file,
+    )
+
+
+def _report(chosen: Chosen, traffic: Traffic, warnings: list[str]) -> Report:
+    report, sizing = fleet_report(chosen.fleet, traffic, chosen.sample), chosen.sizing
+    if sizing.obstacle:
+        asked = f"{sizing.vehicles:,} vehicles"
+        report = replace(
+            report,
+            subject=f"{asked}: unknown. The sample of {report.subject}",
+            advice=(f"The result of {asked} is unknown, because {sizing.obstacle}.",),
+        )
+    if (comparison := chosen.comparison) is not None:
+        training = {row.value: row.training for row in comparison.rows}
+        training = {FLEET: chosen.fleet.training} if comparison.is_of_sizes else training
+        report = replace(report, lead=comparison.lead(), training=training)
+    return replace(report, warnings=tuple(dict.fromkeys((*warnings, *report.warnings))))
+
+
+def _baselines(references: References, *, is_parallel: bool) -> dict[str, Reference]:
+    """Train the baselines. An interrupt ends only these, and leaves none."""
+    with track("Training the baselines", len(references.nodes) + 1) as on_progress:
+        if not is_parallel:
+            return references.measure_here(on_progress)
+        with _own_signal_handlers():
+            return references.measure(None, listen_for_interrupts(), on_progress)
+
+
+def _explanation(chosen: Chosen, pooled: float | None, remarks: list[str]) -> Explanation | None:
+    """Explain the gap of the sample's own run, or add to ``remarks`` why that is not done."""
+    run, references = chosen.sample, references_of(chosen.sample, SECONDS)
+    subject = "fleet" if chosen.fleet is run else "sample"
+    if pooled is not None and chosen.fleet is not run:
+        remarks.append(f"--explain examines the run of the sample's {run.size} vehicles.")
+        pooled = pooled_figure(references)
+    if pooled is None:
+        remarks.append("The pooled model has not finished, so the gap is not known.")
+    elif run.scale.is_behind(run.figure, pooled):
+        return explain(run, pooled, references)
+    else:
+        remarks.append(
+            f"The {subject} is not clearly behind the pooled model, so no control has run."
+        )
+    return None
+
+
+def _curves(metrics: Curves, training: TrainingCurves) -> Curves:
+    own = {"training_loss": list(training.loss), "learning_rate": list(training.learning_rate)}
+    return metrics | own
+
+
+def _outputs(
+    page: Path, probe: Probe, data: TrialData, following: TrialSettings | None
+) -> dict[str, object]:
+    """Return the paths of the outputs, and the command for the ``following`` trial or the job."""
+    settings, sample = (
+        probe.settings,
+        data.originals.get(probe.sound.id, probe.sound.data_directory),
+    )
+    return {
         "report": str(page.resolve()),
+        "model": str((settings.directory / MODEL_FILE).resolve()),
+        "next": job_command(settings, sample) if following is None else try_command(following),
     }
 
 
@@ -267,29 +389,3 @@ def _own_signal_handlers() -> Iterator[None]:
         for number, handler in before.items():
             if signal.getsignal(number) is not handler:
                 signal.signal(number, handler)
-
-
-def _fleet_size(run: FleetRun, data: TrialData) -> int:
-    """Return the vehicles to forecast: those asked for, or else those that can train."""
-    asked = run.probe.settings.num_vehicles or 0
-    return asked if asked > data.num_vehicles else len(run.probe.nodes)
-
-
-def _advice(run: FleetRun, is_behind: bool | None) -> tuple[str, ...]:
-    """Comment on BatchNorm, on the run's length, and on the gap to the pooled model."""
-    settings, found = run.probe.settings, []
-    if run.batch_norm is not None:
-        found.append(f"{run.batch_norm.text}.")
-    if (late := run.scale.late_values) is not None:
-        longer = f"--steps {LENGTH_FACTOR * run.steps}" if settings.days is None else "more --days"
-        found.append(
-            f"The fleet was still improving: in the last quarter of the run, {run.headline.name} "
-            f"went from {format_number(late[0])} to {format_number(late[1])}. Try {longer}."
-        )
-    if is_behind and not settings.explains and settings.days is None:
-        found.append("The fleet is clearly behind the pooled model. Add --explain to find out why.")
-    elif settings.explains and is_behind is None:
-        found.append("The pooled model has not finished, so the gap is not known.")
-    elif settings.explains and not is_behind:
-        found.append("The fleet is not clearly behind the pooled model, so no control has run.")
-    return tuple(found)

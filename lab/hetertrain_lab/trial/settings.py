@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import csv
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from numbers import Integral
 from pathlib import Path
 from typing import Any
 
+from pydantic_core import to_jsonable_python
+
 from hetertrain.errors import SettingsError
 from hetertrain_lab.trial.options import read_options
+from hetertrain_lab.trial.process_state import IN_MEMORY
 
 STEP_SECONDS_MIN, STEP_SECONDS_MAX = 1e-5, 500.0
 VALUES_MAX = 12
 """One trial compares at most this many values."""
 JOB = "job."
 """Marks a compared name as a job option."""
+SIZES = f"{JOB}vehicles"
+"""The compared name whose values are sizes of the fleet."""
+VEHICLES_MAX = 1_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,7 +32,7 @@ class TrialSettings:
     task: str
     num_vehicles: int | None = None
     """None: one for each subfolder of ``data``, or else eight. Vehicles beyond those that ``data``
-    has are forecast, but not simulated."""
+    has repeat its data."""
     steps: int | None = None
     """Of each vehicle on average; None: as many as fit in about two minutes."""
     days: int | None = None
@@ -50,21 +57,63 @@ class TrialSettings:
     compare: str = ""
     """The task parameter or job option whose values are compared, or empty for a single run. With
     the prefix ``job.``, it is a job option even if the task has a parameter of that name."""
-    compare_values: tuple[str, ...] = ()
-    """The values to compare, as text."""
+    compare_values: tuple[Any, ...] = ()
+    """The values to compare, which may be given as text."""
     options: Mapping[str, Any] = field(default_factory=dict)
     """The job options that the fleet trains with, by name."""
     equal_hardware: bool = False
     """All vehicles have the same step time and link."""
     explains: bool = False
     """Run the controls that find out why the fleet is behind the pooled model."""
+    is_parallel: bool = True
+    """Whether worker processes train the baselines."""
 
-    def with_value(self, value: str) -> TrialSettings:
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether the task is a class that only this process has."""
+        return self.task.startswith(f"{IN_MEMORY}:")
+
+    @property
+    def title(self) -> str:
+        """What a report calls the task."""
+        return self.task.removeprefix(f"{IN_MEMORY}:")
+
+    def with_value(self, value: Any) -> TrialSettings:
         """Return the settings of a single run with one of the compared values."""
         single = replace(self, compare="", compare_values=())
+        if self.compare == SIZES:
+            return replace(single, num_vehicles=value)
         if self.compare.startswith(JOB):
             return replace(single, options={**self.options, self.compare.removeprefix(JOB): value})
         return replace(single, parameters={**self.parameters, self.compare: value})
+
+
+def whole_number(name: str, value: object, least: int) -> int | None:
+    """Return an optional argument as an ``int``, or raise a ``SettingsError`` that names it."""
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < least:
+        raise SettingsError(f"{name} must be a whole number of at least {least}, not {value!r}")
+    return int(value)
+
+
+def plain(value: Any) -> Any:
+    """Convert a parameter's value to the JSON types of a job, or raise a ``SettingsError``."""
+    try:
+        return to_jsonable_python(value, fallback=lambda array: array.tolist())
+    except (AttributeError, ValueError) as error:
+        raise SettingsError(f"a job cannot send a {type(value).__name__} as a parameter") from error
+
+
+def comparison_of(given: Mapping[str, Iterable[Any]]) -> tuple[str, tuple[Any, ...]]:
+    """Return the name and the values of the argument ``compare``, or raise a ``SettingsError``."""
+    if not given:
+        return "", ()
+    if isinstance(given, Mapping) and len(given) == 1:
+        ((name, values),) = given.items()
+        if isinstance(values, Iterable) and not isinstance(values, str):
+            return name, tuple(map(plain, values))
+    raise SettingsError('compare takes one name with a list of values, as {"rate": [0.01, 0.1]}')
 
 
 def read_comparison(given: Sequence[str]) -> tuple[str, tuple[str, ...]]:

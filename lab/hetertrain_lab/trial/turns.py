@@ -7,64 +7,146 @@ leaves out messages, compression and stale updates, which cost more to simulate 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 from statistics import fmean
 from time import process_time
 
 import numpy as np
 
+from hetertrain.cli.progress import track
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.momentum import blocks_of, push_turns, unnormalised
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.layers import is_fixed, layers_of, settle
-from hetertrain.core.batch_norm.watch import Watch
+from hetertrain.core.batch_norm.watch import Status, Watch
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import TrainCommand
 from hetertrain.core.moments import plan_summary
 from hetertrain.core.recipe import RECIPE
 from hetertrain.core.results.evaluation import summarise
 from hetertrain.core.strategies import AUTO, State
+from hetertrain.errors import TaskError
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.activity import Day, Workload
+from hetertrain_cloud.forecast.costs import Costs
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
-from hetertrain_lab.sim.fleet_task import attributed_to
+from hetertrain_lab.sim.arrival import RELOAD_FACTOR
+from hetertrain_lab.sim.fleet_task import Selection, attributed_to
+from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.sim.trainers import Lesson
+from hetertrain_lab.sim.world import Evaluation
+from hetertrain_lab.trial.fleet import EVALUATIONS, FleetRun
 from hetertrain_lab.trial.probe import Probe
 from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.schedules import Progress
 from hetertrain_vehicle.training.trainer import Trainer
 
-EARLY_DAYS = 2
-"""On these first days, the model is also evaluated each time that the turns have doubled."""
-RELOAD_FACTOR = 1.25
-"""A sample vehicle loads its data again when that has grown by this factor."""
+STEPS_MIN = 4000
+"""A simulation should make this many steps after all of the sample's data has arrived."""
+STEPS_FACTOR, STEPS_FACTOR_MAX = 3, 12
+"""It makes at least and at most so many times the steps of the sample's own run."""
+OPTIONS = ("strategy", "strategy_options", "server_rate", "fix_batch_norm", "shared_moment")
+"""The job options that take effect in the loop."""
+
+
+def obstacle_to(sample: FleetRun, costs: Costs) -> str:
+    """Say why the loop cannot stand for the fleet that has these ``costs``, or return ""."""
+    strategy = costs.workload.options.strategy_config()
+    unheard = [name for name in sample.probe.settings.options if name.split(".")[0] not in OPTIONS]
+    if costs.trains_continuously:
+        return "such a fleet trains continuously"
+    if strategy.has_optimizer and strategy.name != AUTO:
+        return f"the simulation of turns lacks the strategy {strategy.name}"
+    return f"the simulation of turns lacks the option {unheard[0]}" if unheard else ""
+
+
+def steps_wanted(sample: FleetRun, costs: Costs) -> int:
+    """Return the steps after which the turns of the fleet with these ``costs`` may end."""
+    work, days = costs.workload, enumerate(costs.days[:MONTH_DAYS])
+    early = sum(day.turn_steps for n, day in days if _arrived(n, work.vehicles / sample.size) < 1)
+    steps = STEPS_MIN + round(work.vehicles * early) * (work.first_examples < work.examples)
+    return max(steps, STEPS_FACTOR * sample.steps * sample.size)
+
+
+def _arrived(day: int, vehicles_each: float) -> float:
+    """Return the share of its data that a sample vehicle has on a day, from day 0 on.
+
+    It holds as much as all the vehicles that it stands for, until its data is used up.
+    """
+    return min((day + 0.75) / (MONTH_DAYS - 1) * max(vehicles_each, 1), 1.0)
+
+
+def run_turns(
+    sample: FleetRun, costs: Costs, steps: int, label: str, seconds: float = inf
+) -> FleetRun:
+    """Simulate the fleet that has these ``costs``, for a month or for the trial's days.
+
+    The run ends early after so many ``steps``, or so many ``seconds`` of CPU time.
+
+    Raises:
+        TaskError, TrainError: the task fails on a vehicle, or no version has a value.
+    """
+    work, days = costs.workload, costs.days[: sample.probe.settings.days or MONTH_DAYS]
+    selection, name = Selection(None, sample.headline), sample.headline.name
+    evaluations, best = list[Evaluation](), None
+    with memory_directory() as folder, track(label, 1.0) as on_progress:
+        loop = TurnLoop(sample.probe, folder)
+        for at, model in loop.run(work, days, steps, seconds, on_progress):
+            summary = summarise(results := loop.lesson.results(model), name)
+            last = Evaluation(at, model.version, summary.metrics, summary)
+            evaluations += [last] * (name in last.metrics)
+            if selection.offer(results):
+                best, best_model = last, model
+        on_progress(1.0)
+    if best is None:
+        raise TaskError(f"no vehicle has a value of {name} in turns")
+    totals = replace(sample.result, seconds=at, versions=loop.num_turns, steps=loop.num_steps)
+    return replace(
+        sample,
+        result=replace(totals, evaluations=evaluations, best=best, last=last),
+        best=best,
+        last=last,
+        model=best_model,
+        by_vehicle={node: each.value(name) for node, each in selection.best.items()},
+        training=loop.log.curves(),
+        batch_norm=loop.batch_norm,
+        planned_seconds=len(days) * DAY_SECONDS,
+        size=work.vehicles,
+        is_in_turns=True,
+        arrived=loop.share if work.first_examples < work.examples else 1.0,
+    )
 
 
 class TurnLoop:
     """One model, on which vehicles take turns. Each sample vehicle stands for several."""
 
-    def __init__(self, probe: Probe, folder: Path, share_max: float = 1.0) -> None:
-        """``folder`` takes the data that arrives, which is at most this share of the sample."""
-        self._share_max = share_max
+    def __init__(self, probe: Probe, folder: Path) -> None:
+        """``folder`` takes the data that arrives."""
         learning, count = probe.learning, len(probe.nodes) + len(probe.left_out)
         self._arrives = learning.data_directory is not None
         learning = learning.model_copy(update={"arrives": self._arrives})
-        self._probe, self._lesson = probe, Lesson(learning, count, probe.settings.seed, folder)
+        self._probe, self.lesson = probe, Lesson(learning, count, probe.settings.seed, folder)
         ids = [node.id for node in learning.nodes(count, 0)]
         self._sample = [ids.index(node.id) for node in probe.nodes]
         self._rng = random.Random(probe.settings.seed)  # noqa: S311  # replayed, not secret
         self._trainers: dict[int, Trainer] = {}
-        self._share, self._life = 0.0, 1
-        self._model, self._average = self._lesson.initial, Average()
+        self.share, self._life = 0.0, 1
+        self._model, self._average = self.lesson.initial, Average()
         self._progress: dict[int, Progress] = {}
-        self._moments = MomentPool(plan_summary(self._lesson.layout.places))
-        self._blocks, self._state = blocks_of(self._lesson.layout.places), State()
-        self._watch = Watch(layers_of(self._lesson.layout.places))
-        self.num_steps = 0
+        self._moments = MomentPool(plan_summary(self.lesson.layout.places))
+        self._blocks, self._state = blocks_of(self.lesson.layout.places), State()
+        self._watch = Watch(layers_of(self.lesson.layout.places))
+        self.num_steps, self.log = 0, self.lesson.log_steps()
+
+    @property
+    def batch_norm(self) -> Status | None:
+        """Whether BatchNorm's statistics are fixed; None if the rule does not concern the job."""
+        return self._watch.status if self._watch.layers else None
 
     @property
     def num_turns(self) -> int:
@@ -74,70 +156,65 @@ class TurnLoop:
     def first_examples(self, share: float) -> int:
         """Count the examples that a mean vehicle holds when this ``share`` has arrived."""
         for index in self._sample:
-            self._lesson.reveal(index, share)
-        return round(fmean(map(self._lesson.examples, self._sample)))
+            self.lesson.reveal(index, share)
+        return round(fmean(map(self.lesson.examples, self._sample)))
 
     def run(
         self,
         work: Workload,
         days: Sequence[Day],
-        metric: str,
         steps_max: int,
         seconds_max: float,
         on_progress: Callable[[float], None],
-    ) -> list[tuple[float, float]]:
+    ) -> Iterator[tuple[float, Checkpoint]]:
         """Take the turns of ``days``, until the steps or the seconds of CPU time are used up.
 
-        Returns:
-            The averaged model's ``metric`` by day: at least at each midnight, and at the end.
+        Yields:
+            Seconds and the averaged model: at the start, at even intervals, and at the end.
 
         Raises:
             TaskError, TrainError: the task fails on a vehicle.
         """
-        began, curve, owed = process_time(), list[tuple[float, float]](), 0.0
+        began, owed, shown = process_time(), 0.0, 0
         planned = min(work.vehicles * sum(day.turn_steps for day in days), steps_max) or 1
         averaged, queue = self._model, list[int]()
         if work.options.sync_policy().awaits_merge:
             self._watch.begin(work.options.fix_batch_norm, self._model)
-
-        def measure(at: float) -> None:
-            if (value := summarise(self._lesson.results(averaged)).metrics.get(metric)) is not None:
-                curve.append((at, value))
-
+        yield 0.0, averaged
         for number, day in enumerate(days):
-            # Together, the sample holds as much as the whole fleet, until it is used up.
-            self._reveal((number + 0.75) / MONTH_DAYS * work.vehicles / len(self._sample))
-            owed += work.vehicles * day.turns
-            count, done, is_over = int(owed), 0, False
-            while done < count and not is_over:
+            self._reveal(_arrived(number, work.vehicles / len(self._sample)))
+            count, owed = divmod(owed + work.vehicles * day.turns, 1)
+            for done in range(1, int(count) + 1):
                 queue = queue or self._rng.sample(
                     range(work.vehicles), min(work.vehicles, steps_max)
                 )
                 self._take_turn(vehicle := queue.pop(), round(day.turn_steps / day.turns), work)
                 averaged = self._average.add(self._model, [str(vehicle)], number * DAY_SECONDS)
-                done, spent = done + 1, (process_time() - began) / seconds_max
-                is_over = self.num_steps >= steps_max or spent >= 1
+                at, spent = (
+                    (number + done / count) * DAY_SECONDS,
+                    (process_time() - began) / seconds_max,
+                )
+                self.log.place(at - DAY_SECONDS / count, at)
                 on_progress(min(max(self.num_steps / planned, spent), 1.0))
-                # A loop that ends early must still show how its curve bends.
-                if number < EARLY_DAYS and done < count and self.num_turns.bit_count() == 1:
-                    measure(number + done / count)
-            owed -= count
-            measure(number + (done / count if count else 1.0))
-            if is_over:
-                break
-        return curve
+                if self.num_steps >= steps_max or spent >= 1:
+                    yield at, averaged
+                    return
+                if (due := int(EVALUATIONS * self.num_steps / planned)) > shown and done < count:
+                    shown = due
+                    yield at, averaged
+            yield (number + 1) * DAY_SECONDS, averaged
 
     def _reveal(self, share: float) -> None:
-        share = min(share, self._share_max) if self._arrives else 1.0
-        if share > self._share and share >= min(RELOAD_FACTOR * self._share, self._share_max):
-            self._share, self._life = share, self._life + 1
+        share = share if self._arrives else 1.0
+        if share > self.share and share >= min(RELOAD_FACTOR * self.share, 1.0):
+            self.share, self._life = share, self._life + 1
             self._trainers.clear()
 
     def _take_turn(self, vehicle: int, steps: int, work: Workload) -> None:
         index, model = self._sample[vehicle % len(self._sample)], self._model
         if index not in self._trainers:
-            self._lesson.reveal(index, self._share)
-            learner = self._lesson.learner(index, self._life)
+            self.lesson.reveal(index, self.share)
+            learner = self.lesson.learner(index, self._life)
             assert isinstance(learner, Trainer), "a trial has a task, and no attackers"
             self._trainers[index] = learner
         trainer, short = self._trainers[index], min(work.options.turn_steps(), steps)

@@ -23,6 +23,7 @@ from rich.progress import (
 
 from hetertrain.text import duration
 
+NOTEBOOK_COLUMNS = 90
 SILENCE_SECONDS = 10.0
 """Outside a terminal, a line is written at least this often."""
 
@@ -38,7 +39,7 @@ def track(title: str, total: float) -> Iterator[Callable[[float], None]]:
         TimeElapsedColumn(),
         TimeRemainingColumn(),
     )
-    if not console.is_terminal:
+    if console.is_jupyter or not console.is_terminal:
         with _lines(title, total) as tell:
             yield tell
         return
@@ -51,13 +52,13 @@ def track(title: str, total: float) -> Iterator[Callable[[float], None]]:
 def working(title: str) -> Iterator[None]:
     """Show that work of unknown length goes on. It must not write to standard output."""
     console = Console(file=sys.stderr)
-    if console.is_terminal:
+    if console.is_terminal and not console.is_jupyter:
         columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False))
         with Progress(*columns, TimeElapsedColumn(), console=console, transient=True) as progress:
             progress.add_task(title, total=None)
             yield
     else:
-        sys.stderr.write(f"{title} …\n")
+        _say(f"{title} …")
         with _lines(title, 1.0):
             yield
 
@@ -76,14 +77,14 @@ def _lines(title: str, total: float) -> Iterator[Callable[[float], None]]:
         share, tenths = done / total, int(10 * done / total)
         if tenths > told:
             told, told_at = tenths, time.monotonic()
-            sys.stderr.write(f"{title}: {10 * tenths} %{time_left()}\n")
+            _say(f"{title}: {10 * tenths} %{time_left()}")
 
     def break_silence() -> None:
         nonlocal told_at
         while not has_ended.wait(told_at + SILENCE_SECONDS - time.monotonic()):
             if (now := time.monotonic()) >= told_at + SILENCE_SECONDS:
                 told_at = now
-                sys.stderr.write(f"{title}: still running after {now - began:.0f} s{time_left()}\n")
+                _say(f"{title}: still running after {now - began:.0f} s{time_left()}")
 
     thread = threading.Thread(target=break_silence, name="progress", daemon=True)
     thread.start()
@@ -92,3 +93,12 @@ def _lines(title: str, total: float) -> Iterator[Callable[[float], None]]:
     finally:
         has_ended.set()
         thread.join(1.0)
+        _say("")
+
+
+def _say(line: str) -> None:
+    """Write a line. A notebook shows only the latest one, and an empty line clears that."""
+    if Console().is_jupyter:
+        sys.stderr.write(f"\r{line:{NOTEBOOK_COLUMNS}}\r")
+    elif line:
+        sys.stderr.write(f"{line}\n")

@@ -121,6 +121,15 @@ def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) ->
     outcome = stages.run(
         sandbox, PROGRAM, question, on_stage, plan.stage_seconds, is_own_code=plan.is_own_code
     )
+    return _judge(plan, outcome)
+
+
+def rehearse_here(plan: Rehearsal, work: Callable[[stages.Stages], None]) -> Rehearsed:
+    """Rehearse in this process, without a sandbox. ``work`` is ``run_stages`` of ``PROGRAM``."""
+    return _judge(plan, stages.run_here(work, _question(plan) | {"path": []}, lambda _: None))
+
+
+def _judge(plan: Rehearsal, outcome: stages.Outcome) -> Rehearsed:
     found, cause = Rehearsed(), printable(outcome.failure[:FAILURE_CHARACTERS_MAX])
     if (answer := outcome.answer) is not None:
         metrics = None if answer["metrics"] is None else tuple(answer["metrics"])

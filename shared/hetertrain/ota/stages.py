@@ -6,6 +6,7 @@ begun, here is the answer so far, or it has failed. What the task prints goes to
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import select
@@ -194,6 +195,35 @@ class Stages:
     def _send(self, kind: str, value: object) -> None:
         self._replies.write(json.dumps([kind, value]) + "\n")
         self._replies.flush()
+
+
+class _StagesHere(Stages):
+    """Stages in the caller's own process, whose timers and signal handlers they leave alone."""
+
+    def __init__(self, asked: Mapping[str, Any], on_stage: Callable[[str], object]) -> None:
+        super().__init__({**asked, "code": None}, io.StringIO())
+        self.outcome, self._on_stage = Outcome(), on_stage
+
+    def begin(self, stage: str, method: object = None, remedy: str = "") -> None:
+        if stage != self.outcome.stage:
+            self._on_stage(stage)
+        self.outcome.stage, self.method, self._remedy = stage, method, remedy
+
+    def answer(self, value: object) -> None:
+        self.outcome.answer = value
+
+
+def run_here(
+    work: Callable[[Stages], None], question: Mapping[str, Any], on_stage: Callable[[str], object]
+) -> Outcome:
+    """Do what ``run`` does for the caller's own code, which no other process could import."""
+    stages = _StagesHere(question, on_stage)
+    try:
+        work(stages)
+    except Exception as error:  # the user's code may raise anything
+        stages.outcome.failure = stages._describe(error)
+        stages.outcome.is_certain = not isinstance(error, InconclusiveError)
+    return stages.outcome
 
 
 def _interrupt(*_: object) -> NoReturn:

@@ -6,7 +6,7 @@ from hetertrain_lab.trial.duration import Duration
 from hetertrain_lab.trial.forecast import Forecast
 
 
-def no_forecast(run, vehicles):
+def no_forecast(run, vehicles, _fleet):
     """Return at once, and never call the task."""
     one = Span(1.0, 1.0, 1.0)
     costs = Costs(

@@ -343,7 +343,8 @@ class _Rehearsal:
             )
 
 
-def _serve(stages: Stages) -> None:
+def run_stages(stages: Stages) -> None:
+    """Run the stages that the caller has asked for."""
     if log := stages.asked.get("hub_log"):
         hub_files.record(Path(log))
         os.chdir(stages.asked["scratch"])
@@ -354,4 +355,4 @@ def _serve(stages: Stages) -> None:
 
 if __name__ == "__main__":
     defer_compiler()
-    serve(_serve)
+    serve(run_stages)

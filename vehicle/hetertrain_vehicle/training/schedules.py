@@ -19,13 +19,14 @@ import json
 import warnings
 import zlib
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import wraps
 from itertools import zip_longest
 from numbers import Real
 from types import ModuleType
 from typing import Any
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 import torch
@@ -353,7 +354,22 @@ class _Schedule:
 
 _watched: WeakValueDictionary[int, _Schedule] = WeakValueDictionary()
 """The schedules of all trainers in this process, by the id of their scheduler."""
-_wrapped: WeakSet[type] = WeakSet()
+_wrapped: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+"""The classes whose ``step`` is wrapped, and whether each had a ``step`` of its own."""
+
+
+@contextmanager
+def restoring_schedulers() -> Iterator[None]:
+    """Afterwards, unwrap the scheduler classes that the trainers of this block have wrapped."""
+    before = set(_wrapped)
+    try:
+        yield
+    finally:
+        for kind in set(_wrapped) - before:
+            if _wrapped.pop(kind):
+                kind.step = kind.step.__wrapped__
+            else:
+                del kind.step
 
 
 def _wrap_step(kind: Any) -> None:
@@ -372,8 +388,8 @@ def _wrap_step(kind: Any) -> None:
             return schedule.step(own, *arguments, **options)
         return own(scheduler, *arguments, **options)
 
+    _wrapped[kind] = "step" in vars(kind)
     kind.step = step
-    _wrapped.add(kind)
 
 
 def _base_rate(group: Values) -> float:

@@ -107,6 +107,8 @@ class Trainer:
     """The fleet's version that it trains on."""
     job_layout: ParameterLayout | None = None
     """Of ``model(None)``; None: its ``local`` tensors have this node's shapes."""
+    on_step: Callable[[float, float], None] | None = None
+    """Is called with each step's loss, and the optimiser's highest learning rate after it."""
     model: nn.Module = field(init=False)
     layout: ParameterLayout = field(init=False)
     """With the job's shapes for ``local`` tensors; the node's own never leave the trainer."""
@@ -582,6 +584,8 @@ class Trainer:
             raise TrainError(
                 f"the loss is {value}: lower the learning rate, or check the data"
             ).data_free()
+        if self.on_step is not None:
+            self.on_step(value, max(self.schedules.rates, default=0.0))
         remaining = self.step_seconds_min - (time.monotonic() - started)
         if remaining > 0:
             time.sleep(remaining)

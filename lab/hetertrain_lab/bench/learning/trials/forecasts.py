@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 from time import process_time
 from typing import Any
@@ -18,7 +19,6 @@ from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.learning.trials import tasks
 from hetertrain_lab.sim.folders import find_folders
 from hetertrain_lab.trial.data import TrialData, from_folders
-from hetertrain_lab.trial.duration import time_to_gain
 from hetertrain_lab.trial.fleet import FleetRun, run_fleet
 from hetertrain_lab.trial.forecast import forecast
 from hetertrain_lab.trial.probe import probe_task
@@ -66,6 +66,10 @@ def compare(vehicles: int, minutes: int, seed: int) -> Results:
     """Forecast a fleet from a sample, and simulate all of it."""
     said, full = (_run(vehicles, minutes, seed, is_full=each) for each in (False, True))
     row: Results = {"vehicles": vehicles, "minutes_a_day": minutes, "seed": seed}
+    scale, level = full["scale"], said["level"]
+    reached = (at for at, value in scale.curve if scale.lead(value, level) >= 0)
+    full["days"] = None if level is None else next(reached, inf) / DAY_SECONDS
+    row |= {"level_forecast": level, "best_simulated": scale.best()}
     for name in ("megabytes", "days", "cpu_minutes"):
         span, true = said[name], full[name]
         row |= {f"{name}_forecast": span and span.likely, f"{name}_simulated": true}
@@ -103,7 +107,7 @@ def _simulated(run: FleetRun) -> Results:
     result = run.result
     return {
         "megabytes": result.monthly_megabytes(result.bytes_up + result.bytes_down),
-        "days": time_to_gain(run.scale)[0] / DAY_SECONDS,
+        "scale": run.scale,
         "cpu_minutes": sum(each.steps * each.step_seconds for each in run.vehicles)
         / (60 * MONTH_DAYS * len(run.vehicles)),
     }
@@ -115,6 +119,7 @@ def _forecast(run: FleetRun, vehicles: int) -> Results:
     return {
         "megabytes": found.costs.first_megabytes,
         "days": found.duration.days,
+        "level": found.duration.level,
         "cpu_minutes": found.costs.cpu_minutes,
         "cpu_seconds": process_time() - began,
     }

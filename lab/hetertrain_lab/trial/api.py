@@ -1,0 +1,157 @@
+"""``hetertrain.try_task``: ``hetertrain try`` as a function.
+
+Large libraries are imported in the call, so that ``help(hetertrain)`` works without the extra.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterable, Mapping
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hetertrain.errors import SettingsError, TaskError, install_advice
+from hetertrain.systems import MACOS, require_linux
+from hetertrain_lab import NEEDS
+from hetertrain_lab.trial.result import TrialResult
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
+    from hetertrain.task import Task
+
+
+def try_task(
+    task: type[Task] | Path | str,
+    data: DataFrame | Path | str | None = None,
+    *,
+    by: str = "",
+    file_name: str | None = None,
+    vehicles: int | None = None,
+    steps: int | None = None,
+    step_seconds: float | None = None,
+    days: int | None = None,
+    minutes_a_day: float | None = None,
+    trips_a_day: int | None = None,
+    never_together: bool = False,
+    parameters: Mapping[str, Any] | None = None,
+    options: Mapping[str, Any] | None = None,
+    compare: Mapping[str, Iterable[Any]] | None = None,
+    explain: bool = False,
+    equal_hardware: bool = False,
+    epsilon: float | None = None,
+    privacy: Mapping[str, Any] | None = None,
+    seed: int = 1,
+    skip_export: bool = False,
+    output: Path | str | None = None,
+    parallel: bool = False,
+) -> TrialResult:
+    """Train a task on a simulated fleet, compare it with baselines, and forecast its cost.
+
+    This is ``hetertrain try``, and needs the extra ``lab``. Progress goes to standard error. The
+    call restores the random generators and the other process-wide state that it uses, so two
+    threads must not call it at once.
+
+    Args:
+        task: a subclass of ``Task``, a task's file or folder, or ``"module:Class"``.
+        data: a DataFrame, a CSV or Parquet table, or a folder with a subfolder for each vehicle.
+            Omit it if the task finds its own data.
+        by: the column that names each row's vehicle, for a table or a DataFrame.
+        file_name: the CSV or Parquet file in ``node.data_directory`` that gets a vehicle's rows of
+            a DataFrame. The default is ``data.csv``.
+        vehicles: the size of the fleet. The default is one for each subfolder, or else eight.
+        steps: the training steps of each vehicle. The default takes about two minutes.
+        step_seconds: the duration of a step on the median vehicle. The default is measured here.
+        days: simulate this many days of trips, in place of ``steps``.
+        minutes_a_day: how long a vehicle drives, by default 40.
+        trips_a_day: how often a vehicle drives, by default twice.
+        never_together: no two vehicles drive at the same time.
+        parameters: values for the task's ``Parameters``.
+        options: job options, such as ``{"strategy": "fedadam"}``.
+        compare: the values of one parameter or job option, or ``{"vehicles": [30, 300]}``.
+        explain: find out why the fleet is behind the pooled model.
+        equal_hardware: give all vehicles the same step time and link.
+        epsilon: compare a private job with and without the noise for this budget.
+        privacy: other keys of a job's ``[privacy]``.
+        seed: the seed of the simulation.
+        skip_export: do not check the model's export.
+        output: a folder for the report and the model. By default, no file is kept.
+        parallel: train the baselines in two worker processes, as the command does. The task must
+            be given by its path or name, and a script needs ``if __name__ == "__main__"``.
+
+    Returns:
+        The fleet's metrics, curves and best model.
+
+    Raises:
+        SettingsError: an argument is invalid, the data cannot be used, or the extra is missing.
+        TaskError: the task cannot be loaded, or raises an exception.
+        TrainError: the loss or the weights are not finite.
+    """
+    _check_call(task, parallel=parallel)
+    from hetertrain_lab.trial.process_state import importable, restored_state
+
+    trips = {"minutes_a_day": minutes_a_day, "trips_a_day": trips_a_day}
+    with (
+        restored_state(),
+        importable(task if isinstance(task, type) else os.fspath(task)) as reference,
+        tempfile.TemporaryDirectory(prefix="hetertrain-try-") as scratch,
+    ):
+        from hetertrain_lab.trial.data import as_path
+        from hetertrain_lab.trial.run import conduct
+        from hetertrain_lab.trial.settings import TrialSettings, comparison_of, plain, whole_number
+
+        name, values = comparison_of(compare or {})
+        settings = TrialSettings(
+            task=reference,
+            data=as_path(data, file_name, Path(scratch)),
+            by=by,
+            num_vehicles=whole_number("vehicles", vehicles, 2),
+            steps=whole_number("steps", steps, 1),
+            step_seconds=step_seconds,
+            days=whole_number("days", days, 1),
+            schedule={key: value for key, value in trips.items() if value is not None}
+            | {"never_together": never_together},
+            parameters={key: plain(value) for key, value in (parameters or {}).items()},
+            options=dict(options or {}),
+            compare=name,
+            compare_values=values,
+            explains=explain,
+            equal_hardware=equal_hardware,
+            privacy=dict(privacy or {}) | ({} if epsilon is None else {"epsilon": epsilon}),
+            seed=whole_number("seed", seed, 0) or 0,
+            exports=not skip_export,
+            directory=Path(scratch, "output") if output is None else Path(output).expanduser(),
+            is_parallel=parallel,
+        )
+        is_frame = settings.data is not None and settings.data.is_relative_to(scratch)
+        try:
+            result = conduct(settings)
+        except TaskError as error:
+            if is_frame and file_name is None and "No such file" in str(error):
+                raise TaskError(f"{error}. Pass that file's name as file_name") from error
+            raise
+    if output is None:
+        result.details.update(report=None, model=None)
+    if output is None or is_frame or isinstance(task, type):  # No command could name them.
+        result.details["next"] = None
+    return result
+
+
+def _check_call(task: object, *, parallel: bool) -> None:
+    require_linux("hetertrain.try_task", MACOS)
+    if not all(map(find_spec, NEEDS)):
+        raise SettingsError(f"try_task needs the extra 'lab': {install_advice('lab')}")
+    if not isinstance(task, type | str | os.PathLike):
+        raise TaskError(
+            f"try_task takes a task's class or path, not a {type(task).__name__} object: each "
+            "vehicle builds its own task"
+        )
+    if isinstance(task, type) and not hasattr(task, "train_batches"):
+        raise TaskError(
+            f"{task.__name__} is not a subclass of hetertrain.Task. For a LightningModule, "
+            "subclass hetertrain.LightningTask, and return the module from its model()"
+        )
+    if parallel and isinstance(task, type):
+        raise SettingsError("parallel needs the task's path, because worker processes import it")
