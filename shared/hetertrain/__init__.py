@@ -32,6 +32,7 @@ if TYPE_CHECKING:  # Editors find the lazy exports and their docstrings here.
     from hetertrain.client import Checkpoint, Session, join
     from hetertrain.core.strategies import Strategy
     from hetertrain.inference import ModelRunner, Prediction, predictions, runner
+    from hetertrain.lightning.task import LightningTask
     from hetertrain.logs.files import read_log
     from hetertrain.logs.reading import read_trips
     from hetertrain.logs.signal_task import SignalTask
@@ -47,6 +48,7 @@ __all__ = [
     "Calibration",
     "Checkpoint",
     "HetertrainError",
+    "LightningTask",
     "ModelRunner",
     "Node",
     "Prediction",
@@ -75,6 +77,7 @@ __version__ = "0.8.0.dev0"
 _LATER = {
     "Calibration": "hetertrain.ota.calibration",
     "Checkpoint": "hetertrain.client",
+    "LightningTask": "hetertrain.lightning.task",
     "ModelRunner": "hetertrain.inference",
     "Node": "hetertrain.task",
     "Prediction": "hetertrain.inference",

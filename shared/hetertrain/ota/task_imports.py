@@ -71,9 +71,14 @@ def needed_libraries(
         classes = _follow(files, [f"{module}.task"], names)
     tasks = [(each, package) for each, package in classes if _is_task(each, class_name)]
     for task, package in tasks if len(tasks) == 1 else ():
+        is_lightning = any(ast.unparse(base).endswith("LightningTask") for base in task.bases)
+        if is_lightning and "train_batches" in methods:
+            methods = (*methods, "data")
         for method in task.body:
             if isinstance(method, ast.FunctionDef) and method.name in methods:
                 _follow(files, list(_certain_imports(method.body, package)), names)
+        if is_lightning and "pytorch_lightning" not in names:
+            names.add("lightning")  # The module may come from an installed library.
     own = {part.partition(".")[0] for name in files for part in name.split("/")}
     foreign = filter(str.isidentifier, names - own - _ON_EVERY_VEHICLE - {"__main__"})
     return tuple(sorted(filter(find_spec, foreign)))

@@ -15,6 +15,7 @@ from pathlib import Path
 from types import FrameType
 
 from hetertrain.errors import HetertrainError
+from hetertrain.task.lightning_advice import MissingTaskError
 from hetertrain.text import without_middle
 
 CAUSES_MAX, TEXT_CHARACTERS_MAX = 8, 300
@@ -49,12 +50,14 @@ _REMEDIES: dict[type[BaseException], str] = {
 def describe(
     error: BaseException, *, code: Path | None = None, method: object = None, remedy: str = ""
 ) -> str:
-    """Describe an error on one line.
+    """Describe an error on one line, unless its message is the draft of a task.
 
     ``code``: the folder of the task's package, to which file names are relative. ``method``: the
     task's function to name if the error passed through none of its lines. ``remedy``: for an error
     that is not ours, and whose kind suggests none.
     """
+    if isinstance(error, MissingTaskError):
+        return str(error)
     text, is_ours = cause_of(error), isinstance(error, HetertrainError)
     if place := place_of(error, code) or definition_of(method, code):
         text = f"{text} ({place})"

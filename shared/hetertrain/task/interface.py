@@ -337,3 +337,7 @@ class Task(ABC):
             outputs=self.onnx_outputs,
             dynamic_axes=self.onnx_dynamic_axes,
         )
+
+    def _complete_model(self, model: nn.Module, node: Node | None) -> None:
+        """Finish the result of ``model`` before its tensors are read, as an adapter may have to."""
+        del model, node

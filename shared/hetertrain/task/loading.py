@@ -17,6 +17,7 @@ from hetertrain.errors import TaskError
 from hetertrain.startup import fork_by_default
 from hetertrain.task.folders import TASK_FILE, TASK_MODULE, is_script_folder, is_task_folder
 from hetertrain.task.interface import Task
+from hetertrain.task.lightning_advice import refuse_bare_module
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -104,6 +105,7 @@ def find_task(reference: str) -> type[Task]:
     except (ImportError, AttributeError) as error:
         raise TaskError(f"task {reference!r} cannot be imported: {error}").data_free() from error
     if not (isinstance(task_class, type) and issubclass(task_class, Task)):
+        refuse_bare_module(module, [task_class])
         raise TaskError(f"task {reference!r} is not a subclass of hetertrain.Task").data_free()
     if missing := ", ".join(sorted(task_class.__abstractmethods__)):
         raise TaskError(
@@ -150,6 +152,8 @@ def _tasks_in(module: ModuleType) -> list[type[Task]]:
 
 def _only_task(module: ModuleType) -> type[Task]:
     found = _tasks_in(module)
+    if not found:
+        refuse_bare_module(module, vars(module).values())
     if len(found) != 1:
         names = ", ".join(each.__name__ for each in found) or "none"
         text = f"{module.__name__} must have one task, or name it after a colon; it has {names}"

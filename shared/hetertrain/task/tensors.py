@@ -38,7 +38,10 @@ def build_model(task: Task, node: Node | None, seed: int = MODEL_SEED) -> nn.Mod
 
     torch.manual_seed(seed)
     build: Callable[..., nn.Module] = task.model
-    return build(node) if _takes_node(build) else build()
+    model = build(node) if _takes_node(build) else build()
+    if isinstance(task, Task):  # Any object with a method ``model`` can build one.
+        task._complete_model(model, node)
+    return model
 
 
 def check_model(model: object) -> None:
@@ -61,10 +64,13 @@ def check_optimizer(task: Task, optimizer: object) -> None:
     """
     needed = ("zero_grad", "step") if type(task).local_step is Task.local_step else ("zero_grad",)
     if isinstance(optimizer, type) or not all(hasattr(optimizer, name) for name in needed):
+        advice = ""
+        if isinstance(optimizer, dict | list | tuple):
+            advice = ". For Lightning's configure_optimizers, subclass hetertrain.LightningTask"
         raise TaskError(
             f"optimizer returned {type(optimizer).__name__}: return one torch.optim.Optimizer. "
             "Keep a scheduler or a second optimiser as an attribute of the task, and step it in "
-            "local_step"
+            "local_step" + advice
         ).data_free()
 
 
@@ -116,6 +122,8 @@ def _outside_state(model: nn.Module) -> dict[str, Any]:
     found: dict[str, Any] = {name: each.detach() for name, each in model.named_buffers()}
     for prefix, module in model.named_modules():
         for key, value in vars(module).items():
+            if key == "_example_input_array":  # Lightning's example is often random.
+                continue
             name = f"{prefix}.{key}" if prefix else key
             if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
                 found[name] = value

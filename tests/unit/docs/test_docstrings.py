@@ -26,6 +26,7 @@ from tests.support.logs.camera import START, write_images
 DEFINITIONS = public.definitions()
 DOCTESTS = ("hetertrain.metrics", "is_held_out", "read_frames", "read_log", "read_trips")
 SCRIPTS = ("SignalTask", "Strategy", "Task", "load_model", "read_table", "save_initial")
+NEED_A_MODULE = ("LightningTask",)
 NEED_A_FLEET = ("hetertrain", "join", "predictions", "release", "runner")
 NEED_A_SITE = ("site.data_parallel", "site.join", "site.pipeline")
 
@@ -96,7 +97,7 @@ def test_an_editor_finds_the_definition_that_a_lazy_export_loads() -> None:
 
 
 def test_no_example_is_untested() -> None:
-    assert EXAMPLES.keys() == {*DOCTESTS, *SCRIPTS, *NEED_A_FLEET, *NEED_A_SITE}
+    assert EXAMPLES.keys() == {*DOCTESTS, *SCRIPTS, *NEED_A_MODULE, *NEED_A_FLEET, *NEED_A_SITE}
 
 
 @pytest.mark.usefixtures("folder")
@@ -135,6 +136,16 @@ def test_an_example_task_learns(name: str, subclass: str, data: str, folder: Pat
     after, held_out = evaluate(task, model, node)
     assert after["mae"] < before["mae"]
     assert min(task.examples(node), held_out) > 0
+
+
+@pytest.mark.slow
+def test_the_example_evaluates_a_lightning_module(monkeypatch: pytest.MonkeyPatch) -> None:
+    from tests.support.tasks.lightning_modules import loaders, task_of
+
+    monkeypatch.setitem(sys.modules, "wear", wear := ModuleType("wear"))
+    vars(wear).update(Wear=task_of().model, Brakes=lambda _path: loaders())
+    task, node = run("LightningTask").WearTask(), hetertrain.Node(id="car", data_directory=Path())
+    assert task.headline_metric in evaluate(task, build_model(task, node), node)[0]
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from torch import nn
 
 from hetertrain.core.layout import Integers, Vector
 from hetertrain.errors import TaskError
+from hetertrain.lightning.task import LightningTask
 from hetertrain.task import Task, freeze
 from hetertrain.task.tensors import check_optimizer
 from hetertrain.text import first_of
@@ -72,8 +73,9 @@ def inspect_optimizer(task: Task, model: nn.Module) -> list[str]:
     try:
         freeze(task, model)
         optimizer = task.optimizer(model)
-    except (Exception, SystemExit):  # It may need a vehicle's data.
-        return []
+    except (Exception, SystemExit) as error:  # It may need a vehicle's data.
+        is_refusal = isinstance(task, LightningTask) and type(error) is TaskError
+        return [str(error)] if is_refusal else []
     try:
         check_optimizer(task, optimizer)
     except TaskError as error:  # With a vehicle's data, it may return something else.

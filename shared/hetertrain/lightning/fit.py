@@ -1,0 +1,396 @@
+"""One node's ``Trainer.fit``, which advances by one optimiser step at a time.
+
+Each call names its model, because a simulation also runs other models on a node's data. A model is
+attached to the trainer only during a call. Its own attributes record which start hooks it has seen,
+so that a bad batch rolls the record back together with the hooks' effects.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, SupportsFloat
+
+import torch
+from torch.optim import Optimizer
+
+from hetertrain.errors import TaskError
+from hetertrain.lightning.data import Data
+from hetertrain.lightning.refusals import (
+    OWN_STEP,
+    check_hooks,
+    check_module,
+    check_options,
+    defines,
+)
+from hetertrain.lightning.trainer import build_trainer, combine, library_of, quiet
+from hetertrain.lightning.validation import validate_epoch, validate_version
+from hetertrain.task import Batch, Node
+from hetertrain.task.attributes import AttributeCopy
+from hetertrain.task.device import device_of, forked_rng, map_tensors
+from hetertrain.task.failures import cause_of
+from hetertrain.task.lightning_advice import lightning_of
+
+CLOUD_EPOCH_BATCHES = 100
+"""The cloud has no data, but builds the optimiser to see which parameters are trained."""
+EXAMPLE_VALUE_MAX = 1e6
+"""An example input with larger values is taken to be uninitialised memory."""
+_EPOCH, _LACKS_SETUP = "_hetertrain_epoch", "_hetertrain_lacks_setup"
+_VALIDATION_READERS = (
+    "on_train_epoch_start",
+    "on_train_epoch_end",
+    "on_validation_start",
+    "on_validation_epoch_start",
+    "on_validation_epoch_end",
+    "on_validation_end",
+)
+"""Through these hooks, the validation after an epoch can affect training."""
+
+
+class Fit:
+    """Lightning's trainer for one node or for the cloud, with its data and its counters."""
+
+    data: Data
+
+    def __init__(self, module: Any, options: Mapping[str, Any], ignored: Collection[str]) -> None:
+        self._library, self._module, self._ignored = library_of(module), module, ignored
+        check_module(module, ignored)
+        check_options(options)
+        self._trainer = build_trainer(self._library, options)
+        self._loop = self._trainer.fit_loop.epoch_loop
+        self._configured: Optimizer | None = None
+        self._setup_error: Exception | None = None
+        self._losses: list[torch.Tensor] = []
+        self._latest_loss = 0.0
+        self.has_data = False
+        listener = self._library.callbacks.LambdaCallback(on_before_backward=self._note_loss)
+        self._trainer.callbacks = [listener]
+
+    def set_up(self, node: Node | None, read: Callable[[Node], Any]) -> None:
+        """Read a node's data, and run the hooks that may add layers to the module."""
+        with self._attached(self._module), quiet():
+            if node is None:
+                self._set_up_without_data()
+                return
+            with forked_rng(self._module, node.seed):  # The layers need the same seed everywhere.
+                given = read(node)
+                self._prepare(given)
+            self._hook("setup", stage=self._trainer.state.fn)
+            self._library.trainer.call._call_configure_model(self._trainer)
+            check_module(self._module, self._ignored)
+            with forked_rng(self._module, node.seed):
+                self._open(given)
+
+    def require_setup(self) -> None:
+        """Raise a ``TaskError`` if the module could not be set up without data."""
+        if self._setup_error is not None:
+            text = (
+                f"{type(self._module).__name__} builds layers in setup or configure_model, which "
+                "fails in the cloud, where there is no data. Pass their sizes to its constructor"
+            )
+            error = TaskError(f"{text} ({cause_of(self._setup_error)})")
+            raise error.data_free(text) from self._setup_error
+
+    def configure(self, module: Any) -> tuple[Optimizer, list[object]]:
+        """Return a new optimiser and its schedulers, from ``configure_optimizers``."""
+        parser, strategy = self._library.core.optimizer, self._trainer.strategy
+        with self._attached(module):
+            returned = self._hook("configure_optimizers")
+            optimizers, schedulers, monitor = parser._configure_optimizers(returned or [])
+            if len(optimizers) != 1:
+                raise TaskError(
+                    f"configure_optimizers returned {len(optimizers)} optimisers, and "
+                    f"LightningTask needs one: use parameter groups, or {OWN_STEP}"
+                ).data_free()
+            configs = parser._configure_schedulers_automatic_opt(schedulers, monitor)
+            parser._validate_optimizers_attached(optimizers, configs)
+            parser._validate_scheduler_api(configs, module)
+            strategy.optimizers, strategy.lr_scheduler_configs = optimizers, configs
+            self._configured = optimizers[0]
+            if self.has_data:  # No version is loaded yet, so these hooks cannot overwrite one.
+                self._start(module)
+        return optimizers[0], [each.scheduler for each in configs]
+
+    def step(self, module: Any, optimizer: Optimizer, batches: Iterator[Batch]) -> float:
+        """Train until the optimiser has stepped. A step without a loss returns the one before."""
+        trainer = self._trainer
+        if self._configured is None:
+            self.configure(module)
+        if trainer.optimizers[0] is not optimizer:
+            trainer.strategy.optimizers = [optimizer]
+            # The schedulers stay with the module's optimiser, and would warn that it never steps.
+            vars(self._configured)["_opt_called"] = True
+        self._losses, restore_logged = [], self._save_logged()
+        with self._attached(module), quiet():
+            try:
+                self._begin_epoch(module)
+                self._advance(module, batches)
+            except BaseException:  # A probe for bad batches does not end with an ``Exception``.
+                restore_logged()
+                raise
+        if trainer.should_stop and "should_stop" not in self._ignored:
+            raise TaskError(
+                "the module sets trainer.should_stop, but only the job ends training: use its "
+                'option stop_when, and add "should_stop" to the ignored_hooks of the task'
+            )
+        if self._losses:
+            mean = float(sum(self._losses)) / len(self._losses)
+            self._latest_loss = mean * trainer.accumulate_grad_batches
+        return self._latest_loss
+
+    def loss(self, module: Any, batch: Batch) -> torch.Tensor:
+        """Return the loss of ``training_step``, and restore the module's attributes."""
+        before = AttributeCopy(module.modules())
+        try:
+            with self._attached(module), quiet():
+                module.log = lambda *_arguments, **_options: None
+                self._begin_epoch(module)
+                arguments = self._loop._build_kwargs(OrderedDict(), _transfer(module, batch), 0)
+                output = self._trainer.strategy.training_step(*arguments.values())
+        finally:
+            vars(module).pop("log", None)
+            before.restore()
+        loss = output["loss"] if isinstance(output, Mapping) else output
+        return torch.zeros(()) if loss is None else loss
+
+    def evaluate(self, module: Any, headline: str | None) -> Mapping[str, SupportsFloat]:
+        """Return the module's validation metrics, with the number of ``examples``."""
+        with self._attached(module), quiet():
+            if not any(self.data.held_out):
+                return {"examples": 0}
+            metrics = validate_version(self._trainer, self.data.held_out, headline)
+        # The dry run ends before the first epoch does, so only this check can refuse the task.
+        if self._losses and not defines(module, "on_train_epoch_end"):
+            self._check_monitors(self._trainer.validate_loop)
+        return metrics
+
+    def example(self) -> Any:
+        """Return the example input as Lightning's ``to_onnx`` would pass it to ``forward``."""
+        if (example := self._module.example_input_array) is None:
+            return None
+        example = map_tensors(_initialised, example)
+        # A transfer hook may expect a whole batch, with its targets.
+        with self._attached(self._module), quiet(), suppress(Exception):
+            moved = _transfer(self._module, map_tensors(torch.clone, example))
+            example = moved if type(moved) is type(example) else example
+        return map_tensors(torch.Tensor.cpu, example)
+
+    def save(self) -> dict[str, Any]:
+        """Return the counters, and the data module's state if it has any."""
+        trainer = self._trainer
+        own = trainer.datamodule is not None and trainer.datamodule.state_dict()
+        return {
+            "current_epoch": trainer.current_epoch,
+            "batch_idx": self._loop.batch_progress.current.ready,
+            "global_step": trainer.global_step,
+        } | ({"datamodule": own} if own else {})
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Continue from the result of ``save``."""
+        epochs, batches = self._trainer.fit_loop.epoch_progress, self._loop.batch_progress
+        steps = self._loop.automatic_optimization.optim_progress.optimizer.step
+        for tracker, count in (
+            (epochs.current, state["current_epoch"]),
+            # The data may have shrunk.
+            (batches.current, min(state["batch_idx"], self._trainer.num_training_batches - 1)),
+            (steps.total, state["global_step"]),
+        ):
+            vars(tracker).update(dict.fromkeys(vars(tracker), count))
+        if "datamodule" in state:
+            self._trainer.datamodule.load_state_dict(state["datamodule"])
+
+    @contextmanager
+    def _attached(self, module: Any) -> Iterator[None]:
+        trainer, before = self._trainer, module._trainer
+        trainer.strategy.connect(module)
+        trainer.strategy._root_device = device = device_of(module)
+        trainer.precision_plugin.device = device.type
+        trainer._data_connector.attach_datamodule(module)
+        trainer._data_connector._datahook_selector.datamodule = trainer.datamodule
+        module.trainer = trainer
+        try:
+            if self.has_data and vars(module).pop(_LACKS_SETUP, False):
+                with suppress(Exception):  # Built without a node, it may not know the data's path.
+                    self._hook("setup", stage=trainer.state.fn)
+            yield
+        finally:
+            # The metrics' ids would be wrong in a copy of the module.
+            module.trainer, module._current_fx_name, module._metric_attributes = before, None, None
+            trainer.strategy.connect(self._module)
+
+    def _hook(self, name: str, **arguments: Any) -> Any:
+        call = self._library.trainer.call._call_lightning_module_hook
+        return call(self._trainer, name, **arguments)
+
+    def _set_up_without_data(self) -> None:
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        loop._combined_loader = combine(self._library, range(CLOUD_EPOCH_BATCHES), "min_size")
+        loop.max_batches = CLOUD_EPOCH_BATCHES
+        try:
+            self._hook("setup", stage=trainer.state.fn)
+        except Exception as error:  # It may only read data. A node checks that it adds no layers.
+            self._setup_error, vars(self._module)[_LACKS_SETUP] = error, True
+        try:
+            self._library.trainer.call._call_configure_model(trainer)
+        except Exception as error:  # the user's code may raise anything
+            self._setup_error = error
+            self.require_setup()
+        if next(self._module.parameters(), None) is None:
+            self.require_setup()
+
+    def _prepare(self, given: Any) -> None:
+        trainer, library = self._trainer, lightning_of(type(given), "LightningDataModule")
+        if library is None:
+            training = given[0] if _is_pair(given) else given
+            trainer._data_connector.attach_data(self._module, training)
+            self._hook("prepare_data")
+            return
+        if library is not self._library:
+            raise TaskError(
+                f"data returned a data module of {library.__name__}, but the module is of "
+                f"{self._library.__name__}: import both from the same package"
+            ).data_free()
+        check_hooks(given, self._ignored)
+        trainer._data_connector.attach_data(self._module, datamodule=given)
+        given.prepare_data()
+        self._hook("prepare_data")
+        given.setup(stage=trainer.state.fn)
+
+    def _open(self, given: Any) -> None:
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        if not loop._data_source.is_defined():
+            raise TaskError(
+                "there is no train_dataloader: let the task's data(self, node) return a "
+                "LightningDataModule that has one, or a pair of DataLoaders"
+            )
+        training, validation = loop._data_source.dataloader(), None
+        if defines(self._module, "validation_step"):
+            if _is_pair(given):
+                validation = given[1]
+            elif (source := trainer.validate_loop._data_source).is_defined():
+                validation = source.dataloader()
+        self.data, self.has_data = Data(self._library, trainer, training, validation), True
+        loop._combined_loader, loop.max_batches = self.data.training, self.data.epoch_batches
+        for each in (trainer.validate_loop, self._loop.val_loop):
+            each._data_source.instance = self.data.validation
+        self._loop.val_loop.setup_data()
+
+    def _start(self, module: Any) -> None:
+        if _EPOCH not in vars(module):
+            with quiet():
+                self._hook("on_fit_start")
+                self._hook("on_train_start")
+            vars(module)[_EPOCH] = None
+
+    def _begin_epoch(self, module: Any) -> None:
+        """Begin the epoch unless the module has. After a restart, that is in the epoch's middle."""
+        self._start(module)
+        if vars(module)[_EPOCH] != (epoch := self._trainer.current_epoch):
+            for loader in self._trainer.fit_loop._combined_loader.flattened:
+                self._library.loops.fit_loop._set_sampler_epoch(loader, epoch)
+            self._hook("on_train_epoch_start")
+            vars(module)[_EPOCH] = epoch
+
+    def _advance(self, module: Any, batches: Iterator[Batch]) -> None:
+        loop = self._loop
+        while True:
+            is_last = loop.batch_progress.current.ready + 1 >= self._trainer.num_training_batches
+            fetcher = _Fetcher(next(batches), is_last)
+            try:
+                loop.advance(fetcher)
+            except StopIteration:  # ``on_train_batch_start`` has returned -1.
+                is_last = True
+            if is_last:
+                self._end_epoch(module)
+                return
+            if not loop._should_accumulate():
+                self._step_plateaus("step")
+                return
+
+    def _end_epoch(self, module: Any) -> None:
+        trainer, connector = self._trainer, self._trainer._logger_connector
+        is_read = self._plateaus() or any(defines(module, each) for each in _VALIDATION_READERS)
+        is_due = (trainer.current_epoch + 1) % trainer.check_val_every_n_epoch == 0
+        if is_read and is_due:  # A validation that fails must leave no earlier value behind.
+            for name in _logged_names(self._loop.val_loop):
+                connector._callback_metrics.pop(name, None)
+        has_validated = is_read and is_due and validate_epoch(trainer)
+        self._step_plateaus("step")
+        connector.epoch_end_reached()
+        self._hook("on_train_epoch_end")
+        connector.on_epoch_end()
+        if has_validated or not defines(module, "validation_step"):
+            self._check_monitors(self._loop.val_loop)
+        self._step_plateaus("epoch")
+        connector.reset_results()
+        trainer.fit_loop.epoch_progress.increment_processed()
+        trainer.fit_loop.epoch_progress.increment_completed()
+        self._loop.batch_progress.reset_on_run()
+        vars(module)[_EPOCH] = None
+
+    def _plateaus(self) -> list[Any]:
+        """Return the schedulers that monitor a metric. A private job's optimiser has none."""
+        is_own = self._configured in self._trainer.optimizers
+        return [c for c in self._trainer.lr_scheduler_configs if c.reduce_on_plateau and is_own]
+
+    def _step_plateaus(self, interval: str) -> None:
+        """Step them, unless a monitor has no value, as on a node without held-out data."""
+        monitors = {each.monitor for each in self._plateaus() if each.interval == interval}
+        if monitors and monitors <= self._trainer.callback_metrics.keys():
+            self._loop.update_lr_schedulers(interval, update_plateau_schedulers=True)
+
+    def _check_monitors(self, validation: Any) -> None:
+        logged = _logged_names(self._trainer.fit_loop) | _logged_names(validation)
+        for each in self._plateaus():
+            if each.strict and each.monitor not in logged:
+                text = f"configure_optimizers monitors {each.monitor!r}, which is not logged"
+                raise TaskError(f"{text}: the module logs {sorted(logged)}").data_free(text)
+
+    def _save_logged(self) -> Callable[[], None]:
+        """Return a function that takes a bad batch out of the epoch's logged means."""
+        results = self._trainer.fit_loop._results
+        before = {key: dict(vars(each)) for key, each in results.items()}
+
+        def restore() -> None:
+            for key in results.keys() - before.keys():
+                del results[key]
+            for key, attributes in before.items():
+                vars(results[key]).update(attributes)
+
+        return restore
+
+    def _note_loss(self, _trainer: object, _module: object, loss: torch.Tensor) -> None:
+        self._losses.append(loss.detach())
+
+
+@dataclass(frozen=True, slots=True)
+class _Fetcher:
+    """Gives Lightning's loop one batch, and tells it whether that is the last of its epoch."""
+
+    batch: Batch
+    done: bool
+
+    def __next__(self) -> tuple[Batch, int, int]:
+        return self.batch, 0, 0
+
+
+def _is_pair(given: object) -> bool:
+    return isinstance(given, tuple | list) and len(given) == 2
+
+
+def _logged_names(loop: Any) -> set[str]:
+    results = loop._results
+    pairs = (results._forked_name(e, on_step) for e in results.values() for on_step in (0, 1))
+    return {name for pair in pairs for name in pair}
+
+
+def _transfer(module: Any, batch: Batch) -> Batch:
+    return module._apply_batch_transfer_handler(module._on_before_batch_transfer(batch))
+
+
+def _initialised(example: torch.Tensor) -> torch.Tensor:
+    """Replace the arbitrary values of ``torch.Tensor(32, 8)``, which is a common example input."""
+    is_usable = not example.is_floating_point() or (example.abs() <= EXAMPLE_VALUE_MAX).all()
+    return example if is_usable else torch.zeros_like(example)
