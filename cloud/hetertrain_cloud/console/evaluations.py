@@ -10,7 +10,7 @@ from hetertrain_cloud.console.elements import Stat, Tone, callout, with_code
 from hetertrain_cloud.schemas.evaluations import ComparedShown, EvaluationShown, HeadlineShown
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.text import evaluation_text, figure_text
-from hetertrain_cloud.text.comparison_text import gain_basis, gain_of, percent
+from hetertrain_cloud.text.comparison_text import gain_of, verdict_text
 from hetertrain_cloud.text.job_text import coverage_text
 
 Metrics = Mapping[str, float] | None
@@ -90,7 +90,7 @@ def headline_stats(job: JobShown) -> list[Stat]:
     for model in comparison.models:
         if model.release and model.version != comparison.best:
             title = f"Released {name} (held-out), version\xa0{model.version:,}"
-            found.append((title, figure_text.number(model.value), _rank(model)))
+            found.append((title, figure_text.number(model.value), _rank(name, model)))
     return found
 
 
@@ -100,12 +100,11 @@ def coverage_stat(job: JobShown) -> Stat:
     return "Coverage", figure.strip(), word + rest
 
 
-def _rank(model: ComparedShown) -> str:
+def _rank(metric: str, model: ComparedShown) -> str:
     """Say how a released model compares with the best version."""
-    if (gain := model.gain) is None:
+    if model.gain is None:
         return f"{model.release}; not compared with the best yet"
-    word = "better" if gain >= 0 else "worse"
-    return f"{model.release}; the best is {percent(abs(gain))} {word} {gain_basis(gain_of(model))}"
+    return f"{model.release}; the best {verdict_text(metric, gain_of(model), 'this release')}"
 
 
 def job_notices(job: JobShown) -> list[Notice]:

@@ -7,6 +7,7 @@ from typing import Literal
 
 from pydantic import Field
 
+from hetertrain.core.results.comparison import Method
 from hetertrain.core.results.evaluation import NAMED_MAX
 from hetertrain.privacy.estimates import MetricFigures
 from hetertrain_cloud.schemas.fields import Body
@@ -129,6 +130,20 @@ class ComparedShown(Body):
     nodes: int = Field(description="how many have evaluated both; the cloud counts as one")
     is_of_one_node: bool = Field(
         description="the gain is a single node's: the only one, or the less favourable of two"
+    )
+    method: Method | None = Field(
+        None,
+        description="how the nodes' results were combined into the gain; null: the cloud has "
+        "evaluated, or it was not recorded",
+    )
+    perfect: float | None = Field(
+        None, description="an error is the metric's distance from this value; null: not recorded"
+    )
+    num_ranked: int = Field(0, description="nodes that can rank both models by their own values")
+    num_worse: int | None = Field(
+        None,
+        description="on how many of those the best version is worse than this model, or has "
+        "failed; null: not counted",
     )
 
 

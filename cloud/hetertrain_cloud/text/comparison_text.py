@@ -29,22 +29,46 @@ def verdict_text(metric: str, gain: Gain, other: str, basis: str = "") -> str:
     """
     word = "better" if gain.share > 0 else "worse"
     verdict = f"{percent(abs(gain.share))} {word} than" if gain.share else "as good as"
-    return f"is {verdict} {other} in {metric}, {basis or gain_basis(gain)}"
+    if gain.share <= -1:  # Gains are clipped.
+        verdict = f"at least {verdict}"
+    if gain.perfect and gain.share:
+        metric = f"the distance of {metric} from {gain.perfect:g}"
+    return f"is {verdict} {other} in {metric}, {basis or _basis(gain)}{_worse_count(gain)}"
 
 
-def gain_basis(gain: Gain) -> str:
-    """Say on whose data a gain was measured."""
-    if not gain.is_of_one_node:
-        return "on the same data" + f" of {many(gain.nodes, 'node')}" * (gain.nodes > 1)
-    if gain.nodes == 1:
-        return "on the only node that evaluated both"
-    return "on the less favourable of the 2 nodes that evaluated both"
+def _basis(gain: Gain) -> str:
+    """Name the statistic that a gain is, as far as that was recorded."""
+    vehicles = many(gain.nodes, "vehicle")
+    if gain.is_of_one_node:
+        which = "only vehicle" if gain.nodes == 1 else f"less favourable of the {vehicles}"
+        return f"on the {which} that evaluated both"
+    return {
+        "median": "on the median vehicle",
+        "trimmed_mean": "as a trimmed mean of the vehicles' gains",
+        "pooled": f"pooled over {vehicles}",
+        "pooled_with_failures": f"pooled over {vehicles} and adjusted for failures",
+    }.get(gain.method or "", "on the same data" + f" of {vehicles}" * (gain.nodes > 1))
+
+
+def _worse_count(gain: Gain) -> str:
+    if gain.num_worse is None or gain.nodes == 1:
+        return ""
+    which = " with a score of their own" * (gain.num_ranked != gain.nodes)
+    return f" (worse on {gain.num_worse:,} of {gain.num_ranked:,}{which})"
 
 
 def gain_of(model: ComparedShown) -> Gain:
     """Return the best version's gain over a compared model that has one."""
     assert model.gain is not None, "the caller has checked it"
-    return Gain(model.gain, model.nodes, model.is_of_one_node)
+    return Gain(
+        model.gain,
+        model.nodes,
+        model.is_of_one_node,
+        method=model.method,
+        perfect=model.perfect,
+        num_ranked=model.num_ranked,
+        num_worse=model.num_worse,
+    )
 
 
 def released_models(job: JobShown) -> Iterator[str]:
@@ -63,5 +87,5 @@ def released_models(job: JobShown) -> Iterator[str]:
             beats = verdict_text(comparison.metric, gain_of(model), "this release")
             text += f"; version {comparison.best} {beats}"
             if model.gain < 0 and model.nodes > 1:
-                text += " (the best version need not win on every node)"
+                text += "; the best version need not win on every vehicle"
             yield text

@@ -163,4 +163,7 @@ def _describe(rule: WatchRule, found: Difference) -> str:
         f"on {vehicles}, the ratio of its {rule.metric} to the previous model's is "
         f"{found.describe()}, and the rule requires {rule.sign} {rule.factor:g}"
     )
+    if num_paired := found.vehicles - found.unpaired:
+        num_worse = found.higher if rule.worse > 0 else found.lower
+        text += f"; on the same inputs, it is clearly worse on {num_worse:,} of {num_paired:,}"
     return f"{text}; {WEATHER}" if found.unpaired else text

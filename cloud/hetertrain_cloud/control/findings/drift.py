@@ -151,6 +151,10 @@ def comparison_shown(found: Standings | None) -> ComparisonShown | None:
             gain=each.gain.share if each.gain else None,
             nodes=each.gain.nodes if each.gain else 0,
             is_of_one_node=each.gain is not None and each.gain.is_of_one_node,
+            method=each.gain.method if each.gain else None,
+            perfect=each.gain.perfect if each.gain else None,
+            num_ranked=each.gain.num_ranked if each.gain else 0,
+            num_worse=each.gain.num_worse if each.gain else None,
         )
         for each in found.comparison.models
     ]

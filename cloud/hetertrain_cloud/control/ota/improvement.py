@@ -158,7 +158,7 @@ def _against_other_job(
             # A gain must not come from one node that dominates either figure.
             before = old.mean if old.mean_without is None else old.mean_without
             gains.append(gain_between(headline, record.summary.undominated[name], before))
-            gain = Gain(min(gains), new.nodes)
+            gain = min(gains, key=lambda each: each.share)
             basis_text = f"by that release's own metric ({old.basis})"
             found.append((gain, verdict_text(name, gain, release.name, basis_text)))
     if stands_for(job, release):

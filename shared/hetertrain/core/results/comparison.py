@@ -5,13 +5,15 @@ release. These are pure functions of evaluation results.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import fsum, isnan
 from statistics import median_low
+from typing import Literal
 
 from hetertrain.core.results.evaluation import (
     DOMINANCE_NODES_MIN,
     Headline,
+    PooledComparison,
     Result,
     bounded_weights,
     compare_pooled,
@@ -24,6 +26,7 @@ EXAMPLES_TOLERANCE = 0.1
 """A node's data has changed between two evaluations if their examples differ by this share."""
 ERROR_FLOOR = 0.1
 """A node's error counts as at least this share of the median: near zero, noise is a large gain."""
+Method = Literal["lowest", "median", "trimmed_mean", "pooled", "pooled_with_failures"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +41,14 @@ class Gain:
     is_of_one_node: bool = False
     """The share is a single node's: the only one, or the less favourable of two. It is false for
     the cloud's own data."""
+    method: Method | None = None
+    """How the nodes' results were combined; None for the cloud's own data, and in older records."""
+    perfect: float | None = None
+    """The value from which errors are measured; None in older records."""
+    num_ranked: int = 0
+    """How many nodes can rank the two models by their own values; 0 if they were not counted."""
+    num_worse: int | None = None
+    """On how many of those the model is worse, by however little, or has failed."""
 
     def reaches(self, margin: float) -> bool:
         """Tell whether the gain is at least ``margin``, a share. A tie never is."""
@@ -91,32 +102,66 @@ def gain_over(
     least = 2 if len(candidate) >= DOMINANCE_NODES_MIN else 1
     if num_nodes < max(least, num_with_data / 2):
         return None
+    if pooled is None:
+        gains = (_gains(headline, new, old) if old else {}) | dict.fromkeys(repaired, 1.0)
+        gain = _combined_gain(gains, released, _perfect(headline, old or new))
+    elif isnan(pooled.gain):
+        return None
+    else:
+        gain = _pooled_gain(headline, pooled, new, old)
     is_on_nodes = any(each.request for each in ours.values())
-    if pooled is not None:
-        gain = Gain(pooled.gain, num_nodes, is_of_one_node=is_on_nodes and num_nodes == 1)
-        return None if isnan(gain.share) else gain
-    gains = (_gains(headline, new, old) if old else {}) | dict.fromkeys(repaired, 1.0)
-    if num_nodes < DOMINANCE_NODES_MIN:
-        return Gain(min(gains.values()), num_nodes, is_of_one_node=is_on_nodes)
-    trimmed = num_trimmed(num_nodes)
+    return gain if is_on_nodes else Gain(gain.share, gain.nodes, perfect=gain.perfect)
+
+
+def _combined_gain(
+    gains: Mapping[str, float], released: Mapping[str, Result], perfect: float
+) -> Gain:
+    num, num_worse = len(gains), sum(each < 0 for each in gains.values())
+    gain = Gain(min(gains.values()), num, perfect=perfect, num_ranked=num, num_worse=num_worse)
+    if num < DOMINANCE_NODES_MIN:
+        return replace(gain, is_of_one_node=True, method="lowest")
+    trimmed = num_trimmed(num)
     kept = sorted(gains, key=lambda node: (gains[node], node))[trimmed:-trimmed]
     weights = bounded_weights({node: max(released[node].examples, 1) for node in kept})
-    total = fsum(weights[node] * gains[node] for node in kept)
-    return Gain(total / sum(weights.values()), num_nodes)
+    share = fsum(weights[node] * gains[node] for node in kept) / sum(weights.values())
+    # Two bounded weights are equal, so four nodes also give their median.
+    return replace(gain, share=share, method="median" if len(kept) <= 2 else "trimmed_mean")
 
 
-def gain_between(headline: Headline, new: float, old: float) -> float:
-    """Return by which share, from -1 to 1, one value of a metric is better than another."""
-    return _gains(headline, {"": headline.score(new)}, {"": headline.score(old)})[""]
+def _pooled_gain(
+    headline: Headline, pooled: PooledComparison, new: Mapping[str, float], old: Mapping[str, float]
+) -> Gain:
+    # Without events, a node has no score, or an F1 of 0 however many false alarms it gets.
+    scored = [node for node in new.keys() & old.keys() if new[node] or old[node]]
+    num_ranked = len(scored) + pooled.lost + pooled.repaired
+    return Gain(
+        pooled.gain,
+        pooled.nodes,
+        is_of_one_node=pooled.nodes == 1,
+        method="pooled" if pooled.paired == pooled.nodes else "pooled_with_failures",
+        perfect=float(headline.direction == "max"),
+        num_ranked=num_ranked,
+        num_worse=sum(new[n] < old[n] for n in scored) + pooled.lost if num_ranked else None,
+    )
+
+
+def gain_between(headline: Headline, new: float, old: float) -> Gain:
+    """Return how much better one value of a metric is than another. It compares no nodes."""
+    ours, theirs = {"": headline.score(new)}, {"": headline.score(old)}
+    return Gain(_gains(headline, ours, theirs)[""], 0, perfect=_perfect(headline, theirs))
+
+
+def _perfect(headline: Headline, scores: Mapping[str, float]) -> float:
+    if headline.direction == "min":
+        return 0.0
+    return perfect_value(headline.name, median_low(scores.values()), is_maximised=True)
 
 
 def _gains(
     headline: Headline, new: Mapping[str, float], old: Mapping[str, float]
 ) -> dict[str, float]:
     """Return the gain, from -1 to 1, of each node in ``old``. Higher scores are better."""
-    is_maximised = headline.direction == "max"
-    usual = median_low(old.values())
-    perfect = perfect_value(headline.name, usual, is_maximised=True) if is_maximised else 0.0
+    perfect = _perfect(headline, old)
     # Halved, because the difference of the largest floats overflows.
     errors = {node: abs(score / 2 - perfect / 2) for node, score in old.items()}
     floor = ERROR_FLOOR * median_low(errors.values())

@@ -65,6 +65,7 @@ def test_the_figure_is_the_one_that_decided(fleet):
     shown = cloud.show(2)
     assert shown["state"] == "taken_back"
     assert release_text.change(parse(ShadowStatus, shown["canary"])) in shown["reason"]
+    assert "it is clearly worse on 6 of 6" in shown["reason"]
     assert shown["canary"]["groups"]["region=north"]["interval"] == shown["canary"]["interval"]
 
 

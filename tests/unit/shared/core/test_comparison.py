@@ -4,10 +4,12 @@ from dataclasses import replace
 from math import nan
 
 import pytest
+from pydantic import TypeAdapter
 
-from hetertrain.core.results.comparison import gain_over
+from hetertrain.core.results.comparison import Gain, gain_over
 from hetertrain.core.results.divergence import Score, has_drifted
 from hetertrain.core.results.evaluation import Headline, Result, summarise
+from hetertrain_cloud.text.comparison_text import verdict_text
 
 MAE = Headline("mae", "min")
 
@@ -55,3 +57,38 @@ def test_drift_is_a_clearly_higher_error_on_more_than_one_node(now, is_drift):
         return Score.of(summarise(results(*values).values()).figures["mae"], values)
 
     assert has_drifted(MAE, score((1.0, 2.0, 3.0)), score(now)) == is_drift
+
+
+@pytest.mark.parametrize(
+    ("new", "verdict", "basis"),
+    [
+        ((0.1, 0.7, 0.9, 1.5), "20% better", "on the median vehicle (worse on 1 of 4)"),
+        (
+            (0.1, 0.5, 1, 1, nan),
+            "11.1% better",
+            "as a trimmed mean of the vehicles' gains (worse on 1 of 5)",
+        ),
+        ((5, 5, 5), "at least 100% worse", "on the median vehicle (worse on 3 of 3)"),
+    ],
+)
+def test_a_percentage_names_its_statistic_and_counts_the_harmed(new, verdict, basis):
+    sides = [
+        {
+            n: replace(r, examples=10 * i, request=1)
+            for i, (n, r) in enumerate(results(*each).items(), 1)
+        }
+        for each in (new, [1.0] * len(new))
+    ]
+    text = verdict_text("mae", gain_over(MAE, *sides), "it")
+    assert text == f"is {verdict} than it in mae, {basis}"
+
+
+def test_the_clouds_gain_in_a_score_is_of_its_distance_and_counts_no_vehicles():
+    new, old = (results(value, name="accuracy", request=0) for value in (91, 90))
+    text = verdict_text("accuracy", gain_over(Headline("accuracy", "max"), new, old), "it")
+    assert text == "is 10% better than it in the distance of accuracy from 100, on the same data"
+
+
+def test_a_gain_that_was_stored_without_counts_claims_none():
+    gain = TypeAdapter(Gain).validate_json('{"share": 0.1, "nodes": 3, "is_of_one_node": false}')
+    assert verdict_text("mae", gain, "it").endswith("in mae, on the same data of 3 vehicles")

@@ -1,5 +1,6 @@
 """With rare events the better detector wins, and no faulty car decides."""
 
+from dataclasses import replace
 from functools import cache
 
 import numpy as np
@@ -12,6 +13,7 @@ from hetertrain.core.results.evaluation import Headline, Result, is_better, summ
 from hetertrain.core.results.outliers import compare, error_ratio
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.training.groups import check_worst
+from hetertrain_cloud.text.comparison_text import verdict_text
 
 pytestmark = pytest.mark.filterwarnings("error")
 SCORE = Headline("m", "max")
@@ -130,3 +132,12 @@ def test_a_group_without_positives_is_not_shown_to_be_as_good_as_before():
     new, old = ({"a=b": {"metrics": s.metrics, "basis": {"m": s.basis("m")}}} for s in summaries)
     with pytest.raises(ProblemError, match="cannot be compared"):
         check_worst(new, "m >= current by a", old)
+
+
+@pytest.mark.parametrize("kind", ["f1", "auc"])
+def test_a_car_without_events_is_not_counted_as_unharmed(kind):
+    sides = (fleet(kind, each, 3) for each in (DEAF, GOOD))
+    gain = gain_over(SCORE, *({n: replace(r, request=1) for n, r in s.items()} for s in sides))
+    assert verdict_text(kind, gain, "it").endswith(
+        f"{kind} from 1, pooled over 10 vehicles (worse on 3 of 3 with a score of their own)"
+    )

@@ -49,7 +49,8 @@ def test_a_timer_releases_each_real_improvement_once(rounds):
     # In winter, version 12 is worse than version 7 once was, and better than that is now.
     rounds.play(12, {12: [1.5] * 4, 7: [3.0] * 4})
     assert attempt(rounds) == (
-        "version 12 is 50% better than fleet-1 (version 7) in mae, on the same data of 4 nodes"
+        "version 12 is 50% better than fleet-1 (version 7) in mae, on the median vehicle "
+        "(worse on 0 of 4)"
     )
     assert len(rounds.bench.client().get(PATH).json()["items"]) == 2
 
@@ -166,7 +167,7 @@ def test_the_command_has_an_exit_code_and_json_for_each_outcome(rounds, run):
     assert timer() == (
         14,
         "Nothing was released: version 9 is 2% better than fleet-1 (version 7) in mae, "
-        "on the same data of 4 nodes, and must be 3% better.\n",
+        "on the median vehicle (worse on 0 of 4), and must be 3% better.\n",
     )
     rounds.bench.clock.move(days=15)
     exit_code, printed = timer("--json")

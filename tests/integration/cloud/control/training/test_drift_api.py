@@ -144,23 +144,26 @@ def test_a_node_that_dominates_is_the_first_cause_of_a_divergence(rounds):
 @pytest.mark.parametrize(
     ("errors", "text"),
     [
-        ([0.4], "20% better than this release in mae, on the only node that evaluated both"),
+        ([0.4], "20% better than this release in mae, on the only vehicle that evaluated both"),
         (
             [0.1, 0.65],
-            "30% worse than this release in mae, on the less favourable of the 2 nodes that "
-            "evaluated both (the best version need not win on every node)",
+            "30% worse than this release in mae, on the less favourable of the 2 vehicles that "
+            "evaluated both (worse on 1 of 2); the best version need not win on every vehicle",
         ),
-        ([0.4] * 3, "20% better than this release in mae, on the same data of 3 nodes"),
+        (
+            [0.1, 0.4, 0.6],
+            "20% better than this release in mae, on the median vehicle (worse on 1 of 3)",
+        ),
     ],
 )
-def test_status_says_when_a_gain_is_that_of_one_node(rounds, errors, text):
+def test_status_and_console_say_whose_gain_they_show(rounds, errors, text):
     rounds.release()
     rounds.play(20, {20: errors, 8: [0.5] * len(errors)})
     job, _ = status(rounds)
     assert list(released_models(parse(JobShown, job))) == [
         f"fleet-1, version 8; version 20 is {text}"
     ]
-    assert text.split(", ")[1].split(" (")[0] in headline_stats(parse(JobShown, job))[-1][2]
+    assert text.split(";")[0] in headline_stats(parse(JobShown, job))[-1][2]
 
 
 def test_no_rollback_is_advised_to_a_version_that_was_taken_back_or_fails_too(rounds):
