@@ -72,7 +72,9 @@ class JobVersions:
         self.files = ModelFiles(directory, description, log)
         self.checkpoints = CheckpointStore(directory / "checkpoints", self._layout, keep_journal)
         newest = next(iter(self.history.page(None, 1)), {})
-        downlink.traffic.resume(newest.get("traffic") or {})
+        traffic = newest.get("traffic") or {}
+        traffic.pop(history.LOSS_KEY, None)
+        downlink.traffic.resume(traffic)
         self._earlier_seconds = float(newest.get("elapsed_seconds") or 0.0)
         self.began_at: float | None = None
         """When the first node came since this start; the history's clock runs from then."""
@@ -282,13 +284,15 @@ class JobVersions:
         if aliases := {c.node: new_alias() for c in new.contributions if c.node in forgotten}:
             items = (replace(c, node=aliases.get(c.node, c.node)) for c in new.contributions)
             new = replace(new, contributions=tuple(items))
+        progress = self._downlink.turns.progress
+        loss = {history.LOSS_KEY: progress.level} if progress.known else {}
         known = {
             "package": self._package,
             "parameters": json.loads(parameters),
             "run_id": new.model.config.run_id,
             "at": round(self._wall_seconds(), 3),
             "elapsed_seconds": round(self.elapsed_seconds(now), 3),
-            "traffic": asdict(self._downlink.traffic),
+            "traffic": asdict(self._downlink.traffic) | loss,
             "rolled_back_to": copy_of,
         }
         self.store.write(lambda database: history.add_version(database, new, known))

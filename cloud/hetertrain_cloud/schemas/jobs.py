@@ -84,6 +84,12 @@ class Measurement(Body):
         description="by metric of a private evaluation, its 95 % interval",
         examples=[{"r2": [0.91, 0.95]}],
     )
+    relative_training_loss: float | None = Field(
+        None,
+        description="the median vehicle's training loss as a multiple of its first, as of the last "
+        "window of updates; null: not known, as with privacy or fixed pacing",
+        examples=[0.4],
+    )
 
 
 class JobLive(Body):

@@ -11,7 +11,7 @@ from hetertrain_cloud.schemas.evaluations import (
 )
 from hetertrain_cloud.schemas.jobs import Measurement
 from hetertrain_cloud.store.evaluation_record import Record
-from hetertrain_cloud.store.history import JobHistory, time_of
+from hetertrain_cloud.store.history import LOSS_KEY, JobHistory, time_of
 from hetertrain_cloud.text import evaluation_text
 
 
@@ -49,6 +49,7 @@ def _measurement(row: dict[str, Any], record: Record | None) -> Measurement:
         at=time_of(row["at"]),
         elapsed_seconds=row["elapsed_seconds"],
         uplink_bytes=row["traffic"]["uplink_bytes"],
+        relative_training_loss=row["traffic"].get(LOSS_KEY),
         metrics=row["metrics"],
         nodes=None if first is None else first.nodes,
         examples=None if first is None else first.examples or None,

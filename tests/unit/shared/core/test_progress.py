@@ -15,8 +15,9 @@ from hetertrain.core.node.plateau import Plateau
 from hetertrain.core.pacing.progress import Evidence, Progress
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.recipe import DAY, RECIPE
+from hetertrain_cloud.control.questions.evaluation_view import measurements
 from tests.support.builders import make_state, make_update
-from tests.support.cloud.job_driver import LAYOUT, start
+from tests.support.cloud.job_driver import LAYOUT, make_versions, start
 from tests.support.nodes.schedule import Cell
 
 
@@ -68,6 +69,18 @@ def test_latecomers_that_begin_with_a_small_loss_do_not_keep_the_fleet_training(
 def test_one_faulty_car_neither_ends_a_job_nor_prolongs_it(faulty, sound, settles):
     losses = (np.array([faulty, *[sound] * 4]) ** n for n in range(40))
     assert passes(Progress(), 5, losses)[-1] == settles
+
+
+def test_a_version_keeps_the_fleets_loss_over_a_restart(tmp_path):
+    make_versions(driver := start(tmp_path), 1)
+    passes(driver.turns.progress, 100, [0.5] * 5)
+    make_versions(driver, 1)
+    driver.close(2.0)
+    (driver := start(tmp_path)).close(0.0)
+
+    history = driver.versions.history
+    rows = measurements(history, [history.row(version) | {"metrics": {}} for version in (1, 2)])
+    assert [row.relative_training_loss for row in rows] == [None, 0.5]
 
 
 def test_a_flood_of_one_cars_uninvited_updates_ends_no_window(tmp_path):
