@@ -524,11 +524,16 @@ COMMANDS = (
     *QUESTION_COMMANDS,
     command(
         "track",
-        "stream a job's metrics to MLflow or TensorBoard, until interrupted",
+        "stream a job's metrics and parameters to MLflow or TensorBoard, until interrupted",
         run_track,
         JOB,
         argument("--to", choices=("mlflow", "tensorboard"), required=True, help="the tracker"),
         argument("--at", help="MLflow's address, or TensorBoard's folder"),
+        argument(
+            "--experiment",
+            metavar="NAME",
+            help="the MLflow experiment, which several jobs can share (the job's name)",
+        ),
         argument("--once", action="store_true", help="synchronise once, and exit"),
     ),
     command("alerts", "list active alerts and their remedies", _list_alerts),

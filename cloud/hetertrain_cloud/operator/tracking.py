@@ -5,6 +5,9 @@ It runs anywhere that the control plane can be reached from, and no aggregator k
 
 A version's figures may change while it is open for evaluation. Each poll therefore reads from the
 first open row, and a tracker logs the values that differ from those it has.
+
+Neither tracker can change a run's parameters. They are therefore those that the job began with, and
+later values are recorded beside them.
 """
 
 from __future__ import annotations
@@ -16,7 +19,8 @@ import re
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+import zlib
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from itertools import takewhile
@@ -26,13 +30,20 @@ from typing import TYPE_CHECKING, Any, Protocol
 from hetertrain.errors import ControlError, SettingsError, TransportError, install_advice
 from hetertrain.text import printable
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.client.parsing import time_as_sent
+from hetertrain_cloud.client.parsing import as_sent, time_as_sent
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.text.job_text import coverage_text
+from hetertrain_cloud.text.parameter_text import (
+    Value,
+    Values,
+    option_values,
+    parameter_values,
+    value_text,
+)
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.evaluations import HeadlineShown
-    from hetertrain_cloud.schemas.jobs import Measurement
+    from hetertrain_cloud.schemas.jobs import JobShown, Measurement
     from hetertrain_cloud.schemas.versions import VersionWithContributions
 
 LOOK_SECONDS = 5.0
@@ -40,7 +51,9 @@ METRICS_MAX = 5000
 BATCH = 100
 KEY_CHARACTERS_MAX = 200
 """MLflow allows 250, which must also hold a tag's prefix."""
-_NAME_TAG = "hetertrain.metric."
+VALUE_CHARACTERS_MAX = 500
+"""Older MLflow servers take no longer parameter."""
+_NAME_TAG, _CHANGED_TAG, _JOB_TAG = "hetertrain.metric.", "hetertrain.changed.", "hetertrain.job"
 _TEMPORARY = ("control_unreachable", "store_unavailable", "too_often", "http_429", "http_5")
 """Prefixes of the control plane's problems that are worth a retry."""
 
@@ -50,6 +63,11 @@ class Tracker(Protocol):
 
     version: int
     """All rows up to this version are final and logged; -1: none."""
+    configured_for: object
+    """The state of the job for which ``follow`` has last called ``configure``."""
+
+    def configure(self, first: Values, current: Values) -> None:
+        """Record the parameters and options that the job began with, and those that it has now."""
 
     def log(self, rows: Sequence[Measurement]) -> int:
         """Take all rows above ``version``, oldest first; return how many were new or changed."""
@@ -81,32 +99,30 @@ def _mlflow_errors() -> Iterator[None]:
 
 
 class MlflowTracker:
-    """A run of an MLflow experiment, and a registered model, both with the job's name."""
+    """An MLflow run and a registered model, both with the job's name."""
 
     @_mlflow_errors()
-    def __init__(self, job: str, created_at: str, address: str) -> None:
-        """Go on with the run of this job, if there is one.
+    def __init__(
+        self, job: str, created_at: str, address: str, experiment: str | None = None
+    ) -> None:
+        """Continue this job's run in an experiment, if it has one; by default, in its own.
 
         Raises:
-            SettingsError: the job's experiment was deleted.
+            SettingsError: the experiment was deleted.
         """
         import mlflow
         from mlflow.exceptions import MlflowException
 
         self._client = mlflow.MlflowClient(address)
         self._job = job
-        found = self._client.get_experiment_by_name(job)
-        if found is not None and found.lifecycle_stage == "deleted":
-            raise SettingsError(
-                f"the MLflow experiment {job} is deleted, and its name stays reserved: run 'mlflow "
-                f"experiments restore --experiment-id {found.experiment_id}', or remove it "
-                "permanently with 'mlflow gc'"
-            )
-        experiment = self._client.create_experiment(job) if found is None else found.experiment_id
-        mark = f"tags.`hetertrain.created_at` = '{created_at}'"
-        runs = self._client.search_runs([experiment], mark)
-        tags = {"hetertrain.created_at": created_at}
-        run = runs[0] if runs else self._client.create_run(experiment, tags=tags, run_name=job)
+        self.configured_for: object = None
+        name = job if experiment is None else experiment
+        place = self._experiment_id(name)
+        found = self._client.search_runs([place], f"tags.`hetertrain.created_at` = '{created_at}'")
+        # Runs of 0.7.0 and earlier lack the tag, and are in an experiment with the job's name.
+        runs = [each for each in found if each.data.tags.get(_JOB_TAG, name) == job]
+        tags = {"hetertrain.created_at": created_at, _JOB_TAG: job}
+        run = runs[0] if runs else self._client.create_run(place, tags=tags, run_name=job)
         self._run: str = run.info.run_id
         self._tags: dict[str, str] = dict(run.data.tags)
         self.version = int(self._tags.get("hetertrain.version", -1))
@@ -120,6 +136,36 @@ class MlflowTracker:
         """The newest point of each metric and version above ``version``."""
         with suppress(MlflowException):  # There is one already.
             self._client.create_registered_model(job)
+
+    def _experiment_id(self, name: str) -> str:
+        from mlflow.exceptions import MlflowException
+
+        if (found := self._client.get_experiment_by_name(name)) is None:
+            try:
+                return str(self._client.create_experiment(name))
+            except MlflowException:  # Another job's tracker may just have created it.
+                if (found := self._client.get_experiment_by_name(name)) is None:
+                    raise
+        if found.lifecycle_stage == "deleted":
+            raise SettingsError(
+                f"the MLflow experiment {name} is deleted, and its name stays reserved: run "
+                f"'mlflow experiments restore --experiment-id {found.experiment_id}', or remove it "
+                "permanently with 'mlflow gc'"
+            )
+        return str(found.experiment_id)
+
+    @_mlflow_errors()
+    def configure(self, first: Values, current: Values) -> None:
+        """See ``Tracker``; a tag has the current value of each parameter that has changed."""
+        from mlflow.entities import Param
+
+        logged = self._client.get_run(self._run).data.params
+        began, now = _mlflow_params(first), _mlflow_params(current)
+        if new := [Param(key, text) for key, text in began.items() if key not in logged]:
+            self._client.log_batch(self._run, params=new)
+        for key, text in now.items():
+            if text != logged.get(key, began[key]) or _CHANGED_TAG + key in self._tags:
+                self._tag(_CHANGED_TAG + key, text)
 
     @_mlflow_errors()
     def log(self, rows: Sequence[Measurement]) -> int:
@@ -150,10 +196,7 @@ class MlflowTracker:
 
     def _key(self, name: str) -> str:
         """Return a metric's own valid key; a tag keeps its name, and reserves the key for it."""
-        plain = re.sub(r"[^\w./: -]", "_", name.replace("@", "_at_"))[:KEY_CHARACTERS_MAX]
-        # Keys are also paths.
-        key = "/".join(part if part.strip(".") else "_" for part in plain.split("/"))
-        key = f"_{key}" if key.startswith("..") else key
+        key = _mlflow_key(name)
         while self._tags.get(_NAME_TAG + key, name) != name:
             key += "_"
         self._tag(_NAME_TAG + key, name)
@@ -188,6 +231,29 @@ class MlflowTracker:
         self._client.create_model_version(self._job, source, run_id=self._run, tags=tags)
 
 
+def _mlflow_key(name: str) -> str:
+    plain = re.sub(r"[^\w./: -]", "_", name.replace("@", "_at_"))[:KEY_CHARACTERS_MAX]
+    # Keys are also paths.
+    key = "/".join(part if part.strip(".") else "_" for part in plain.split("/"))
+    return f"_{key}" if key.startswith("..") else key
+
+
+def _mlflow_params(values: Values) -> dict[str, str]:
+    """Fit names and values to MLflow. A checksum keeps apart those that had to be altered."""
+    found = {}
+    for name, value in values.items():
+        key, text = _mlflow_key(name), value_text(value)
+        if len(text) > VALUE_CHARACTERS_MAX:
+            ending = f"... {_checksum(text)}"
+            text = text[: VALUE_CHARACTERS_MAX - len(ending)] + ending
+        found[key if key == name else f"{key}_{_checksum(name)}"] = text
+    return found
+
+
+def _checksum(text: str) -> str:
+    return f"{zlib.crc32(text.encode()):08x}"
+
+
 class TensorBoardTracker:
     """Curves in a folder for TensorBoard; it is rewritten at each start."""
 
@@ -195,13 +261,32 @@ class TensorBoardTracker:
         """Begin again: what an earlier start has written is replaced."""
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-        del created_at
-        self._writer: Any = EventFileWriter(str(Path(address) / job))
+        folder, suffix = Path(address) / job, f".hetertrain-{_checksum(created_at)}"
+        # TensorBoard shows a folder's first hparams, even those of a deleted job of this name.
+        for file in folder.glob("events.out.tfevents.*.hetertrain-*"):
+            if file.suffix != suffix:
+                file.unlink()
+        self._writer: Any = EventFileWriter(str(folder), filename_suffix=suffix)
+        self._job = job
+        self.configured_for: object = None
         self._texts: dict[tuple[int, str], str] = {}
+        self._hparams: object = None
         self._purge(0)
         self._figures: dict[int, dict[str, float]] = {}
         """What was written for the rows of the last poll, by version."""
         self.version = -1
+
+    def configure(self, first: Values, current: Values) -> None:
+        """See ``Tracker``; the text ``parameters`` has the current values."""
+        from tensorboard.plugins.hparams.summary_v2 import hparams_pb
+
+        known = {name: _hparam(value) for name, value in first.items() if value is not None}
+        self._hparams = hparams_pb(known, trial_id=self._job)
+        self._write(0, time.time(), summary=self._hparams)
+        # Indented, so that Markdown leaves the values as they are.
+        lines = (f"    {printable(name)} = {value_text(each)}" for name, each in current.items())
+        self._text(0, "parameters", "\n".join(lines))
+        self._writer.flush()
 
     def log(self, rows: Sequence[Measurement]) -> int:
         """See ``Tracker``; TensorBoard replaces a step only together with all later ones."""
@@ -222,6 +307,8 @@ class TensorBoardTracker:
     def _purge(self, first: int) -> None:
         """Discard the scalars from step ``first`` on."""
         self._write(first, time.time(), session_log={"status": "START"})
+        if not first and self._hparams is not None:
+            self._write(0, time.time(), summary=self._hparams)
         for (step, tag), text in sorted(self._texts.items()):
             if step >= first:
                 self._write_text(step, tag, text)
@@ -261,10 +348,11 @@ class TensorBoardTracker:
         self._text(version.version, "kept for good", text)
 
 
-TRACKERS: dict[str, Callable[[str, str, str], Tracker]] = {
-    "mlflow": MlflowTracker,
-    "tensorboard": TensorBoardTracker,
-}
+def _hparam(value: Value) -> Value:
+    """Return a value as TensorBoard can show it: its numbers are finite doubles."""
+    return value if isinstance(value, int | float) and abs(value) <= 2**53 else value_text(value)
+
+
 PLACES = {"mlflow": "sqlite:///mlflow.db", "tensorboard": "runs/tensorboard"}
 """Where each tracks to, if nothing else is said."""
 
@@ -290,6 +378,11 @@ def follow(client: Client, job: str, tracker: Tracker) -> int:
     shown = client.send(routes.show_job(job))
     if shown.headline:
         tracker.describe(shown.headline)
+    # Until its first version, a job's parameters can change without having trained anything.
+    state = as_sent(shown.specification), shown.code_since
+    if shown.version is not None and state != tracker.configured_for:
+        tracker.configure(*_first_and_current(client, job, shown))
+        tracker.configured_for = state
     count = tracker.log(list(_rows_after(client, job, tracker.version)))
     for version in shown.promoted:
         if not tracker.has(version):
@@ -299,8 +392,31 @@ def follow(client: Client, job: str, tracker: Tracker) -> int:
                 kept = client.send(routes.show_version(job, version))
                 # The best version is kept as a mean, which has a digest of its own.
                 kept.digest = metadata_of(model)["digest"]
+                safe = parameter_values(kept.parameters, _schema(client, job))
+                kept.parameters = {n: v for n in kept.parameters if (v := safe[n]) is not None}
                 tracker.register(kept, model)
     return count
+
+
+def _first_and_current(client: Client, job: str, shown: JobShown) -> tuple[Values, Values]:
+    """Return the values with which a job's code began, and the current ones, under the same names.
+
+    The cloud has a history only of the task's parameters, so the options are current in both.
+    """
+    schema, options = _schema(client, job), option_values(as_sent(shown.specification))
+    first = current = parameter_values(shown.specification.parameters, schema)
+    try:
+        began = client.send(routes.show_version(job, shown.code_since))
+        first = parameter_values(began.parameters, schema)
+    except ControlError as error:
+        if error.problem != "version_unknown":  # A long job forgets its oldest versions.
+            raise
+    unset = dict.fromkeys(first | current)
+    return unset | first | options, unset | current | options
+
+
+def _schema(client: Client, job: str) -> dict[str, Any] | None:
+    return client.send(routes.show_job_schema(job=job)).parameters
 
 
 def _rows_after(client: Client, job: str, after: int) -> Iterator[Measurement]:
@@ -347,8 +463,13 @@ def _is_temporary(error: ControlError | TransportError) -> bool:
 
 
 def _open_tracker(a: argparse.Namespace, created_at: str) -> Tracker:
+    address = a.at or PLACES[a.to]
     try:
-        return TRACKERS[a.to](a.job, created_at, a.at or PLACES[a.to])
+        if a.to == "mlflow":
+            return MlflowTracker(a.job, created_at, address, a.experiment)
+        if a.experiment is not None:
+            raise SettingsError("--experiment is for MLflow: TensorBoard compares all jobs in --at")
+        return TensorBoardTracker(a.job, created_at, address)
     except ImportError as error:
         raise SettingsError(f"{error}: {install_advice(a.to)}") from error
     except OSError as error:
@@ -360,6 +481,7 @@ def _figures(row: Measurement) -> dict[str, float]:
     counts: dict[str, float | None] = {
         "hetertrain/nodes": row.nodes,
         "hetertrain/examples": row.examples,
+        "hetertrain/relative_training_loss": row.relative_training_loss,
     }
     for name, ends in row.intervals.items():
         counts |= {f"{name}/low": ends[0], f"{name}/high": ends[1]}

@@ -22,19 +22,25 @@ class Api:
     errors: list[BaseException | None] = field(default_factory=list)
     """What the next requests for metrics raise."""
     has_paging: bool = True
+    schema: dict[str, Any] | None = None
+    trained_with: dict[str, Any] = field(default_factory=dict)
+    """The parameters of every version."""
 
     @property
     def client(self):
         return stub_client(self)
 
-    def get(self, path: str, limit: int = 0, after: int | None = None) -> Any:
+    def get(self, path: str, limit: int = 0, after: int | None = None, **_: object) -> Any:
+        if path.endswith("/job-schema"):
+            return {"parameters": self.schema}
         if "/versions/" in path:
-            return dict.fromkeys(("version", "run_id", "parameters", "num_nodes"), 7) | {
+            return dict.fromkeys(("version", "run_id", "num_nodes"), 7) | {
+                "parameters": self.trained_with,
                 "package": "",
                 "at": AT,
             }
         if not path.endswith("/metrics"):
-            return {"created_at": AT, "promoted": []} | self.job
+            return {"created_at": AT, "promoted": [], "version": 7, "specification": {}} | self.job
         if self.errors and (error := self.errors.pop(0)):
             raise error
         if after is None or not self.has_paging:

@@ -1,4 +1,4 @@
-"""Compare: the curves of several jobs, a chart for each metric, and each job's best version."""
+"""Compare: the curves of several jobs, their best versions, and their parameters."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import Region, card, empty, icon, link, tag
 from hetertrain_cloud.console.forms import Field, unlisted
 from hetertrain_cloud.console.list_screen import Column, Columns, Table
+from hetertrain_cloud.console.parameters_card import ParametersCard
 from hetertrain_cloud.console.screens.job import CURVE_POINTS, CURVE_SECONDS, axis_field
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
@@ -120,6 +121,7 @@ class Compare:
         self._grid = Region(self._make_charts, "grid")
         with card("Best versions", "card-flush"):
             self._table = Table("The best of each job", COLUMNS, key=itemgetter("key"))
+        self._parameters = ParametersCard(view.api)
         await view.live(self._refresh, CURVE_SECONDS)
 
     def _legend(self) -> None:
@@ -162,6 +164,7 @@ class Compare:
         self._grid.show(sorted(names & headlines) + sorted(names - headlines))
         self._draw()
         self._table.show(best_rows(jobs, reached))
+        await self._parameters.refresh(jobs)
 
     def _show_missing(self, jobs: list[str]) -> None:
         if jobs:

@@ -8,6 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic import BaseModel, SecretStr
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from tensorboard.plugins.hparams import metadata
 
 from hetertrain.errors import ControlError, SettingsError
 from hetertrain_cloud.operator import tracking
@@ -22,7 +25,7 @@ def row(version: int, mae: float = 1.0, **more: Any) -> dict[str, Any]:
 
 
 def options(folder: Path, *, once: bool = False) -> Namespace:
-    return Namespace(job="job", to="tensorboard", at=str(folder), once=once)
+    return Namespace(job="job", to="tensorboard", at=str(folder), once=once, experiment=None)
 
 
 @pytest.fixture
@@ -123,3 +126,75 @@ def test_the_install_hint_names_a_path(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setitem(sys.modules, "tensorboard.summary.writer.event_file_writer", None)
     with pytest.raises(SettingsError, match=r"pip install .*'\.\[tensorboard\]'"):
         run_track(Api([]).client, options(tmp_path))
+
+
+class Parameters(BaseModel):
+    rate: float = 0.1
+    decay: float = 0.0
+    head: dict[str, Any] = {"sizes": [8, 4], "api_key": "s3cret"}
+    login: SecretStr | None = None
+
+
+def job_with(**parameters: Any) -> Api:
+    job = {"specification": {"parameters": parameters, "seed": 2**62 + 1, "pace_steps": None}}
+    return Api([row(0)], job, schema=Parameters.model_json_schema(), trained_with=dict(parameters))
+
+
+def test_mlflow_keeps_the_first_parameters_and_tags_later_ones(store: Any) -> None:
+    api, tracker = job_with(decay=1), MlflowTracker("job", AT, store.tracking_uri)
+    for rate, steps in ((0.5, None), (0.1, 8)):
+        api.job["specification"]["parameters"]["rate"] = rate
+        api.job["specification"]["pace_steps"] = steps
+        follow(api.client, "job", tracker)
+        assert run_of(store).data.tags["hetertrain.changed.rate"] == str(rate)
+    restart(api, store)
+    data = run_of(store).data
+    first = {"rate": "0.1", "decay": "1.0", "head.sizes": "[8, 4]", "job.pace_steps": "unset"}
+    assert first.items() <= data.params.items()
+    assert {key: text for key, text in data.tags.items() if "changed" in key} == {
+        "hetertrain.changed.rate": "0.1",
+        "hetertrain.changed.job.pace_steps": "8",
+    }
+
+
+def test_odd_parameters_stay_apart_and_secrets_stay_out(store: Any) -> None:
+    odd = {"a(": "x" * 9000, "a)": "x" * 9001, "a_": "\0", "": "", "../" + "n" * 300: "é"}
+    api = job_with(login="s3cret", hub_token="s3cret", source="s3://me:s3cret@data", **odd)
+    api.job["promoted"] = [7]
+    restart(api, store)
+    params, (model,) = run_of(store).data.params, store.search_model_versions()
+    assert len({text for key, text in params.items() if key.startswith(("a_", "_"))}) == len(odd)
+    assert "s3cret" not in f"{params} {model.tags}"
+
+
+def test_jobs_share_an_experiment_with_a_run_from_before_parameters(store: Any) -> None:
+    place = store.create_experiment("job")
+    old = store.create_run(place, tags={"hetertrain.created_at": AT}, run_name="job")
+    for name, rate in 2 * (("other", 0.2), ("job", 0.3)):
+        asked = Namespace(job=name, to="mlflow", at=store.tracking_uri, once=True, experiment="job")
+        run_track(job_with(rate=rate).client, asked)
+    assert sorted(run.data.params["rate"] for run in store.search_runs([place])) == ["0.2", "0.3"]
+    assert store.get_run(old.info.run_id).data.params["rate"] == "0.3"
+
+
+def test_tensorboard_has_the_hparams_with_which_this_job_began(tmp_path: Path) -> None:
+    unstarted = job_with(rate=0.3)
+    unstarted.job["version"] = None
+    for at, api in (("earlier", job_with(rate=0.2)), (AT, unstarted), (AT, job_with())):
+        follow(api.client, "job", TensorBoardTracker("job", at, str(tmp_path)))
+    events = EventAccumulator(str(tmp_path / "job")).Reload()
+    (content,) = events.PluginTagToContent("hparams").values()
+    found = metadata.parse_session_start_info_plugin_data(content).hparams
+    assert (found["rate"].number_value, found["job.seed"].string_value) == (0.1, str(2**62 + 1))
+
+
+def test_the_training_loss_is_a_curve_where_it_is_known(tmp_path: Path) -> None:
+    api = Api([row(0), row(1, relative_training_loss=0.5)])
+    run_track(api.client, options(tmp_path, once=True))
+    assert curve(tmp_path, "hetertrain/relative_training_loss") == [(1, 0.5)]
+
+
+def test_tensorboard_refuses_an_experiment(tmp_path: Path) -> None:
+    asked = Namespace(**vars(options(tmp_path, once=True)) | {"experiment": "all"})
+    with pytest.raises(SettingsError, match="is for MLflow"):
+        run_track(Api([]).client, asked)
