@@ -265,7 +265,8 @@ class TensorBoardTracker:
         # TensorBoard shows a folder's first hparams, even those of a deleted job of this name.
         for file in folder.glob("events.out.tfevents.*.hetertrain-*"):
             if file.suffix != suffix:
-                file.unlink()
+                (earlier := folder.with_name(job + file.suffix)).mkdir(exist_ok=True)
+                file.rename(earlier / file.name)
         self._writer: Any = EventFileWriter(str(folder), filename_suffix=suffix)
         self._job = job
         self.configured_for: object = None

@@ -6,6 +6,7 @@ Large libraries are imported in the call, so that ``help(hetertrain)`` works wit
 from __future__ import annotations
 
 import os
+import sys
 import tempfile
 from collections.abc import Iterable, Mapping
 from importlib.util import find_spec
@@ -89,6 +90,8 @@ def try_task(
         TaskError: the task cannot be loaded, or raises an exception.
         TrainError: the loss or the weights are not finite.
     """
+    if isinstance(task, str) and task.startswith("__main__:"):  # No other process can import it.
+        task, parallel = getattr(sys.modules["__main__"], task.partition(":")[2], task), False
     _check_call(task, parallel=parallel)
     from hetertrain_lab.trial.process_state import importable, restored_state
 
@@ -149,9 +152,9 @@ def _check_call(task: object, *, parallel: bool) -> None:
             "vehicle builds its own task"
         )
     if isinstance(task, type) and not hasattr(task, "train_batches"):
-        raise TaskError(
-            f"{task.__name__} is not a subclass of hetertrain.Task. For a LightningModule, "
-            "subclass hetertrain.LightningTask, and return the module from its model()"
-        )
+        from hetertrain.task.lightning_advice import refuse_bare_module
+
+        refuse_bare_module(sys.modules.get(task.__module__, sys), [task])
+        raise TaskError(f"{task.__name__} is not a subclass of hetertrain.Task")
     if parallel and isinstance(task, type):
         raise SettingsError("parallel needs the task's path, because worker processes import it")

@@ -7,12 +7,12 @@ import inspect
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
+from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 
-import hetertrain
-
 MODULES = ("hetertrain", "hetertrain.metrics", "hetertrain.site")
+PREFIXES = ("hetertrain.", "hetertrain_lab.")
 INTERNAL = {
     "Log.clock_start",
     "Log.first_midnight",
@@ -64,8 +64,9 @@ class Definition:
 
 @cache
 def parse(module: str) -> tuple[str, ast.Module]:
-    """Return the source and the syntax tree of a module of ``hetertrain``."""
-    path = Path(hetertrain.__file__).parent.joinpath(*module.split(".")[1:])
+    """Return the source and the syntax tree of a module of the project."""
+    top, *rest = module.split(".")
+    path = Path(import_module(top).__path__[0], *rest)
     package = path / "__init__.py"
     source = (package if package.exists() else path.with_suffix(".py")).read_text(encoding="utf-8")
     return source, ast.parse(source)
@@ -73,13 +74,13 @@ def parse(module: str) -> tuple[str, ast.Module]:
 
 @cache
 def find(module: str, name: str) -> Definition | None:
-    """Return the class or function of ``hetertrain`` that a name means in a module, if any."""
+    """Return the class or function of the project that a name means in a module, if any."""
     for statement in parse(module)[1].body:
         for node in statement.body if isinstance(statement, ast.If | ast.Try) else [statement]:
             match node:
                 case ast.ClassDef() | ast.FunctionDef() if node.name == name:
                     return Definition(module, node)
-                case ast.ImportFrom(module=str(origin)) if origin.startswith("hetertrain."):
+                case ast.ImportFrom(module=str(origin)) if origin.startswith(PREFIXES):
                     if any(each.name == name for each in node.names):
                         return find(origin, name)
     return None

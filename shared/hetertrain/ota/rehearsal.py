@@ -22,6 +22,7 @@ from hetertrain.ota.sandbox import Sandbox
 from hetertrain.task import Node
 from hetertrain.task.failures import NO_NETWORK, without_remedy
 from hetertrain.task.folders import TASK_FILE
+from hetertrain.task.lightning_advice import DRAFT_MARK
 from hetertrain.text import first_of, printable
 
 PROGRAM = "hetertrain_vehicle.training.rehearsal"
@@ -130,7 +131,10 @@ def rehearse_here(plan: Rehearsal, work: Callable[[stages.Stages], None]) -> Reh
 
 
 def _judge(plan: Rehearsal, outcome: stages.Outcome) -> Rehearsed:
-    found, cause = Rehearsed(), printable(outcome.failure[:FAILURE_CHARACTERS_MAX])
+    failure = outcome.failure[:FAILURE_CHARACTERS_MAX]
+    if plan.is_own_code and DRAFT_MARK in failure:  # The draft of a task needs its line breaks.
+        return Rehearsed(failure="\n".join(map(printable, failure.split("\n"))))
+    found, cause = Rehearsed(), printable(failure)
     if (answer := outcome.answer) is not None:
         metrics = None if answer["metrics"] is None else tuple(answer["metrics"])
         found = Rehearsed(task=answer["task"], warnings=tuple(answer["warnings"]), metrics=metrics)

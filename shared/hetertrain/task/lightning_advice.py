@@ -31,6 +31,8 @@ class {module}Task(LightningTask):
     def model(self{node}):
         return {model}
 """
+DRAFT_MARK = "\nfrom hetertrain import LightningTask\n"
+"""Identifies a draft in a message from another process."""
 _DATA = "\n    def data(self, node):\n        return {}\n"
 _INPUTS = "\n    def inputs(self):\n        return None  # an example batch, to release as ONNX\n"
 
