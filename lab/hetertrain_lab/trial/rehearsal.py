@@ -5,6 +5,7 @@ not ready to be sent, and for machines without a sandbox.
 from __future__ import annotations
 
 import io
+import logging
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -70,9 +71,7 @@ def rehearsal_warnings(
             exports=exports,
         )
         if reference.startswith(f"{IN_MEMORY}:"):
-            # The exporter prints its progress, and warns of its own internals.
-            with redirect_stdout(io.StringIO()), catch_warnings(action="ignore"):
-                found = rehearse_here(plain, run_stages)
+            found = _in_this_process(plain)
         elif weak := weaknesses(allow_older_landlock=True):
             warnings.append(f"the dry run did not use a vehicle's sandbox ({weak[0]})")
             found = rehearse(plain)
@@ -87,6 +86,17 @@ def rehearsal_warnings(
     # The report repeats them, but takes minutes.
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in warnings)
     return warnings
+
+
+def _in_this_process(plan: Rehearsal) -> Rehearsed:
+    """Hide what the exporter prints about its own internals, as a separate process would."""
+    level = logging.root.manager.disable
+    logging.disable(max(level, logging.WARNING))
+    try:
+        with redirect_stdout(io.StringIO()), catch_warnings(action="ignore"):
+            return rehearse_here(plan, run_stages)
+    finally:
+        logging.disable(level)
 
 
 def _refusal(reference: str, failure: str) -> str:
