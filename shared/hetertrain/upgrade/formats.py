@@ -16,9 +16,9 @@ control database   0006         0001         0012     0017     0021     0023    
 Raise a folder's format whenever a file without a number of its own changes in a way that the
 version before would take for damage. A job's format 4 has the attendance in its journal's cuts,
 format 5 has the median steps in that attendance, and format 7 names the recipe of each cut. Format
-8, which this version writes, has decisions on BatchNorm's statistics. From 5 on, a folder may hold
-payloads of codec 3. A vehicle's folder stays at 3, so that its software can be rolled back. The
-next folder format is 9, and the next codec 4.
+8, which this version writes, has decisions on BatchNorm's statistics, and each version's training
+loss. From 5 on, a folder may hold payloads of codec 3. A vehicle's folder stays at 3, so that its
+software can be rolled back. The next folder format is 9, and the next codec 4.
 """
 
 from __future__ import annotations
