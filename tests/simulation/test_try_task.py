@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import signal
@@ -127,6 +128,12 @@ def state():
     return {
         "generators": (random.getstate(), str(np.random.get_state())),
         "torch": (torch.get_rng_state().tolist(), torch.get_num_threads(), torch.is_grad_enabled()),
+        "numerics": (
+            torch.get_float32_matmul_precision(),
+            torch.are_deterministic_algorithms_enabled(),
+            torch.backends.cudnn.benchmark,
+            torch.backends.cudnn.deterministic,
+        ),
         "process": (dict(os.environ), list(sys.path), signal.getsignal(signal.SIGINT)),
         "libraries": (list(warnings.filters), Decay.step),
     }
@@ -136,6 +143,9 @@ def test_a_local_class_is_rehearsed_and_leaves_nothing_changed(monkeypatch, tmp_
     class Noisy(Double):
         def model(self):
             os.environ["TRIED_TASK_SEED"] = str(random.random() + np.random.random())
+            torch.set_float32_matmul_precision("medium")
+            torch.use_deterministic_algorithms(True, warn_only=True)
+            torch.backends.cudnn.benchmark = torch.backends.cudnn.deterministic = True
             return super().model()
 
         def inputs(self):
@@ -143,9 +153,10 @@ def test_a_local_class_is_rehearsed_and_leaves_nothing_changed(monkeypatch, tmp_
 
     monkeypatch.setattr(trial, "rehearsal_warnings", rehearsal_warnings)
     with torch.no_grad():
-        before = state()
+        before, num_frozen = state(), gc.get_freeze_count()
         result = run(Noisy, skip_export=False)
         assert state() == before
+    assert gc.get_freeze_count() <= num_frozen  # A frozen cycle would never be freed.
     assert "&lt;i&gt;no inputs" in result._repr_html_()
     assert None not in result.baselines.values()
     assert (list(tmp_path.iterdir()), capsys.readouterr().out) == ([], "")

@@ -9,8 +9,8 @@ import random
 import resource
 import sys
 import warnings
-from collections.abc import Iterator, Mapping, MutableMapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -57,10 +57,27 @@ def _restore_libraries(undo: ExitStack) -> None:
     undo.enter_context(torch.enable_grad())
     undo.callback(torch.set_num_threads, torch.get_num_threads())
     undo.callback(torch.set_default_dtype, torch.get_default_dtype())
+    # Training scripts often set these when they are imported.
+    _keep(undo, torch.get_float32_matmul_precision, torch.set_float32_matmul_precision)
+    _keep(undo, torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode)
+    for flag in ("benchmark", "deterministic"):
+        undo.callback(setattr, torch.backends.cudnn, flag, getattr(torch.backends.cudnn, flag))
     undo.enter_context(restoring_schedulers())
     if not structlog.is_configured():  # By default, it prints every level to standard output.
         configure("warning")
         undo.callback(structlog.reset_defaults)
+
+
+def _keep(undo: ExitStack, read: Callable[[], Any], write: Callable[[Any], None]) -> None:
+    """Restore a setting of PyTorch only if it has changed, because writing has side effects."""
+
+    def restore(before: object) -> None:
+        with suppress(RuntimeError):
+            if read() != before:
+                write(before)
+
+    with suppress(RuntimeError):  # PyTorch cannot name a precision that was set for one backend.
+        undo.callback(restore, read())
 
 
 @contextmanager

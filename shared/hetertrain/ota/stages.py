@@ -23,6 +23,7 @@ from typing import IO, Any, NoReturn
 
 from hetertrain.errors import TaskError
 from hetertrain.ota.sandbox import Sandbox, explain, imitate, python_command
+from hetertrain.startup import preload
 from hetertrain.task.failures import describe, place_of
 
 SECONDS = 600.0
@@ -166,6 +167,10 @@ class Stages:
         """Give the answer, which holds even if a later stage fails."""
         self._send("answer", value)
 
+    def preload(self, *names: str) -> None:
+        """Import large libraries quickly, by changing how the process collects garbage."""
+        preload(*names)
+
     @contextmanager
     def reported(self) -> Iterator[None]:
         """Tell the caller how the stages within have ended."""
@@ -211,6 +216,9 @@ class _StagesHere(Stages):
 
     def answer(self, value: object) -> None:
         self.outcome.answer = value
+
+    def preload(self, *names: str) -> None:
+        """Do nothing, because the caller's own objects must remain collectable."""
 
 
 def run_here(

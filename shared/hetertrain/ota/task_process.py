@@ -26,7 +26,6 @@ from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.stages import Stages, run, serve
 from hetertrain.ota.task_declaration import Declaration, check_declaration
 from hetertrain.signals.declaration import SignalInput
-from hetertrain.startup import preload
 from hetertrain.task import (
     FROZEN_KEY,
     Task,
@@ -198,7 +197,7 @@ def export(stages: Stages, task: Task, model: Any) -> Path:
     folder = Path(stages.asked["scratch"]) / EXPORTED
     folder.mkdir(parents=True)
     if type(task).export is Task.export and type(task).inputs is not Task.inputs:
-        preload("torch._dynamo", "torch.onnx", "onnxscript")
+        stages.preload("torch._dynamo", "torch.onnx", "onnxscript")
     task.export(model, folder)
     if (declared := declared_input(task)) is not None and (folder / GRAPH).exists():
         from hetertrain.export.windows import check_windows
