@@ -343,6 +343,13 @@ def test_the_fleet_that_was_asked_for_leads_and_is_promised_only_what_it_reached
     assert references_of(runs[0], 1).pooled_steps == pytest.approx(runs[0].result.steps, abs=2)
 
 
+def test_a_forecast_says_where_an_error_below_the_shown_result_was_measured(run):
+    trips = f"{SHORT} --set rate=0.01 --minutes-a-day 4 --never-together"
+    text = " ".join(run(trips, forecasts=True).split())
+    assert "days until error" in text
+    assert "This error was measured in a second simulation" in text
+
+
 def test_values_are_ranked_on_the_fleet_that_was_asked_for(run):
     found = run(f"{SHORT} --vehicles 300 --compare rate=0.0001,0.05 --json")
     assert found["comparison"]["best"] == "0.05"

@@ -18,7 +18,7 @@ from hetertrain.core.messages import Need
 from hetertrain.errors import HetertrainError, TaskError
 from hetertrain.ota.compression import compressed_sizes
 from hetertrain.ota.packages import files_of
-from hetertrain.text import duration
+from hetertrain.text import duration, many
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import Costs, estimate, rounded
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
@@ -49,6 +49,8 @@ class Forecast:
     num_simulated: int
     most_gain: Duration | None = None
     """Until 95 % of the gain over the untrained model, or None if the final gain is unknown."""
+    origin: str = ""
+    """A sentence on the run that has measured the days, if that is not the reported one."""
 
     def results(self) -> dict[str, object]:
         """Return the forecast as ``--json`` has it."""
@@ -108,7 +110,8 @@ class Forecast:
         ]
         minutes = work.schedule.minutes_a_day
         title = f"Forecast for {work.vehicles:,} vehicles that drive {minutes:g} minutes a day"
-        return Part((title, ("", "likely", "range"), rows), method=self.notes)
+        origin = (self.origin,) * bool(self.origin and self.duration.days)
+        return Part((title, ("", "likely", "range"), rows), origin, self.notes)
 
 
 def forecast(sample: FleetRun, vehicles: int, fleet: FleetRun | None = None) -> Forecast:
@@ -125,6 +128,11 @@ def forecast(sample: FleetRun, vehicles: int, fleet: FleetRun | None = None) -> 
             run = run_turns(sample, costs, steps, "Simulating turns", CPU_SECONDS)
         except HetertrainError as error:
             return known(unknown(f"the task failed as its data grew: {error}"))
+        origin = (
+            f"This {run.headline.name} was measured in a second simulation, in which the vehicles "
+            f"took {many(run.result.versions, 'turn')} in {duration(run.result.seconds)}."
+        )
+        known = partial(known, origin=origin)
     is_final = run.result.seconds >= MONTH_DAYS * DAY_SECONDS or not run.scale.late_gain
     most_gain = measure_duration(run, costs, time_to_gain) if is_final else None
     return known(measure_duration(run, costs), most_gain=most_gain)
