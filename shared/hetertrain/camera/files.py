@@ -25,7 +25,8 @@ _RAW_VIDEOS = (".h264", ".264", ".h265", ".265", ".hevc", ".mjpeg", ".mjpg")
 VIDEOS = (".mp4", ".mov", ".mkv", ".avi", *_RAW_VIDEOS)
 SUFFIXES = (*VIDEOS, *IMAGES, ".mcap")
 _OTHER_VIDEOS = (".flv", ".m2ts", ".m4v", ".mpg", ".mts", ".ts", ".webm", ".wmv")
-_OTHER_IMAGES = (".bmp", ".dng", ".exr", ".heic", ".pfm", ".pgm", ".ppm", ".tif", ".tiff")
+_DEEP_IMAGES = (".dng", ".exr", ".pfm", ".pgm", ".pnm", ".ppm", ".tif", ".tiff")
+_OTHER_IMAGES = (".avif", ".bmp", ".heic", ".heif", ".jp2", ".jxl", *_DEEP_IMAGES)
 FILES_MAX = 2_000_000
 INDEX_FORMAT = 3
 """Raise it when a file would be indexed differently."""

@@ -26,6 +26,8 @@ from hetertrain.text import many
 if TYPE_CHECKING:
     from hetertrain.task import Node
 
+_FRAMES_OF_A_VIDEO = 10
+
 
 def read_frames(
     source: Node | Path | str,
@@ -171,5 +173,6 @@ def why_none(files: CameraFiles, trips: Trips | None, offset_seconds: float) -> 
         why = Labeller(trips).why_outside(files.clips[0].times[0] + offset_seconds)
         return f"no signals are known at the time of the {count}. {why}"
     if unread := files.left_out or files.skipped:
-        return str(max(unread, key=lambda each: each.frames))
+        # The frames of an unread video are not counted, but it matters more than a few stills.
+        return str(max(unread, key=lambda each: each.frames or _FRAMES_OF_A_VIDEO))
     return f"frames are read from files whose names end in {', '.join(SUFFIXES)}"

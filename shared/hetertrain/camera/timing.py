@@ -48,7 +48,7 @@ def given_time(time_of: TimeOf | None, path: Path) -> float | Samples | None:
     try:
         if time_of is None or (given := time_of(path)) is None:
             return None
-    except OSError as error:
+    except (OSError, EOFError, ValueError, IndexError) as error:  # NumPy's, for a file cut short.
         raise LogError(f"time_of cannot read its times ({error})") from error
     times = _as_seconds(given)
     if times is None or (abs(times) > _SECONDS_MAX).any() or (not times.ndim and np.isnan(times)):

@@ -69,7 +69,7 @@ def clip_of(
     Without it, the video starts at its creation time.
 
     Raises:
-        LogError: it has no readable frame, no time, or another number of frames than of times.
+        LogError: it has no readable frame, no time, or a list of times that does not fit.
     """
     facts, rows = indexes.get(path, _index)
     own, packets = np.split(rows.view(np.int64), [5 * facts["num_kept"]])
@@ -95,6 +95,11 @@ def _given_times(
     times: NDArray[np.float64], stamps: Numbers, ranks: Numbers, facts: dict[str, Any]
 ) -> tuple[NDArray[np.float64], tuple[str, ...]]:
     """Return the times of the first frames, as far as they are certain, and any warning."""
+    if (np.diff(times) <= 0).sum() > len(times) / 5:
+        raise LogError(
+            "many of the times that time_of gives it repeat or go back: return them as float64 "
+            "with milliseconds, in the order in which the frames are shown"
+        )
     count, stated = facts["num_recorded"], facts["num_stated"]
     if not facts["is_unfinished"]:
         if len(times) == count:

@@ -44,6 +44,7 @@ _CAMERAS_MAX = 9
 """A number with more values is a counter, unless each of them has several images."""
 _AS_DECIMALS = "The digits after a name's seconds may lack leading zeros, but are read as decimals"
 _AS_COUNT = "The number after a name's seconds may be a counter, but is read as their fraction"
+_UNREAD = "A later number in the names may be a fraction, but only their whole seconds are read"
 _WIDTHS = (3, 6, 9)
 """The digits of milliseconds, microseconds and nanoseconds."""
 
@@ -80,6 +81,8 @@ def times_in(names: Sequence[str], *, are_images: bool) -> Iterator[NamedTimes]:
     series: dict[str, NamedTimes] = {}
     for group in groups.values():
         times, doubts = _choose(list(zip(*group.values(), strict=True)))
+        if are_images and not (times % 1).any():
+            doubts += (_UNREAD,) * _may_end_in_fractions(list(group), times)
         # A number that is no fraction may tell cameras apart.
         mask = "*" if (times % 1).any() else r"*\g<tail>"
         stems = [_COUNTER.sub("*", regex.sub(mask, name.rpartition(".")[0])) for name in group]
@@ -166,6 +169,14 @@ def _have_counter(stamps: Sequence[_Stamp]) -> bool:
     if len(dict(numbers)) == len(numbers) and all(len(each.digits) == 3 for each in stamps):
         return False  # The milliseconds of a loop that sleeps for a second rise in ones too.
     return sum(two - one == 1 for (_, one), (_, two) in pairwise(numbers)) > 0.75 * len(numbers)
+
+
+def _may_end_in_fractions(names: list[str], seconds: Samples) -> bool:
+    """Tell whether the last numbers vary like a fraction, rather than like a counter or a class."""
+    last = [("0", *_NUMBER.findall(_IN_IMAGE.sub("*", name)))[-1] for name in names]
+    numbers = [number for _, number in sorted(zip(seconds.tolist(), map(int, last), strict=True))]
+    is_varied = max(map(len, last)) in _WIDTHS and len(set(numbers)) > _CAMERAS_MAX
+    return is_varied and sum(two < one for one, two in pairwise(numbers)) > len(numbers) / 10
 
 
 def _unevenness(times: Samples) -> float:

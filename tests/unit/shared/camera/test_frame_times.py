@@ -46,6 +46,9 @@ def test_a_series_of_names_gives_the_true_times(tmp_path, kind, first, step):
         [f"{START}.9123456", f"{START}.249123456"],
         [f"{START}_{START + 60}"],
         [f"{START}_{5 * n}" for n in range(30)],
+        [f"2026-09-21 14:13:{20 + n}:{n * 370 % 1000:03}" for n in range(12)],
+        [f"2026-09-21_02-13-{20 + n}_PM_{n * 370 % 1000:03}" for n in range(12)],
+        [f"sec{START + n}_nsec{n * 370_000_001 % 10**9}" for n in range(12)],
     ],
 )
 def test_ambiguous_names_are_told_to_pass_time_of(tmp_path, names):
@@ -58,6 +61,19 @@ def test_a_cameras_number_or_a_counter_after_the_seconds_is_no_fraction(tmp_path
     assert (frames.times - START).tolist() == 2 * list(range(6))
     frames = read_named(tmp_path, [f"c{START + n}_{95 + n}" for n in range(9)], camera="c")
     assert (frames.times - START).tolist() == list(range(9))
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        lambda n: f"{START + n}_frame{980 + n}",
+        lambda n: f"{START + n}_id{100 + n % 2}",
+        lambda n: f"202609{10 + n}_14{40 - n}00",
+    ],
+)
+def test_a_counter_a_class_or_a_time_of_day_raises_no_doubt(tmp_path, name):
+    frames = read_named(tmp_path, list(map(name, range(20))))
+    assert (len(frames), frames.skipped) == (20, ())
 
 
 @pytest.mark.parametrize("mark", ["", "_"])

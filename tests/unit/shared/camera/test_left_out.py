@@ -29,8 +29,10 @@ def test_the_error_names_the_link_that_has_all_data(drive):
     assert not read_trips(data / "card", ["clock"], rate=1).skipped
 
 
-def test_images_of_another_format_are_counted(drive):
+@pytest.mark.parametrize("suffix", ["tiff", "avif", "jp2"])
+def test_images_of_another_format_are_counted(drive, suffix):
     write_images(drive, [0])
-    write_images(drive, [100, 200], "{}.tiff")
+    for number in range(2):
+        (drive / f"{number}.{suffix}").touch()
     (skipped,) = labelled(drive).skipped
     assert (skipped.frames, "not supported" in skipped.reason) == (2, True)

@@ -95,11 +95,37 @@ def test_another_number_of_times_is_refused_with_both_numbers(path, count):
         timed(path, START + np.arange(count) / 20)
 
 
+@pytest.mark.parametrize("times", [TRUE // 1, TRUE.astype("f4"), TRUE[np.arange(40) ^ 1]])
+@pytest.mark.parametrize("kind", ["jpeg.avi"])
+def test_times_that_are_coarse_or_out_of_order_are_refused(path, times):
+    with pytest.raises(NoDataError, match="repeat or go back"):
+        timed(path, times)
+
+
+@pytest.mark.parametrize("kind", ["jpeg.avi"])
+def test_a_clock_may_be_set_back_during_a_video(path):
+    assert len(timed(path, TRUE - 5 * (np.arange(40) > 20))) == 40
+
+
+@pytest.mark.parametrize("content", [b"", b"0 1790000000.1\n1", b"0 1790000000.1\n1 \0\0"])
+@pytest.mark.parametrize("load", [np.load, lambda path: np.loadtxt(path)[:, 1]])
+@pytest.mark.parametrize("kind", ["jpeg.avi"])
+@pytest.mark.filterwarnings("ignore:loadtxt")
+def test_an_unfinished_list_of_times_costs_only_its_video(path, content, load):
+    (cut_short := path.with_stem("last")).write_bytes(path.read_bytes())
+    (times := path.with_name("last.times")).write_bytes(content)
+    frames = read_frames(
+        path.parent, size=SIZE, time_of=lambda each: load(times) if each == cut_short else TRUE
+    )
+    assert (len(frames), "cannot read its times" in str(frames.skipped)) == (40, True)
+
+
 @pytest.mark.parametrize("time", [None, START])
 @pytest.mark.parametrize("kind", ["plain.h264", "jpeg.mjpeg"])
 def test_a_raw_stream_gets_no_guessed_rate(path, time):
+    path.with_name("preview.png").touch()
     with pytest.raises(NoDataError, match="array with the time of each frame"):
-        timed(path, time)
+        read_frames(path.parent, size=SIZE, time_of=lambda each: time if each == path else None)
 
 
 @pytest.mark.parametrize("kind", KINDS)
