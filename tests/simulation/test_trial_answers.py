@@ -313,6 +313,7 @@ def test_a_curve_that_still_falls_steeply_is_too_short_however_many_versions_it_
 def test_the_terminal_has_no_methods_and_one_next_command_that_runs(run, tmp_path):
     text = run("--steps 3 --step-seconds 0.1 --seed 0 --set 'policy=a b'", forecasts=True)
     assert not any(method in text for method in ("projected", "A simulated step"))
+    assert "The days are unknown, because" in text
     _, command = text.split("hetertrain ")
     found = run(f"{command.partition(':Line')[2]} --json")
     assert found["steps"] == 12

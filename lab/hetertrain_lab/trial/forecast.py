@@ -110,8 +110,9 @@ class Forecast:
         ]
         minutes = work.schedule.minutes_a_day
         title = f"Forecast for {work.vehicles:,} vehicles that drive {minutes:g} minutes a day"
-        origin = (self.origin,) * bool(self.origin and self.duration.days)
-        return Part((title, ("", "likely", "range"), rows), origin, self.notes)
+        note = self.origin if self.duration.days else self.duration.basis
+        method = tuple(each for each in self.notes if each != note)
+        return Part((title, ("", "likely", "range"), rows), (note,) * bool(note), method)
 
 
 def forecast(sample: FleetRun, vehicles: int, fleet: FleetRun | None = None) -> Forecast:
