@@ -30,6 +30,9 @@ class Data:
         self.validation = combine(library, [] if validation is None else validation, "sequential")
         for loader in (*self.training.flattened, *self.validation.flattened):
             _check_loader(loader)
+            if isinstance(loader, DataLoader):
+                # The garbage collector would wait five seconds for each persistent worker.
+                vars(loader)["persistent_workers"] = False
         sizes = [self._count(each, "limit_train_batches") for each in self.training.flattened]
         if not sizes or not all(batches for batches, _ in sizes):
             raise NoDataError("the training loader has no batch").data_free()

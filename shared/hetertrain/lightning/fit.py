@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
+from inspect import isroutine
 from typing import Any, SupportsFloat
 
 import torch
@@ -38,6 +40,7 @@ CLOUD_EPOCH_BATCHES = 100
 EXAMPLE_VALUE_MAX = 1e6
 """An example input with larger values is taken to be uninitialised memory."""
 _EPOCH, _LACKS_SETUP = "_hetertrain_epoch", "_hetertrain_lacks_setup"
+_IN_EVAL = "_hetertrain_in_eval"
 _VALIDATION_READERS = (
     "on_train_epoch_start",
     "on_train_epoch_end",
@@ -61,6 +64,7 @@ class Fit:
         self._trainer = build_trainer(self._library, options)
         self._loop = self._trainer.fit_loop.epoch_loop
         self._configured: Optimizer | None = None
+        self._num_groups = 0
         self._setup_error: Exception | None = None
         self._losses: list[torch.Tensor] = []
         self._latest_loss = 0.0
@@ -83,12 +87,13 @@ class Fit:
             with forked_rng(self._module, node.seed):
                 self._open(given)
 
-    def require_setup(self) -> None:
+    def require_setup(self, built: str = "layers") -> None:
         """Raise a ``TaskError`` if the module could not be set up without data."""
         if self._setup_error is not None:
             text = (
-                f"{type(self._module).__name__} builds layers in setup or configure_model, which "
-                "fails in the cloud, where there is no data. Pass their sizes to its constructor"
+                f"{type(self._module).__name__} builds {built} in setup or configure_model, which "
+                "fails in the cloud, where there is no data. Pass the sizes to its constructor, "
+                "and build a loss there with placeholder weights"
             )
             error = TaskError(f"{text} ({cause_of(self._setup_error)})")
             raise error.data_free(text) from self._setup_error
@@ -96,7 +101,7 @@ class Fit:
     def configure(self, module: Any) -> tuple[Optimizer, list[object]]:
         """Return a new optimiser and its schedulers, from ``configure_optimizers``."""
         parser, strategy = self._library.core.optimizer, self._trainer.strategy
-        with self._attached(module):
+        with self._attached(module), self._rewound():
             returned = self._hook("configure_optimizers")
             optimizers, schedulers, monitor = parser._configure_optimizers(returned or [])
             if len(optimizers) != 1:
@@ -108,9 +113,15 @@ class Fit:
             parser._validate_optimizers_attached(optimizers, configs)
             parser._validate_scheduler_api(configs, module)
             strategy.optimizers, strategy.lr_scheduler_configs = optimizers, configs
-            self._configured = optimizers[0]
-            if self.has_data:  # No version is loaded yet, so these hooks cannot overwrite one.
+            self._configured, self._num_groups = optimizers[0], len(optimizers[0].param_groups)
+            for each in configs:
+                self._attach_lambdas(each.scheduler, module)
+        if self.has_data:  # No version is loaded yet, so these hooks cannot overwrite one.
+            with self._attached(module):
                 self._start(module)
+        # The node's trainer switches blocks to training mode next, which Lightning would not do.
+        in_eval = [name for name, each in module.named_modules() if not each.training]
+        vars(module).setdefault(_IN_EVAL, in_eval if module.training else [])
         return optimizers[0], [each.scheduler for each in configs]
 
     def step(self, module: Any, optimizer: Optimizer, batches: Iterator[Batch]) -> float:
@@ -135,6 +146,11 @@ class Fit:
                 "the module sets trainer.should_stop, but only the job ends training: use its "
                 'option stop_when, and add "should_stop" to the ignored_hooks of the task'
             )
+        if len(optimizer.param_groups) > self._num_groups and optimizer is self._configured:
+            raise TaskError(
+                "the module calls add_param_group, but each synchronisation builds the optimiser "
+                "again: give it all groups in configure_optimizers, and set requires_grad later"
+            ).data_free()
         if self._losses:
             mean = float(sum(self._losses)) / len(self._losses)
             self._latest_loss = mean * trainer.accumulate_grad_batches
@@ -157,6 +173,11 @@ class Fit:
 
     def evaluate(self, module: Any, headline: str | None) -> Mapping[str, SupportsFloat]:
         """Return the module's validation metrics, with the number of ``examples``."""
+        if not defines(module, "validation_step"):
+            raise TaskError(
+                f"{type(module).__name__} has no validation_step, so the fleet cannot choose the "
+                "best version: add one that logs the headline metric, or override evaluate"
+            ).data_free()
         with self._attached(module), quiet():
             if not any(self.data.held_out):
                 return {"examples": 0}
@@ -181,11 +202,7 @@ class Fit:
         """Return the counters, and the data module's state if it has any."""
         trainer = self._trainer
         own = trainer.datamodule is not None and trainer.datamodule.state_dict()
-        return {
-            "current_epoch": trainer.current_epoch,
-            "batch_idx": self._loop.batch_progress.current.ready,
-            "global_step": trainer.global_step,
-        } | ({"datamodule": own} if own else {})
+        return self._counters() | ({"datamodule": own} if own else {})
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of ``save``."""
@@ -200,6 +217,37 @@ class Fit:
             vars(tracker).update(dict.fromkeys(vars(tracker), count))
         if "datamodule" in state:
             self._trainer.datamodule.load_state_dict(state["datamodule"])
+
+    def _counters(self) -> dict[str, Any]:
+        return {
+            "current_epoch": self._trainer.current_epoch,
+            "batch_idx": self._loop.batch_progress.current.ready,
+            "global_step": self._trainer.global_step,
+        }
+
+    @contextmanager
+    def _rewound(self) -> Iterator[None]:
+        """Set the counters to 0 within the block, as they are when Lightning builds a schedule."""
+        counters = self._counters()
+        self.load(dict.fromkeys(counters, 0))
+        try:
+            yield
+        finally:
+            self.load(counters)
+
+    def _attach_lambdas(self, scheduler: Any, module: Any) -> None:
+        """Let a schedule's functions read the trainer while the node replays it between calls."""
+
+        def call(function: Callable[[int], float], step: int) -> float:
+            with nullcontext() if module._trainer is self._trainer else self._attached(module):
+                return function(step)
+
+        for part in getattr(scheduler, "_schedulers", ()):
+            self._attach_lambdas(part, module)
+        if hasattr(scheduler, "lr_lambdas"):
+            scheduler.lr_lambdas = [
+                partial(call, each) if isroutine(each) else each for each in scheduler.lr_lambdas
+            ]
 
     @contextmanager
     def _attached(self, module: Any) -> Iterator[None]:
@@ -279,13 +327,23 @@ class Fit:
 
     def _start(self, module: Any) -> None:
         if _EPOCH not in vars(module):
+            rates = _rates_of(self._configured)
             with quiet():
                 self._hook("on_fit_start")
                 self._hook("on_train_start")
+            if _rates_of(self._configured) != rates:
+                raise TaskError(
+                    "on_fit_start or on_train_start changes the optimiser, but each "
+                    "synchronisation builds it again: make the change in configure_optimizers"
+                ).data_free()
             vars(module)[_EPOCH] = None
 
     def _begin_epoch(self, module: Any) -> None:
         """Begin the epoch unless the module has. After a restart, that is in the epoch's middle."""
+        if in_eval := vars(module).get(_IN_EVAL):
+            vars(module)[_IN_EVAL] = []
+            for name in in_eval:
+                module.get_submodule(name).training = False
         self._start(module)
         if vars(module)[_EPOCH] != (epoch := self._trainer.current_epoch):
             for loader in self._trainer.fit_loop._combined_loader.flattened:
@@ -378,6 +436,12 @@ class _Fetcher:
 
 def _is_pair(given: object) -> bool:
     return isinstance(given, tuple | list) and len(given) == 2
+
+
+def _rates_of(optimizer: Optimizer | None) -> list[object]:
+    """Return the rates of each group. A new scheduler shows by its ``initial_lr``."""
+    groups = optimizer.param_groups if optimizer else []
+    return [(each.get("lr"), each.get("initial_lr")) for each in groups]
 
 
 def _logged_names(loop: Any) -> set[str]:

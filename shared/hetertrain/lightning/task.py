@@ -163,8 +163,8 @@ class LightningTask(Task):
 
         fit, names = Fit(model, self.trainer_options, self.ignored_hooks), set(model.state_dict())
         fit.set_up(node, self.data)
-        if node is not None and names != set(model.state_dict()):
-            self._fit_of(None).require_setup()
+        if node is not None and (built := names ^ set(model.state_dict())):
+            self._fit_of(None).require_setup(", ".join(sorted(built)[:3]))
         fit = self._fits.setdefault(_key_of(node), fit)
         if self._fit is None or not self._fit.has_data:
             self._fit = fit

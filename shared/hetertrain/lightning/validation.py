@@ -73,6 +73,8 @@ def _run(trainer: Any, loop: Any) -> Any:
         raise
     finally:
         trainer.state, connector._first_loop_iter = state, position
+        if loop._combined_loader is not None:  # Lightning would keep its workers until next time.
+            loop._combined_loader.reset()
 
 
 def _is_rmse(logged: Any) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
+import json
 import re
 import sys
 from collections.abc import Iterable
@@ -16,6 +18,7 @@ _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _LOGGED = re.compile(r"""(?:\.log\(\s*(?:name=)?|[{,]\s*(?=\S+\s*:))(f?)["']([^"'\n]+)["']""")
 """Matches the name in a call of ``log``, and a key of a dict, each after its prefix."""
 _LOCATION = re.compile(r"(^|_)(path|file|filename|csv|dir|directory|root|folder)$")
+_LENGTH = re.compile(r"trainer\.(estimated_stepping_batches|max_epochs)")
 _SCORE = re.compile(r"(?<![a-z])(acc(uracy)?|f1|auc|auroc|m?iou|dice|r2|map|psnr|ssim)(?![a-z])")
 _DRAFT = """\
 {module} is a LightningModule, and needs a task. Save this as {file} beside it, check the \
@@ -26,7 +29,7 @@ from {source} import {names}
 
 
 class {module}Task(LightningTask):
-    headline_metric, headline_direction = "{metric}", "{direction}"{note}
+    headline_metric, headline_direction = "{metric}", "{direction}"{note}{options}
 
     def model(self{node}):
         return {model}
@@ -57,6 +60,7 @@ def refuse_bare_module(source: ModuleType, candidates: Iterable[object]) -> None
     code, metric = _source_of(module), _metric_of(module)
     reads_data = data is None and "def train_dataloader" in code
     is_score = _SCORE.search(metric.lower()) and "loss" not in metric.lower()
+    options = _options_of(source, code)
     text = _DRAFT.format(
         module=module.__name__,
         file="fleet_task.py" if source.__name__ == "task" else "task.py",
@@ -65,12 +69,13 @@ def refuse_bare_module(source: ModuleType, candidates: Iterable[object]) -> None
         metric=metric or "...",
         direction="max" if is_score else "min",
         note="" if metric else "  # as validation logs it",
+        options=f"\n    trainer_options = {json.dumps(options)}" if options else "",
         node=", node" * reads_data,
-        model=_call(module, "node and node.data_directory" * reads_data, source),
+        model=_call(module, "node and {}" * reads_data, source),
     )
     if not reads_data:
         loaders = "..., ...  # training and validation DataLoaders, from node.data_directory"
-        text += _DATA.format(_call(data, "node.data_directory", source) if data else loaders)
+        text += _DATA.format(_call(data, "{}", source) if data else loaders)
     text += _INPUTS * ("example_input_array" not in code)
     summary = f"{module.__name__} is a LightningModule, and needs a hetertrain.LightningTask"
     raise MissingTaskError(text.rstrip()).data_free(summary)
@@ -105,17 +110,37 @@ def _metric_of(module: Any) -> str:
     return next((name for name in named + own if "{" not in name), "")
 
 
-def _call(kind: type, folder: str, source: ModuleType) -> str:
-    """Write a constructor's call, with ``folder`` as the data's location and ``...`` for gaps."""
+def _options_of(source: ModuleType, code: str) -> dict[str, object]:
+    """Return the supported constants that the file gives its ``Trainer``, or a needed length."""
+    from hetertrain.lightning.refusals import OPTIONS
+
+    calls = (each for each in ast.walk(ast.parse(_source_of(source))) if isinstance(each, ast.Call))
+    options: dict[str, object] = {
+        each.arg: each.value.value
+        for call in calls
+        if ast.unparse(call.func).rpartition(".")[2] == "Trainer"
+        for each in call.keywords
+        if each.arg in OPTIONS and isinstance(each.value, ast.Constant) and each.value.value
+    }
+    if not options.keys() & {"max_epochs", "max_steps"} and _LENGTH.search(code):
+        options["max_epochs"] = 20
+    return options
+
+
+def _call(kind: type, template: str, source: ModuleType) -> str:
+    """Write a constructor's call, with the data's path in ``template`` and ``...`` for gaps."""
     arguments = []
     for name, parameter in inspect.signature(kind).parameters.items():
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-        if folder and (location := _LOCATION.search(name)):
+        if template and (location := _LOCATION.search(name)):
             used = re.findall(rf"{kind.__name__}\((.*)", _source_of(source))
             used += [repr(parameter.default)] * (parameter.default is not parameter.empty)
             files = re.findall(r"""([\w-]+\.\w+)["']""", " ".join(used))
             is_file = location[2] in ("path", "file", "filename", "csv")
-            arguments.append(f"{name}={folder}" + f' / "{[*files, "..."][0]}"' * is_file)
+            path = "node.data_directory" + f' / "{[*files, "..."][0]}"' * is_file
+            if isinstance(parameter.default, str) or parameter.annotation in (str, "str"):
+                path = f"str({path})"
+            arguments.append(f"{name}={template.format(path)}")
         elif parameter.default is parameter.empty and not is_variadic:
             arguments.append(f"{name}=...")
     return f"{kind.__name__}({', '.join(arguments)})"

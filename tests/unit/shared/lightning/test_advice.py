@@ -38,7 +38,17 @@ REFUSED = {
     "Tensor in place of a DataLoader": {"data": lambda: (ROWS, ROWS)},
     "same package": {"data": pytorch_lightning.LightningDataModule},
     "logs no metric": {"validation_step": lambda self, batch: self.error(batch)},
-    "builds layers in setup": {
+    "no validation_step": {"validation_step": None},
+    "add_param_group": {
+        "configure_optimizers": lambda self: torch.optim.SGD(self.net[2].parameters()),
+        "on_train_epoch_start": lambda self: self.optimizers().add_param_group(
+            {"params": self.net[0].parameters()}
+        ),
+    },
+    "on_train_start changes the optimiser": {
+        "on_train_start": lambda self: self.optimizers().param_groups[0].update(lr=0.5)
+    },
+    r"builds net\.3\.bias, net\.3\.weight in setup": {
         "library": pytorch_lightning,
         "data": lambda: pytorch_lightning.LightningDataModule.from_datasets(TensorDataset(ROWS)),
         "setup": lambda self, **_: self.net.append(
@@ -58,6 +68,9 @@ class Grip(L.LightningModule):
 
     def validation_step(self, batch):
         self.shared("val")
+
+def main():
+    L.Trainer(max_epochs=7, gradient_clip_val=0.5, devices=1)
 """
 WITHOUT_LIGHTNING = """
 import inspect, pydoc, sys
@@ -102,7 +115,8 @@ def test_a_bare_module_gets_the_task_to_write(suffix, tmp_path, monkeypatch):
     exec(code := describe(caught.value).partition("\n")[2], names := {})
     task = names["GripTask"]()
     assert (task.headline_metric, task.headline_direction) == ("val/acc", "max")
-    assert 'Tyres(csv_path=node.data_directory / "tyres.csv")' in code
+    assert 'Tyres(csv_path=str(node.data_directory / "tyres.csv"))' in code
+    assert task.trainer_options == {"max_epochs": 7, "gradient_clip_val": 0.5}
 
 
 def test_the_result_of_configure_optimizers_leads_to_lightning_task():

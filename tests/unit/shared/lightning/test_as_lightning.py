@@ -71,6 +71,10 @@ def add_frozen_block(self):
     self.net.insert(0, block.requires_grad_(False).eval())
 
 
+def add_block(self):
+    self.net.insert(0, nn.Sequential(nn.BatchNorm1d(3)))
+
+
 def add_metrics(self):
     self.scores = MetricCollection([MeanAbsoluteError(), MeanSquaredError(False), R2Score()])
 
@@ -136,6 +140,11 @@ CASES = {
     "setup": {"setup": add_layer},
     "configure_model": {"configure_model": add_layer},
     "frozen block": {"build": add_frozen_block},
+    "block in eval mode": {"build": lambda self: add_block(self) or self.net[0].eval()},
+    "eval mode from a hook": {
+        "build": add_block,
+        "on_train_start": lambda self: self.net[0].eval(),
+    },
     "batch norm": {"build": lambda self: self.net.insert(0, nn.BatchNorm1d(3))},
     "metric objects": {"build": add_metrics, "validation_step": log_metrics},
     "bfloat16": {"options": {"precision": "bf16-mixed"}},

@@ -4,13 +4,14 @@ import logging
 import os
 import signal
 import warnings
+from multiprocessing import active_children
 
 import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau, StepLR
+from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, ReduceLROnPlateau, StepLR
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import MeanSquaredError
 
@@ -63,6 +64,30 @@ def test_epochs_and_schedules_continue_over_ignitions_and_synchronisations(confi
     assert seen == whole.model.seen
     assert trainer.schedules.rates == whole.schedules.rates < [0.05]
     assert len(whole.model.outputs) == 1
+
+
+@pytest.mark.parametrize("is_replayed", [False, True])
+def test_a_schedule_may_read_the_trainer_and_is_built_as_at_the_start(is_replayed):
+    epochs = []
+
+    def configure(self):
+        epochs.append(self.current_epoch)
+        optimizer = torch.optim.SGD(self.parameters(), 0.1)
+        scheduler = LambdaLR(optimizer, lambda _: 0.5**self.trainer.current_epoch)
+        scheduler.built = len(epochs) * is_replayed  # Changed settings lead to a replay.
+        return [optimizer], [{"scheduler": scheduler, "interval": "step", "frequency": 2}]
+
+    trainer = trained(2 * EPOCH + 2, configure_optimizers=configure)
+    order(trainer, 1)
+    assert (trainer.schedules.rates, epochs) == ([0.025], [0, 0])
+    assert trainer.model.seen[-1] == (2, 2, 12)
+
+
+def test_no_loader_keeps_its_workers_after_an_evaluation():
+    pair = loaders()[0], loaders(num_workers=1, persistent_workers=True)[1]
+    before = set(active_children())
+    trained(data=lambda: pair).measure()
+    assert set(active_children()) <= before
 
 
 def test_the_extra_steps_of_a_long_turn_are_rewound():
