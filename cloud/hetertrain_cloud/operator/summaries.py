@@ -335,7 +335,7 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
         yield "Rollback", release.fallback
     yield "Stage", release_text.stage(release)
     for stage in release.stages:
-        ended = f"{100 * stage.share:g}% at {stage.ended_at}"
+        ended = f"{release_text.stage_share(stage.share)}, at {stage.ended_at}"
         yield "Stage ended", f"{ended}: {release_text.verdicts(stage)}"
     states = counts(release.vehicles) or "none yet"
     yield "Vehicles", f"{states}; {release_text.verdicts(release)}"

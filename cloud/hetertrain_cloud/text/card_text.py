@@ -128,7 +128,7 @@ def _records(release: ReleaseStory) -> Iterator[tuple[str, object]]:
     yield from _comparison(release.canary, "canary")
     for stage in release.stages:
         ended = f"{_time(stage.ended_at)}: {release_text.verdicts(stage)}"
-        yield f"Stage of {100 * stage.share:g}% ended", ended
+        yield f"Stage of {release_text.stage_share(stage.share)} ended", ended
     state = f"{label(release.state)} since {_time(release.state_at)}"
     yield "State", ": ".join(filter(None, (state, release.reason)))
     yield "Canary results", release_text.verdicts(release)

@@ -41,6 +41,11 @@ def verdicts(counts: ReleaseShown | StageEnded) -> str:
     return f"{num_passed(counts):,} passed, {counts.worse:,} failed{unchecked}"
 
 
+def stage_share(share: float) -> str:
+    """Write a stage's share, which in a large fleet may be a fraction of a percent."""
+    return f"{100 * share:g}% of the target vehicles"
+
+
 def stage(release: ReleaseShown) -> str:
     """Write a release's current stage and all of its shares, as in ``1 of 2 (30%, 100%)``."""
     shares = [f"{100 * share:g}%" for share in release.shares]

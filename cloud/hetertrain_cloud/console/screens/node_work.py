@@ -60,7 +60,11 @@ def contribution_stats(found: NodeContribution) -> list[Stat]:
         return []
     share = sum(each.share for each in own) / len(versions)
     return [
-        ("Mean share", f"{100 * share:.3g} %", f"{words.many(found.nodes, 'node')} contributed"),
+        (
+            "Mean share of a version",
+            f"{100 * share:.3g} %",
+            f"{words.many(found.nodes, 'node')} contributed",
+        ),
         (
             "Updates merged",
             f"{sum(each.updates for each in own):,}",

@@ -107,8 +107,7 @@ def stage_text(release: ReleaseShown) -> str:
     """Say how much of the vehicles a release is offered to."""
     if release.state not in (Phase.SHADOW, *OFFERED):
         return ""
-    num = words.many(release.num_vehicles, "vehicle")
-    return f"{release.shares[release.stage]:.0%}: {num}"
+    return f"{release_text.stage_share(release.shares[release.stage])}: {release.num_vehicles:,}"
 
 
 def verdict_cell(vehicle: VehicleShown) -> dict[str, str] | None:
@@ -151,7 +150,7 @@ VEHICLES: Columns[VehicleShown] = (
     Column("Mean of all reports", lambda each: figure_text.listed(each.metrics)),
 )
 STAGES: Columns[StageEnded] = (
-    Column("Share", lambda stage: f"{stage.share:.0%}"),
+    Column("Offered to", lambda stage: release_text.stage_share(stage.share)),
     Column("Vehicles", lambda each: each.num_vehicles, "number"),
     *VERDICTS,
     Column("Ended", lambda each: each.ended_at, "date"),

@@ -79,7 +79,7 @@ def show_machine(found: SettingsShown) -> None:
             "Python": found.python,
             "Machine": found.machine,
             "Database": DATABASES.get(found.database, found.database),
-            "Disk": free is not None and f"{size} free, {free:.0%}",
+            "Disk": free is not None and f"{size} free, {free:.0%} of the disk",
             **replica_facts(found),
         }
     )

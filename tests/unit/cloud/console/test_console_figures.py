@@ -230,3 +230,8 @@ def test_a_release_prints_its_basis_and_caveat(printed, more, text):
     release["created_at"] = "2026-01-31T08:00:00Z"
     origin = {"metrics": {"wh": 10.1}, "parameters": {}, "package": None} | more
     assert text in printed("release show", "j-1", release | {"origin": origin})
+
+
+def test_a_stage_says_what_its_share_is_of_and_keeps_a_small_one():
+    sent = {"state": "rolling_out", "stage": 0, "shares": [0.004, 1], "num_vehicles": 12}
+    assert releases.stage_text(parse(ReleaseShown, sent)) == "0.4% of the target vehicles: 12"
