@@ -29,10 +29,12 @@ class ParametersCard:
         self._api = api
         self._schemas: dict[tuple[str | None, str | None], dict[str, Any] | None] = {}
         self._region = Region(_show)
+        self._note = tag("p", "Reading the tasks' parameters …", "note")
 
     async def refresh(self, jobs: Sequence[JobShown]) -> None:
         """Show these jobs. The cloud needs a few seconds to load a task for the first time."""
         self._region.show({job.name: await self._cells(job) for job in jobs})
+        self._note.set_visibility(False)
 
     async def _cells(self, job: JobShown) -> Cells:
         code = job.specification.task, job.specification.package

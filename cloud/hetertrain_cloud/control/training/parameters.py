@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
+from threading import Lock
 from typing import Any
 
 import numpy as np
@@ -69,11 +70,21 @@ def check_parameters(
         _ask(task, package, parameters)
 
 
-@lru_cache(SCHEMAS_KEPT)
 def schema_of(task: str, package: StoredPackage | None) -> dict[str, Any] | None:
     """Return the JSON Schema of a task's parameters; None: it has none, or cannot be loaded. It is
-    asked once: to load a task costs seconds of a processor.
+    asked once, even by simultaneous requests: to load a task costs seconds of a processor.
     """
+    with _lock_of(task, package):
+        return _schema_of(task, package)
+
+
+@lru_cache(SCHEMAS_KEPT)
+def _lock_of(_task: str, _package: StoredPackage | None) -> Lock:
+    return Lock()
+
+
+@lru_cache(SCHEMAS_KEPT)
+def _schema_of(task: str, package: StoredPackage | None) -> dict[str, Any] | None:
     try:
         return _ask(task, package, {})
     except ProblemError:
