@@ -39,7 +39,7 @@ COLUMNS: Columns[Mapping[str, object]] = (
     Column("At version", itemgetter("version"), "number", phone=False),
     Column("Time to best", itemgetter("after"), "seconds"),
     Column("Data received", itemgetter("received"), "bytes"),
-    Column("Latest", itemgetter("latest"), "link"),
+    Column("Latest", itemgetter("latest"), "link", phone=False),
 )
 
 
