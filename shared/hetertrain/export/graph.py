@@ -11,7 +11,7 @@ import json
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ from hetertrain.export.check import (
     run_model,
     verify,
 )
-from hetertrain.export.inputs import COMPILED, Axis, DynamicAxes, Example
+from hetertrain.export.inputs import COMPILED, Axis, DynamicAxes, Example, parameter_names
 from hetertrain.export.operators import TRANSLATIONS
 from hetertrain.export.simplify import simplified
 
@@ -69,8 +69,8 @@ class GraphExport:
             check_axes(self.model, example, declared)
             for attempt in self._attempts(example, declared):
                 try:
-                    with _free_recurrence():
-                        graph = _trace(self.model, attempt)
+                    with _free_recurrence(), _plain_signature(self.model, attempt) as plain:
+                        graph = _trace(self.model, plain)
                     _refer(graph, self.weights)
                     _name_values(graph.graph, example, names)
                     axes = _name_axes(graph.graph, attempt, example, declared)
@@ -141,6 +141,24 @@ def _free_recurrence() -> Iterator[None]:
             stack.enter_context(_patches.register_lstm_while_loop_decomposition())
             stack.enter_context(_patches.register_gru_while_loop_decomposition())
         yield
+
+
+@contextmanager
+def _plain_signature(model: nn.Module, attempt: _Attempt) -> Iterator[_Attempt]:
+    """Pass keywords as one dict, because the exporter cannot free the axes of ``**kwargs``."""
+    example, forward = attempt.example, model.forward
+    _, keywords = example.arguments(example.tensors)
+    if keywords.keys() <= set(parameter_names(model)):
+        yield attempt
+        return
+    own = vars(model).get("forward")
+    vars(model)["forward"] = lambda named: forward(**named)
+    try:
+        yield replace(attempt, example=replace(example, passed_as="dict"))
+    finally:
+        del vars(model)["forward"]
+        if own is not None:
+            vars(model)["forward"] = own
 
 
 def _output_names(model: nn.Module, example: Example, given: Sequence[str]) -> list[str]:

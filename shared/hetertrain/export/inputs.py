@@ -45,7 +45,7 @@ class Example:
         """
         passed_as: Literal["positions", "keywords", "dict"] = "positions"
         if isinstance(inputs, Mapping):
-            known = _parameter_names(model)
+            known = parameter_names(model)
             named = {name: inputs[name] for name in (*known, *inputs) if name in inputs}
             passed_as = "dict" if known and inputs.keys().isdisjoint(known) else "keywords"
         else:
@@ -190,13 +190,14 @@ def _name_of(path: Sequence[object]) -> str:
     return "_".join(re.sub(r"^\['?|^\.|'?\]$", "", str(entry)) for entry in path)
 
 
-def _parameter_names(model: nn.Module) -> list[str]:
+def parameter_names(model: nn.Module) -> list[str]:
+    """Return the named parameters of a model's ``forward``, in their order."""
     parameters = inspect.signature(model.forward).parameters.values()
     return [p.name for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
 
 
 def _by_name(model: nn.Module, positional: Sequence[Any]) -> dict[str, Any]:
-    names = _parameter_names(model)
+    names = parameter_names(model)
     names += [f"input_{index}" for index in range(len(names), len(positional))]
     return dict(zip(names, positional, strict=False))
 

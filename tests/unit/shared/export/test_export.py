@@ -134,6 +134,23 @@ def test_a_model_may_take_the_dict_itself(tmp_path: Path) -> None:
     assert_answers(tmp_path, model(inputs), **inputs)
 
 
+class AnyKeywords(nn.Linear):
+    def forward(self, **inputs):
+        return super().forward(inputs["speed"]) * inputs["mask"]
+
+
+class FurtherKeywords(nn.Linear):
+    def forward(self, speed, **others):
+        return super().forward(speed) * others["mask"]
+
+
+@pytest.mark.parametrize("kind", [AnyKeywords, FurtherKeywords])
+def test_a_model_may_collect_its_keywords(kind: type, tmp_path: Path) -> None:
+    export_model(model := kind(3, 1), {"mask": randn(2, 1), "speed": randn(2, 3)}, tmp_path)
+    inputs = {"mask": randn(5, 1), "speed": randn(5, 3)}
+    assert_answers(tmp_path, model(**inputs), **inputs)
+
+
 @pytest.mark.parametrize(("axes", "rows"), [(None, 1), ({1: {1: "batch"}}, 5)])
 def test_a_recurrent_state_has_its_batch_second(axes: Any, rows: int, tmp_path: Path) -> None:
     model = Binary(lambda f, x, y: f(x, y), nn.GRU(3, 2, batch_first=True))
