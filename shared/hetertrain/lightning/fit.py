@@ -21,7 +21,9 @@ from torch.optim import Optimizer
 from hetertrain.errors import TaskError
 from hetertrain.lightning.data import Data
 from hetertrain.lightning.refusals import (
+    ADDS_GROUP,
     OWN_STEP,
+    STOPS,
     check_hooks,
     check_module,
     check_options,
@@ -142,15 +144,9 @@ class Fit:
                 restore_logged()
                 raise
         if trainer.should_stop and "should_stop" not in self._ignored:
-            raise TaskError(
-                "the module sets trainer.should_stop, but only the job ends training: use its "
-                'option stop_when, and add "should_stop" to the ignored_hooks of the task'
-            )
+            raise TaskError(f"the module {STOPS}").data_free()
         if len(optimizer.param_groups) > self._num_groups and optimizer is self._configured:
-            raise TaskError(
-                "the module calls add_param_group, but each synchronisation builds the optimiser "
-                "again: give it all groups in configure_optimizers, and set requires_grad later"
-            ).data_free()
+            raise TaskError(f"the module {ADDS_GROUP}").data_free()
         if self._losses:
             mean = float(sum(self._losses)) / len(self._losses)
             self._latest_loss = mean * trainer.accumulate_grad_batches

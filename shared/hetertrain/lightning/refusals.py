@@ -33,6 +33,14 @@ REFUSED_HOOKS = {
     "validation_epoch_end": "Lightning 2 has replaced it with on_validation_epoch_end",
 }
 OWN_STEP = "write a hetertrain.Task with its own local_step"
+STOPS = (
+    "sets trainer.should_stop, but only the job ends training: use its option stop_when, and add "
+    '"should_stop" to the ignored_hooks of the task'
+)
+ADDS_GROUP = (
+    "calls add_param_group, but each synchronisation builds the optimiser again: give it all "
+    "groups in configure_optimizers, and set requires_grad later"
+)
 _IDLE_OPERATIONS = {"RESUME", "NOP", "LOAD_CONST", "RETURN_CONST", "RETURN_VALUE"}
 
 
@@ -81,6 +89,20 @@ def check_module(module: Any, ignored: Collection[str]) -> None:
                 f"{OWN_STEP}"
             ).data_free()
     check_hooks(module, ignored)
+    _check_late_changes(module, ignored)
+
+
+def _check_late_changes(module: Any, ignored: Collection[str]) -> None:
+    """Refuse at once what a hook's code would do only in a late epoch, perhaps after weeks."""
+    for hook in dir(kind := type(module)):
+        if not hook.startswith(("on_", "training_step", "validation_step")) or hook in ignored:
+            continue
+        if code := getattr(getattr(kind, hook), "__code__", None):
+            stored = {op.argval for op in dis.get_instructions(code) if op.opname == "STORE_ATTR"}
+            if "add_param_group" in code.co_names:
+                raise TaskError(f"{kind.__name__}.{hook} {ADDS_GROUP}").data_free()
+            if "should_stop" in stored.difference(ignored):
+                raise TaskError(f"{kind.__name__}.{hook} {STOPS}").data_free()
 
 
 def check_options(options: Mapping[str, Any]) -> None:

@@ -48,11 +48,18 @@ def check_model(model: object) -> None:
     """Check the result of a task's ``model``.
 
     Raises:
-        TaskError: the result is no module.
+        TaskError: the result is no module, or has a lazy layer that has not run yet.
     """
+    from torch.nn.parameter import is_lazy
+
     if not hasattr(model, "state_dict"):
         raise TaskError(
             f"model returned {type(model).__name__}: return one torch.nn.Module"
+        ).data_free()
+    if lazy := [name for name, tensor in model.state_dict().items() if is_lazy(tensor)]:
+        raise TaskError(
+            f"a lazy layer has not given {lazy[0]} its shape: pass an example batch through the "
+            "model before model returns it"
         ).data_free()
 
 

@@ -19,6 +19,12 @@ from hetertrain.task.tensors import check_optimizer
 from hetertrain_vehicle.training.inspection import inspect_optimizer
 from tests.support.tasks.lightning_modules import ROWS, scheduled, task_of, trained
 
+
+def stop_late(module):
+    if module.current_epoch > 99:
+        module.trainer.should_stop = True
+
+
 REFUSED = {
     "manual optimisation": {"automatic_optimization": False},
     "2 optimisers": {"configure_optimizers": lambda self: [torch.optim.SGD(self.parameters())] * 2},
@@ -39,12 +45,20 @@ REFUSED = {
     "same package": {"data": pytorch_lightning.LightningDataModule},
     "logs no metric": {"validation_step": lambda self, batch: self.error(batch)},
     "no validation_step": {"validation_step": None},
-    "add_param_group": {
+    "the module calls add_param_group": {
         "configure_optimizers": lambda self: torch.optim.SGD(self.net[2].parameters()),
-        "on_train_epoch_start": lambda self: self.optimizers().add_param_group(
+        "on_train_epoch_start": lambda self: self.unfreeze_first(),
+        "unfreeze_first": lambda self: self.optimizers().add_param_group(
             {"params": self.net[0].parameters()}
         ),
     },
+    "on_train_epoch_end calls add_param_group": {
+        "on_train_epoch_end": lambda self: (
+            self.current_epoch > 99 and self.optimizers().add_param_group({})
+        )
+    },
+    "on_validation_end sets trainer.should_stop": {"on_validation_end": stop_late},
+    "lazy layer.*net.3.weight": {"configure_model": lambda self: self.net.append(nn.LazyLinear(1))},
     "on_train_start changes the optimiser": {
         "on_train_start": lambda self: self.optimizers().param_groups[0].update(lr=0.5)
     },
