@@ -55,6 +55,8 @@ def as_packed(times: Samples, first_cell: str) -> Reading:
 
     ``first_cell`` is the first time as it is written, with any leading zero.
     """
+    if not first_cell and not (times >= 60).any():  # Within a minute, both readings are the same.
+        return Reading(False, False)
     # Most counts fail on the sample, which saves a pass.
     if not len(times) or not all(map(_fits_packed, (times[:: len(times) // 997 + 1], times))):
         return Reading(False, False)
