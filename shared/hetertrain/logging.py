@@ -9,8 +9,8 @@ import re
 import sys
 import warnings
 from collections import deque
-from collections.abc import Callable, MutableMapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -79,6 +79,18 @@ def configure_once(level: str) -> None:
     """Log to standard error in a user's program, unless that has configured structlog itself."""
     if not structlog.is_configured():
         configure(level)
+
+
+@contextmanager
+def configured_briefly(level: str) -> Iterator[None]:
+    """Do what ``configure_once`` does, but only within the block."""
+    was_configured = structlog.is_configured()
+    configure_once(level)
+    try:
+        yield
+    finally:
+        if not was_configured:
+            structlog.reset_defaults()
 
 
 def options() -> dict[str, Any]:

@@ -58,7 +58,7 @@ P = TypeVar("P", SyncPolicy, WeightPolicy)
 
 
 class _Part(BaseModel):
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, protected_namespaces=())
 
 
 class Troubles(_Part):

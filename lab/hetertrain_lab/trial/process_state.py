@@ -44,10 +44,9 @@ def _restore(mapping: MutableMapping[str, Any], before: Mapping[str, Any]) -> No
 def _restore_libraries(undo: ExitStack) -> None:
     # These imports change the environment and the warning filters, which are saved by now.
     import numpy as np
-    import structlog
     import torch
 
-    from hetertrain.logging import configure
+    from hetertrain.logging import configured_briefly
     from hetertrain_vehicle.training.schedules import restoring_schedulers
 
     undo.callback(np.random.set_state, np.random.get_state())
@@ -63,9 +62,7 @@ def _restore_libraries(undo: ExitStack) -> None:
     for flag in ("benchmark", "deterministic"):
         undo.callback(setattr, torch.backends.cudnn, flag, getattr(torch.backends.cudnn, flag))
     undo.enter_context(restoring_schedulers())
-    if not structlog.is_configured():  # By default, it prints every level to standard output.
-        configure("warning")
-        undo.callback(structlog.reset_defaults)
+    undo.enter_context(configured_briefly("warning"))  # The default prints all to standard output.
 
 
 def _keep(undo: ExitStack, read: Callable[[], Any], write: Callable[[Any], None]) -> None:

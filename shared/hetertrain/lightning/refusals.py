@@ -8,18 +8,8 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from hetertrain.errors import TaskError
+from hetertrain.task.lightning_advice import OPTIONS
 
-OPTIONS = (
-    "accumulate_grad_batches",
-    "check_val_every_n_epoch",
-    "gradient_clip_algorithm",
-    "gradient_clip_val",
-    "limit_train_batches",
-    "limit_val_batches",
-    "max_epochs",
-    "max_steps",
-    "precision",
-)
 PRECISIONS = ("32", "32-true", "bf16", "bf16-mixed")
 _NO_END = "a vehicle loses power, and never sees the end of training"
 REFUSED_HOOKS = {

@@ -14,6 +14,18 @@ from typing import Any
 
 from hetertrain.errors import TaskError
 
+OPTIONS = (
+    "accumulate_grad_batches",
+    "check_val_every_n_epoch",
+    "gradient_clip_algorithm",
+    "gradient_clip_val",
+    "limit_train_batches",
+    "limit_val_batches",
+    "max_epochs",
+    "max_steps",
+    "precision",
+)
+"""The arguments of Lightning's ``Trainer`` that a task supports."""
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _LOGGED = re.compile(r"""(?:\.log\(\s*(?:name=)?|[{,]\s*(?=\S+\s*:))(f?)["']([^"'\n]+)["']""")
 """Matches the name in a call of ``log``, and a key of a dict, each after its prefix."""
@@ -112,8 +124,6 @@ def _metric_of(module: Any) -> str:
 
 def _options_of(source: ModuleType, code: str) -> dict[str, object]:
     """Return the supported constants that the file gives its ``Trainer``, or a needed length."""
-    from hetertrain.lightning.refusals import OPTIONS
-
     calls = (each for each in ast.walk(ast.parse(_source_of(source))) if isinstance(each, ast.Call))
     options: dict[str, object] = {
         each.arg: each.value.value
