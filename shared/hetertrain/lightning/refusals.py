@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import inspect
 from collections.abc import Collection, Mapping
+from itertools import pairwise
 from typing import Any
 
 from hetertrain.errors import TaskError
@@ -88,10 +89,11 @@ def _check_late_changes(module: Any, ignored: Collection[str]) -> None:
         if not hook.startswith(("on_", "training_step", "validation_step")) or hook in ignored:
             continue
         if code := getattr(getattr(kind, hook), "__code__", None):
-            stored = {op.argval for op in dis.get_instructions(code) if op.opname == "STORE_ATTR"}
+            pairs = pairwise(dis.get_instructions(code))
+            stored = {(a.argval, b.argval) for a, b in pairs if b.opname == "STORE_ATTR"}
             if "add_param_group" in code.co_names:
                 raise TaskError(f"{kind.__name__}.{hook} {ADDS_GROUP}").data_free()
-            if "should_stop" in stored.difference(ignored):
+            if ("trainer", "should_stop") in stored and "should_stop" not in ignored:
                 raise TaskError(f"{kind.__name__}.{hook} {STOPS}").data_free()
 
 

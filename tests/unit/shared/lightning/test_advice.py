@@ -102,6 +102,13 @@ def test_what_cannot_take_effect_is_refused_by_name(text):
         trained(1, **REFUSED[text]).measure()
 
 
+def test_a_module_may_have_an_attribute_should_stop_of_its_own():
+    def note(module):
+        module.should_stop = True
+
+    assert trained(1, on_train_epoch_start=note).model.should_stop
+
+
 def test_a_dry_run_without_data_names_a_second_optimiser():
     task = task_of(**REFUSED["2 optimisers"])
     assert "2 optimisers" in inspect_optimizer(task, build_model(task, None))[0]
