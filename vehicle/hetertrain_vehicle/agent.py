@@ -303,7 +303,8 @@ class Agent:
     ) -> mqtt.Connection:
         """Make a connection to the broker of the cell that the vehicle is in."""
         endpoint = self._settings.endpoint_in(uplink.state.cell)
-        search = None if uplink.state.cell in self._settings.cells else self._search
+        is_named = self._settings.depot is not None or uplink.state.cell in self._settings.cells
+        search = None if is_named else self._search
         if self._listed is not None and (address := self._listed.address_of(uplink.state.cell)):
             own, search = self._settings.configured_endpoint(self._settings.node), None
             endpoint = replace(own, host=address.host, port=address.port, ca_pem=None)
@@ -586,6 +587,8 @@ class Agent:
         """Return the cell that signals name, the one that follows from the control plane's list,
         or the next where there has been no link for long; else the present one.
         """
+        if self._settings.depot is not None:
+            return self._state.cell
         named, known = self._permissions.cell(now), self._settings.cells
         if named and (named in known if known else topics.is_name(named)):
             self._follow_list(None, named)

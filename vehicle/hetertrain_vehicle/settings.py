@@ -24,6 +24,7 @@ from hetertrain.text import suggestion
 from hetertrain.transport.endpoint import is_in_tpm
 from hetertrain.transport.mqtt import Endpoint
 from hetertrain.wire import topics
+from hetertrain.wire.cells import gateway_name
 from hetertrain_vehicle.rules.allowance import RESERVE_SHARE
 from hetertrain_vehicle.rules.budgets import ANY, LINK_TYPES, Limits
 
@@ -109,6 +110,11 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         {},
         description="brokers of the gateways that the vehicle passes, as cell=HOST:PORT; it "
         "connects to the one that the signal 'cell' names, and to the next when it has no link",
+    )
+    depot: str | None = Field(
+        None,
+        description="the depot that serves this vehicle, as NAME=HOST:PORT; the vehicle then "
+        "connects to no other broker",
     )
     cell_patience_seconds: float = Field(
         15.0, ge=1, description="how long without a link before the next entry of cells is tried"
@@ -423,7 +429,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         """Whether the control plane's list decides on the cell: not against the owner's settings,
         not without verifying it, and not over WebSocket, which cells do not offer.
         """
-        is_owners = "cell" in self.model_fields_set or bool(self.cells)
+        is_owners = "cell" in self.model_fields_set or bool(self.cells or self.depot)
         is_secured = None not in (self.authority_file, self.tls_certificate_file)
         return is_secured and not is_owners and self.broker_websocket_path is None
 
@@ -479,6 +485,10 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         Raises:
             SettingsError: the address is malformed, or the key file cannot be read.
         """
+        if self.depot is not None:
+            _, host, port = read_depot(self.depot)
+            own = self.configured_endpoint(self.node)
+            return replace(own, host=host, port=port, websocket_path=None, ca_pem=None)
         endpoint = self.endpoint(self.node)
         if cell not in self.cells:
             return endpoint
@@ -518,7 +528,10 @@ class VehicleSettings(SignalSettings, BrokerSettings):
             topics.check_name("cell", cell)
             read_address(address)
         job = self.job or topics.NO_JOB
-        state = first_state(node=self.node, job=job, cell=self.cell, tier=self.tier, role="vehicle")
+        if self.depot is not None and (self.cells or self.cell != topics.CLOUD_CELL):
+            raise SettingsError("depot names the vehicle's only cell: leave cell and cells unset")
+        cell = self.cell if self.depot is None else gateway_name(read_depot(self.depot)[0], job)
+        state = first_state(node=self.node, job=job, cell=cell, tier=self.tier, role="vehicle")
         return replace(
             state, follows=bool(self.job), need=Need.NOTHING if self.takes_turns else None
         )
@@ -530,6 +543,18 @@ class VehicleSettings(SignalSettings, BrokerSettings):
                 if hint and self.signals is None:
                     raise SettingsError(f"unknown link type {kind!r} in megabytes_per_month{hint}")
                 warn([f"megabytes_per_month for {kind!r}, unless a signal names that link{hint}"])
+
+
+def read_depot(text: str) -> tuple[str, str, int]:
+    """Read ``NAME=HOST:PORT``.
+
+    Raises:
+        SettingsError: it is not of this form.
+    """
+    name, separator, address = text.partition("=")
+    if not separator:
+        raise SettingsError(f"depot {text!r} is not NAME=HOST:PORT")
+    return topics.check_name("depot", name), *read_address(address)
 
 
 def read_address(text: str) -> tuple[str, int]:
