@@ -164,6 +164,8 @@ class GatewayDriver:
         model = None if machine is None else self._versions.recover(machine, now)
         if model is not None:
             self.uplink.hold(model)
+        if self._relays_orders:  # Its cell's broker may have restarted too, without the cloud.
+            self._north.recall_order(now)
         self.store.start(writer, now)
 
     def _recollect(self, now: float) -> Gateway | None:

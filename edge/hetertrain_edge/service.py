@@ -213,6 +213,7 @@ class EdgeSettings(BrokerSettings):
             active=0,
             label="gateway",
             cell_inbox=not self.has_own_broker,
+            reports_cell=self.has_own_broker,
             latitude=self.latitude,
             longitude=self.longitude,
         )

@@ -323,6 +323,8 @@ class NodeState(_KeepsPeer):
     cell_inbox: bool = field(default=False, metadata=SPARSE)
     """Whether a vehicle subscribes to its cell's own inbox, ``node/NODE/in/CELL``. In a gateway's
     heartbeat, it says whether the gateway publishes there."""
+    reports_cell: bool = field(default=False, metadata=SPARSE)
+    """Whether a gateway reports on its cell when a ``ReportWanted`` asks for that."""
 
     @property
     def peer(self) -> Peer:

@@ -66,6 +66,10 @@ class HeldOrders:
                     return self._compare(unpack_as(LogRequest, frame))
         return None
 
+    def job_order(self) -> bytes:
+        """Return the frame of the held job order, or nothing if there is none."""
+        return bytes.fromhex(self._store.noted(f"JobOrder {self._uplink.state.job}") or "")
+
     def _compare(self, order: JobOrder | LogRequest) -> JobOrder | LogRequest | None:
         state, check = self._uplink.state, self._uplink.check
         if isinstance(order, LogRequest) and order.node != state.node:

@@ -86,6 +86,11 @@ class Upstream:
                 self._log.error(event.log_event, what=what, reason=reason)
                 self.apply(uplink.denied(token, now, what), now)
 
+    def recall_order(self, now: float) -> None:
+        """Follow the job order of an earlier life, until the broker has a newer one."""
+        if self._held is not None and (frame := self._held.job_order()):
+            self.apply(self.uplink.received(topics.order(self.uplink.state.job), frame, now), now)
+
     def _receive(self, topic: str, frame: bytes, now: float) -> None:
         if self._held is not None and (held := self._held.screen(frame)) is not None:
             self.refuse_older(held)
