@@ -23,7 +23,7 @@ def run_edge(arguments: argparse.Namespace) -> int:
 
 
 def run_cell(arguments: argparse.Namespace) -> int:
-    """Be one cell of a data centre until stopped, and drain."""
+    """Be one shard until stopped."""
     from hetertrain_edge.cell.service import CellService
 
     return CellService(arguments.settings, arguments.log_level, logs_json=arguments.log_json).run()
@@ -57,7 +57,7 @@ COMMANDS = (
     ),
     Command(
         name="shard",
-        help="run a data centre's shard (a broker and its gateways) until stopped",
+        help="run a shard (a broker and its gateways) in a data centre or a depot until stopped",
         run=run_cell,
         settings=_cell_settings,
     ),

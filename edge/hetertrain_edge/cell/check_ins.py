@@ -1,5 +1,8 @@
 """A cell's side of the control plane: enrols it, checks in, and keeps on its volume all that it
 needs to start again without the control plane.
+
+Each check-in costs a TLS handshake. So a depot checks in when it has news, when its uplink returns
+and when the control plane calls it, and otherwise every few hours.
 """
 
 from __future__ import annotations
@@ -9,13 +12,16 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 
 from hetertrain import config
+from hetertrain.core.retry import retry_seconds
 from hetertrain.errors import ControlError, HetertrainError, SettingsError
 from hetertrain.identity.acl_folder import RIGHTS_BYTES_MAX, AclFolder
 from hetertrain.identity.broker_renewal import CERTIFICATE_FILE as BROKER_CERTIFICATE_FILE
 from hetertrain.identity.check_in import (
     CHECK_IN_SECONDS,
+    DEPOT_CHECK_IN_SECONDS,
     SIGNED_PREFIX,
     CheckIn,
     GatewayFigures,
@@ -36,11 +42,14 @@ from hetertrain.logging import Logger
 from hetertrain.wire import topics
 from hetertrain.wire.cells import gateway_name
 from hetertrain_edge.cell.revocations import newly_locked_out, with_plugin_right
+from hetertrain_edge.cell.settings import INSTRUCTIONS_FILE as FILE
 from hetertrain_edge.cell.settings import CellSettings
 
-FILE = "instructions.json"
 PAUSE_SECONDS_MIN = 0.5
+DEPOT_BURST, DEPOT_PAUSE_SECONDS = 20, 60.0
+"""After so many check-ins in quick succession, a depot's further news waits for this long."""
 TIMEOUT_SECONDS = 10.0
+RETRY_SECONDS_MAX = 1800.0
 PASSING = frozenset(
     {
         *("control_unreachable", "approval_pending", "too_often", "changed_meanwhile"),
@@ -97,6 +106,9 @@ class CheckIns(threading.Thread):
         }
         self._gone: set[str] = set()
         """The gateways that the last instructions name, and those that only the ones before did."""
+        self._num_failed, self._paid_at = 0, -inf
+        """The failures in a row, and when the check-ins so far would have ended at one a minute."""
+        self._news: object = None
         self._is_known = False
         """The control plane has taken a check-in of this process."""
         self.problem = ""
@@ -104,27 +116,55 @@ class CheckIns(threading.Thread):
 
     def report(self, state: State, gateways: list[GatewayFigures]) -> None:
         """Set what the next check-in says; another state or gateway is told at once."""
-        (before, had), self._figures = self._figures, (state, gateways)
-        if (before, {g.job: g.is_up for g in had}) != (state, {g.job: g.is_up for g in gateways}):
-            self._is_due.set()
+        settings, self._figures = self._settings, (state, gateways)
+        told = {each.job: each.is_up for each in gateways}
+        if settings.depot:  # Its gateways' heartbeats say the rest.
+            told = {
+                each.job: bool(each.backlog_updates)
+                for each in gateways
+                if state == "drained"
+                or not settings.certificate_of(gateway_name(settings.node, each.job)).exists()
+            }
+        before, self._news = self._news, (state, told)
+        if self._news != (before or ("starting", {})):
+            self.ask()
+
+    def ask(self) -> None:
+        """Check in soon, because the control plane may have news."""
+        self._is_due.set()
 
     def stop(self) -> None:
-        """Check in a last time, for ``TIMEOUT_SECONDS`` at most, and end."""
+        """End. A shard checks in a last time, for ``TIMEOUT_SECONDS`` at most."""
         self._stopping.set()
         self._is_due.set()
-        self.join(TIMEOUT_SECONDS)
+        self.join(0.0 if self._settings.depot else TIMEOUT_SECONDS)
 
     def run(self) -> None:
         """Check in until stopped."""
         while True:
             self._is_due.clear()
             is_last = self._stopping.is_set()
-            self._attempt()
+            if not (is_last and self._settings.depot):
+                self._attempt()
             if is_last:
                 return
-            self._stopping.wait(PAUSE_SECONDS_MIN)
+            least, most = self.pauses()
+            self._stopping.wait(least)
             if not self._stopping.is_set():
-                self._is_due.wait(CHECK_IN_SECONDS - PAUSE_SECONDS_MIN)
+                self._is_due.wait(most - least)
+
+    def pauses(self) -> tuple[float, float]:
+        """Return the seconds until the next check-in if there is news, and if there is none."""
+        if not self._settings.depot:
+            return PAUSE_SECONDS_MIN, CHECK_IN_SECONDS
+        # Rights that come before ``due_at`` may be left for a later check-in.
+        free_at = max(self._rights.due_at, self._paid_at - DEPOT_BURST * DEPOT_PAUSE_SECONDS)
+        least = max(PAUSE_SECONDS_MIN, free_at - self._clock())
+        if not self._num_failed:
+            return least, DEPOT_CHECK_IN_SECONDS
+        # Until its first instructions, it has no link on which it could be called.
+        longest = RETRY_SECONDS_MAX if self._named else DEPOT_PAUSE_SECONDS
+        return least, max(least, retry_seconds(self._num_failed, CHECK_IN_SECONDS, longest))
 
     def _attempt(self) -> None:
         try:
@@ -132,13 +172,14 @@ class CheckIns(threading.Thread):
         except (HetertrainError, OSError, ValueError) as error:
             if str(error) != self.problem:
                 self._log.warning("check_in_failed", error=str(error))
-            self.problem = str(error)
+            self.problem, self._num_failed = str(error), self._num_failed + 1
             problem = error.problem if isinstance(error, ControlError) else ""
             is_passing = problem in PASSING or problem.startswith("http_5")
             if isinstance(error, HetertrainError) and not is_passing:
                 self._put(Refused(error))
         else:
-            self._is_known, self.problem = True, ""
+            self._is_known, self.problem, self._num_failed = True, "", 0
+            self._paid_at = max(self._paid_at, self._clock()) + DEPOT_PAUSE_SECONDS
 
     def _enrol_and_check_in(self) -> None:
         if not (self._settings.directory / CERTIFICATE_FILE).exists():
@@ -185,6 +226,7 @@ class CheckIns(threading.Thread):
             gateways=gateways,
             broker_certificate=certificate.read_text("ascii") if certificate.exists() else "",
             rights_digest=self._rights.known(self._clock()),
+            is_depot=settings.depot,
         ).model_dump_json()
         signer = Signer(directory / KEY_FILE, directory / CERTIFICATE_FILE)
         signature, _ = signer.sign(SIGNED_PREFIX + text.encode())
@@ -194,7 +236,10 @@ class CheckIns(threading.Thread):
         ) as client:
             body = {"check_in": text, "signature": signature.hex()}
             answer = client.request_as_node("/cell-check-ins", body, RIGHTS_BYTES_MAX)
-        self._install(Instructions.model_validate(answer))
+        told = Instructions.model_validate(answer)
+        if settings.depot and not told.is_depot:  # It would send the whole fleet here.
+            raise SettingsError(f"the cloud at {settings.control_url} knows no depots: upgrade it")
+        self._install(told)
 
     def _install(self, told: Instructions) -> None:
         settings = self._settings

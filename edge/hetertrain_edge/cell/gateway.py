@@ -28,6 +28,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.cells import CellPresence
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import LogLines, LogRequest
+from hetertrain_edge.cell.gateway_process import Said
 from hetertrain_edge.driver import Side
 from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_edge.service import EdgeService, EdgeSettings
@@ -68,6 +69,8 @@ class GatewaySettings(EdgeSettings):
 class CellGateway(EdgeService):
     """One of a cell's gateways at work."""
 
+    settings_class: ClassVar[type[GatewaySettings]] = GatewaySettings
+
     def __init__(self, settings: GatewaySettings, pipe: Connection) -> None:
         self._pipe, self._empty = pipe, settings.state_directory / settings.node / EMPTY_FILE
         self._topic = topics.presence(settings.job, settings.node)
@@ -78,6 +81,8 @@ class CellGateway(EdgeService):
         self._asked: dict[str, None] = {}
         """The topics on which vehicles owe their logs."""
         super().__init__(settings, south_will=self._absence)
+        assert self._report is not None, "a cell has a broker of its own"
+        self._report.may_be_quiet = False
         self._began_empty = Inbox(self._driver.store).began_empty
         self._empty.unlink(missing_ok=True)
 
@@ -130,9 +135,7 @@ class CellGateway(EdgeService):
             while self._pipe.poll():
                 self._wanted = unpack_as(CellPresence, self._pipe.recv_bytes())
         driver.drain(self._wanted.is_draining, now)
-        self._has_reached_cloud |= driver.uplink.is_connected
-        # With a version on its disk it serves through an outage; else it would strand vehicles.
-        is_able = self._has_reached_cloud or driver.machine is not None
+        is_able = self._is_able()
         presence = replace(self._wanted, is_serving=is_able and not self._wanted.is_draining)
         if self._is_south_up and presence != self._said:
             self._said = presence
@@ -145,30 +148,44 @@ class CellGateway(EdgeService):
             backlog_updates=backlog[0],
             backlog_bytes=backlog[1],
         )
+        said = self._requests() | Said.DRAINING * presence.is_draining
         with suppress(OSError):
-            self._pipe.send_bytes(
-                bytes([presence.is_draining]) + figures.model_dump_json().encode()
-            )
+            self._pipe.send_bytes(bytes([said]) + figures.model_dump_json().encode())
+
+    def _is_able(self) -> bool:
+        """With a version on its disk it serves through an outage; else it would strand vehicles."""
+        self._has_reached_cloud |= self._driver.uplink.is_connected
+        return self._has_reached_cloud or self._driver.machine is not None
+
+    def _requests(self) -> Said:
+        """Return what it needs of its cell now."""
+        return Said(0)
 
     def _end(self) -> None:
         if self._said is None or not self._said.is_draining:
             self._south.publish((self._absence,))
         # Without a version's configuration it has not read its store.
         is_known = self._driver.machine is not None or self._began_empty
-        is_empty = is_known and not self._driver.backlog[0]
+        is_empty = is_known and not (self._driver.backlog[0] or Said.OWES_NEWS in self._requests())
         super()._end()
         if is_empty:
             with suppress(OSError):
                 self._empty.touch()
 
 
-def run_gateway(settings: dict[str, Any], pipe: Connection, level: str, is_json: bool) -> None:
+def run_gateway(
+    settings: dict[str, Any],
+    pipe: Connection,
+    level: str,
+    is_json: bool,
+    kind: type[CellGateway] = CellGateway,
+) -> None:
     """Be one of a cell's gateways."""
     configure(level, json=is_json)
     os.setsid()  # After Ctrl-C it must outlast the drain.
     end_with_parent()
     try:
-        CellGateway(GatewaySettings(**settings), pipe).run()
+        kind(kind.settings_class(**settings), pipe).run()
     except HetertrainError as error:
         get_logger(node=settings["node"]).error("gateway_failed", error=str(error))
         raise SystemExit(error.exit_code) from error

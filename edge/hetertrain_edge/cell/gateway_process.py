@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from enum import IntFlag, auto
 from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any
@@ -19,6 +20,16 @@ HUNG_SECONDS, START_SECONDS = 60.0, 600.0
 Run = Callable[[dict[str, Any], Connection], None]
 
 
+class Said(IntFlag):
+    """The byte before a gateway's figures."""
+
+    DRAINING = auto()
+    OWES_NEWS = auto()
+    """It must keep running until the cloud has its vehicles' heartbeats."""
+    CHECK_IN = auto()
+    """The cloud may have new instructions."""
+
+
 class GatewayProcess:
     """The cell's main thread owns it."""
 
@@ -27,6 +38,8 @@ class GatewayProcess:
         self.has_reported = False
         self.is_draining = False
         """It has confirmed that it takes no more updates."""
+        self.wants_check_in = False
+        """The cell resets it."""
         self.wanted_at = self.busy_at = now
         """Since when there is to be one, and when it last had a vehicle."""
         self._child = ChildProcess("gateway", log.bind(job=job), self._launch)
@@ -72,8 +85,9 @@ class GatewayProcess:
 
     def _on_message(self, said: bytes, now: float) -> None:
         self.figures = GatewayFigures.model_validate_json(said[1:])
-        self.has_reported, self.is_draining = True, bool(said[0])
-        if self.figures.sessions:
+        self.has_reported, self.is_draining = True, bool(said[0] & Said.DRAINING)
+        self.wants_check_in |= bool(said[0] & Said.CHECK_IN)
+        if self.figures.sessions or said[0] & Said.OWES_NEWS:
             self.busy_at = now
         if not self._child.is_stopping:
             self._child.kill_at = now + HUNG_SECONDS

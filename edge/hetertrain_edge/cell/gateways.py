@@ -53,6 +53,13 @@ class Gateways:
         """The jobs that have no gateway until a vehicle asks for one."""
         return [job for job in self._jobs if job not in self.processes]
 
+    def take_check_in(self) -> bool:
+        """Tell whether a gateway has asked for a check-in since the last call."""
+        asking = [each for each in self.processes.values() if each.wants_check_in]
+        for process in asking:
+            process.wants_check_in = False
+        return bool(asking)
+
     def are_up(self, now: float) -> bool:
         """Tell whether the gateways of all running jobs serve. One that takes long is not waited
         for: a broken job must not keep a cell from serving the others.
@@ -105,6 +112,8 @@ class Gateways:
         """Start, restart and stop what is due."""
         for job, process in list(self.processes.items()):
             known = self._jobs.get(job)
+            if self._settings.depot and self._runs(job):
+                process.busy_at = now  # It must outlast its job, to fetch the order to stop.
             is_idle = not self._runs(job) and now > process.busy_at + IDLE_SECONDS
             is_counted = process.has_reported or not self._may_have_backlog(job)
             if known is None or (is_idle and is_counted):

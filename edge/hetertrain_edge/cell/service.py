@@ -10,6 +10,9 @@ drains.
 
 After SIGTERM it ends once it is drained, or at its deadline. Drained by an operator it keeps
 running, since whatever started it would only start it again.
+
+A depot's vehicles have nowhere else to go. So it needs no list of cells, and ends at once after
+SIGTERM.
 """
 
 from __future__ import annotations
@@ -47,7 +50,8 @@ from hetertrain.wire.cells import CellList, CellPresence, gateway_name
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import check_signature
 from hetertrain_edge.cell.check_ins import CheckIns, Instructed, Refused, saved_instructions
-from hetertrain_edge.cell.gateway import GatewaySettings, run_gateway
+from hetertrain_edge.cell.depot import DepotGateway
+from hetertrain_edge.cell.gateway import CellGateway, GatewaySettings, run_gateway
 from hetertrain_edge.cell.gateways import Gateways
 from hetertrain_edge.cell.revocations import disconnect
 from hetertrain_edge.cell.settings import CellSettings
@@ -89,7 +93,8 @@ class CellService:
         self._host = host
         self._mailbox: Mailbox[Input] = host.new_mailbox()
         self._check_ins = CheckIns(settings, self._mailbox.put, self._log, host.monotonic)
-        run = partial(run_gateway, level=log_level, is_json=logs_json)
+        kind = DepotGateway if settings.depot else CellGateway
+        run = partial(run_gateway, level=log_level, is_json=logs_json, kind=kind)
         self._gateways = Gateways(settings, self._gateway_settings, run, self._log)
         self._told: Instructions | None = None
         self._links: dict[str, mqtt.Connection] = {}
@@ -126,7 +131,7 @@ class CellService:
             self._serve()
         finally:
             self._end()
-        if kept := self._gateways.kept():
+        if not settings.depot and (kept := self._gateways.kept()):
             raise TransportError(
                 f"acknowledged updates stay in {settings.gateways_directory}: {'; '.join(kept)}. "
                 "Keep the volume: the shard forwards them when it and their job run again"
@@ -139,6 +144,8 @@ class CellService:
         while True:
             event, now = self._mailbox.take(looks_at), self._host.monotonic()
             match event:
+                case Stop() if self._settings.depot:
+                    return
                 case Stop():  # A second signal ends the wait.
                     is_first = self._ends_at == inf
                     self._ends_at = now + self._settings.drain_seconds if is_first else now
@@ -185,8 +192,10 @@ class CellService:
             "is_as_told": is_as_told,
             "south_host": local_host(settings.listen_host),
             "south_port": settings.listen_port,
-            "follow_link": False,  # A slow moment is load, and no reason for coarser models.
+            # In a data centre, a slow moment is load, and no reason for coarser models.
+            "follow_link": settings.depot,
             "forward": settings.forward,
+            "forward_seconds": settings.forward_seconds,
             "inbox_mib_max": settings.inbox_mib_max,
         }
 
@@ -196,13 +205,12 @@ class CellService:
         north = own.endpoint(f"{own.node}-cell")
         put = self._mailbox.put
         connect = self._host.new_connection
-        self._links = {
-            "north": connect(north, (topics.CELLS,), lambda event: put(("north", event))),
-            "south": connect(own.south(north, None), (), lambda e: put(("south", e))),
-        }
-        # The gateway with this certificate writes the file beside it.
-        file = brokers_file(self._settings.directory / OWN_CERTIFICATE_FILE)
-        self._links["north"].search = own.broker_search(f"{own.node}-cell", file)
+        self._links = {"south": connect(own.south(north, None), (), lambda e: put(("south", e)))}
+        if not self._settings.depot:
+            self._links["north"] = connect(north, (topics.CELLS,), lambda e: put(("north", e)))
+            # The gateway with this certificate writes the file beside it.
+            file = brokers_file(self._settings.directory / OWN_CERTIFICATE_FILE)
+            self._links["north"].search = own.broker_search(f"{own.node}-cell", file)
         for link in self._links.values():
             link.start()
 
@@ -248,6 +256,8 @@ class CellService:
             self._advance(self._told, now)
             gateways.look(self._presence, now)
             self._listen_for_dormant()
+            if gateways.take_check_in():
+                self._check_ins.ask()
         self._check_ins.report(self._state, gateways.figures)
         if self._probes is not None:
             # Drained by an operator it is ready, or it would hold up its StatefulSet's updates.

@@ -13,14 +13,21 @@ from hetertrain.identity.enrolment import AUTHORITY_FILE, KEY_FILE
 from hetertrain.wire.cells import HOST_PATTERN
 from hetertrain_edge.updates.forwarding import Form
 
+INSTRUCTIONS_FILE = "instructions.json"
+
 
 class CellSettings(Settings):
-    """Settings of one cell of a data centre."""
+    """Settings of one shard, in a data centre or in a depot."""
 
     section: ClassVar[str] = "cell"
 
     node: str = Field(
         pattern=f"^{NAME_PATTERN}$", description="this shard's stable name, such as its pod's"
+    )
+    depot: bool = Field(
+        False,
+        description="serve only the vehicles that name this shard, over an uplink that may be "
+        "metered and is often down",
     )
     control_url: str = Field(description="URL of the control plane, https://HOST:PORT")
     claim_file: Path | None = Field(
@@ -57,11 +64,18 @@ class CellSettings(Settings):
         ge=0,
         allow_inf_nan=False,
         description="after SIGTERM, how long to wait for vehicles to leave and for the cloud to "
-        "acknowledge the backlog",
+        "acknowledge the backlog; a depot does not wait",
     )
     forward: Form = Field(
         Form.EXACT,
         description="how gateways forward updates to the cloud, as for hetertrain gateway",
+    )
+    forward_seconds: float | None = Field(
+        None,
+        gt=0,
+        allow_inf_nan=False,
+        description="how long gateways collect updates before forwarding them, as for hetertrain "
+        "gateway",
     )
     inbox_mib_max: int = Field(
         1024,

@@ -1,14 +1,19 @@
-"""Files for the nodes of a cell: fetched from the cloud once, and kept for the next who asks."""
+"""Files for the nodes of a cell: fetched from the cloud once, and kept for the next who asks.
+
+A depot fetches files before anybody asks. One of its gateways does that, and the others serve them
+from its folder, their *stock*.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from hetertrain.errors import FrameError
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
-from hetertrain.ota.downloads import Downloads, is_file_name
+from hetertrain.ota.downloads import PART, Downloads, is_file_name
 from hetertrain.ota.file_server import FileServer
 from hetertrain.storage.store import Store
 from hetertrain.storage.stored_files import DAMAGED
@@ -21,6 +26,8 @@ KEPT = 32
 """Files that were asked for last."""
 UNANSWERED_MAX = 3
 """After so many requests, a file that the cloud may have lost lets the others go first."""
+LOST_SECONDS = 3600.0
+"""A depot whose missing files all go unanswered waits this long, or until it has news."""
 
 
 class CellFiles:
@@ -35,7 +42,30 @@ class CellFiles:
         kept = sorted(folder.glob("*"), key=lambda path: path.stat().st_mtime)
         self._asked = [path.name for path in kept if is_file_name(path.name)][-KEPT:]
         """The newest last."""
-        self._unanswered = 0
+        self._foreseen: list[str] = []
+        self._unanswered = self._num_passed_over = 0
+        self._rests_until = 0.0
+
+    def serve_from(self, stock: Path) -> None:
+        """Also serve the files of another gateway, and leave to it those that it is fetching."""
+        self._server.stock = stock
+
+    def prefetch(self, files: Sequence[str]) -> None:
+        """Fetch and keep these files, in this order, instead of those that were named before."""
+        self._foreseen = list(filter(is_file_name, files))
+        self._asked = [name for name in self._asked if self._downloads.find(name) is None]
+        self._want()
+        with suppress(OSError):  # The download reports a disk that fails.
+            self._downloads.folder.mkdir(parents=True, exist_ok=True)
+            for name in self._missing():
+                (self._downloads.folder / f"{name}{PART}").touch()
+
+    def _want(self) -> None:
+        self._num_passed_over, self._rests_until = 0, 0.0
+        self._downloads.want([*self._asked, *self._foreseen])
+
+    def _missing(self) -> list[str]:
+        return [name for name in (*self._asked, *self._foreseen) if not self._downloads.find(name)]
 
     def sync_beside(self, store: Store) -> None:
         """Have fetched files synced by this store's thread for files, and no more by the caller."""
@@ -44,24 +74,32 @@ class CellFiles:
     @property
     def wakes_at(self) -> float:
         """When to call ``tick``, if nothing happens before."""
-        return self._downloads.wakes_at(self._uplink)
+        return max(self._downloads.wakes_at(self._uplink), self._rests_until)
 
     def tick(self, now: float) -> None:
         """Ask the cloud for what is missing."""
         if self._unanswered >= UNANSWERED_MAX and now >= self.wakes_at:
             self._unanswered = 0
-            first = next((name for name in self._asked if not self._downloads.find(name)), None)
-            self._asked.sort(key=lambda name: name == first)
-            self._downloads.want(self._asked)
-        requests = self._downloads.tick(self._uplink, now)
+            self._pass_over(now)
+        requests = self._downloads.tick(self._uplink, now) if now >= self._rests_until else ()
         self._unanswered += len(requests)
         self._north.publish(requests)
+
+    def _pass_over(self, now: float) -> None:
+        missing = self._missing()
+        for names in (self._asked, self._foreseen):
+            names.sort(key=lambda name: name in missing[:1])
+        if self._foreseen:
+            self._asked = [name for name in self._asked if name not in missing[:1]]
+            self._num_passed_over = (self._num_passed_over + 1) % max(1, len(set(missing)))
+            self._rests_until = 0.0 if self._num_passed_over else now + LOST_SECONDS
+        self._downloads.want([*self._asked, *self._foreseen])
 
     def handle_north(self, event: mqtt.Event, now: float) -> bool:
         """Take what comes from the cloud; False: it is about something else."""
         is_piece = isinstance(event, mqtt.Received) and self._downloads.take(event.frame, now)
-        if is_piece:
-            self._unanswered = 0
+        if is_piece or isinstance(event, mqtt.Connected):
+            self._unanswered, self._num_passed_over, self._rests_until = 0, 0, 0.0
         return is_piece
 
     take_north = handle_north  # Its name up to 0.3.0.
@@ -89,10 +127,11 @@ class CellFiles:
         except FrameError as error:
             self._log.warning("frame_refused", topic=topic[:128], reason=error.reason)
             return
-        if not missing:
+        stock = self._server.stock
+        if not missing or (stock is not None and (stock / f"{missing}{PART}").exists()):
             return
         with suppress(OSError):  # Mostly there is none. The new copy needs its room.
             (self._downloads.folder / f"{missing}{DAMAGED}").unlink()
         if missing not in self._asked:
             self._asked = [*self._asked, missing][-KEPT:]
-        self._downloads.want(self._asked)
+        self._want()

@@ -5,7 +5,7 @@ them through their gateway, which keeps it for a broker that starts again.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -48,6 +48,8 @@ class CellOrders:
         may share the folder; one of them ``replays`` it. ``refuse_older`` is called with the stored
         order when an older one arrives.
         """
+        self.on_order: Callable[[Assignment], None] = lambda _order: None
+        """Called with each order that is passed on from the cloud."""
         self._check, self._refuse_older = check, refuse_older
         self._folder, self._south, self._log, self._writer = folder, south, log, writer
         self._temporary = folder / f".{name}.tmp"
@@ -76,6 +78,7 @@ class CellOrders:
                 self._unwritten[order.node] = event.frame
         if is_first:
             self._writer(self._write)
+        self.on_order(order)
         return True
 
     take_north = handle_north  # Its name up to 0.3.0.
@@ -90,6 +93,19 @@ class CellOrders:
     def close(self) -> None:
         """End a replay; what is unwritten is still written."""
         self._is_closed.set()
+
+    def stored(self) -> Iterator[Assignment]:
+        """Yield the orders on the disk that can be read."""
+        return filter(None, map(self._held, self._nodes()))
+
+    def forget(self, node: str) -> None:
+        """Delete a vehicle's order from the disk."""
+
+        def delete() -> None:
+            with suppress(OSError):
+                (self._folder / node).unlink()
+
+        self._writer(delete)
 
     def _newest(self, node: str) -> bytes:
         return self._unwritten.get(node) or (self._folder / node).read_bytes()

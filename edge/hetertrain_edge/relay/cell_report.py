@@ -1,6 +1,8 @@
 """Relays the heartbeats of a cell that has its own broker, where only its gateway hears them.
 
-A report is due when the uplink connects, when a vehicle has news, and every ``REPEAT_SECONDS``.
+A report is due when the uplink connects, when a vehicle has news, and when the control plane asks.
+It is repeated every ``REPEAT_SECONDS`` while a vehicle trains, and otherwise ever less often.
+
 A heartbeat is kept until the control plane has acknowledged a report with it, so the cloud also
 learns what a vehicle said before it parked during an outage.
 
@@ -24,9 +26,11 @@ from hetertrain.wire import topics
 from hetertrain.wire.cell_status import (
     AGE_SECONDS_MAX,
     HEARTBEAT_BYTES_MAX,
+    QUIET_SECONDS_MAX,
     VEHICLES_MAX,
     CellStatus,
     Relayed,
+    ReportWanted,
     StatusTaken,
     compressed,
 )
@@ -38,7 +42,9 @@ from hetertrain.wire.server.downlink import Downlink
 CHANGED_SECONDS = 5.0
 """News is reported at most this often."""
 REPEAT_SECONDS = 30.0
-"""A report is repeated this often, because the control plane keeps heartbeats only in memory."""
+"""A report is repeated this often until it is acknowledged, and for an older control plane."""
+QUIET_FACTOR = 4
+"""Without news, each pause between two reports is this much longer than the one before."""
 LINK_SHARE, LINK_SHARE_MAX = 0.05, 0.5
 """The share of the uplink that news may take, and that repetitions may take."""
 MEMBERS_PER_SECOND = 200
@@ -69,6 +75,8 @@ class CellReport:
         """The certificate of the cell's broker; the owner keeps it current."""
         self.must_save = False
         """Whether ``unacknowledged`` has changed in more than figures; the owner resets this."""
+        self.may_be_quiet = True
+        """False: the uplink costs nothing, so the vehicles' figures stay current."""
         self._downlink = downlink
         self._held: dict[str, list[_Held]] = {}
         """By vehicle, the newest heartbeat of each milestone, the oldest first."""
@@ -79,10 +87,15 @@ class CellReport:
         self._number = self._first_number = first_number
         self._taken = 0
         """The number of the last acknowledged report."""
-        self._has_news = False
+        self._has_news = self._allows_quiet = False
+        self._quiet_seconds = 0
+        """The pause that the last report has announced; 0: the usual one."""
+        self._reported = self._connected_after = 0
+        """The numbers of the last report, and of the last one on an earlier connection."""
+        self._presented = self.presented
         self._told: set[str] | None = None
         """The vehicles that were present in the last report on this connection, if any."""
-        self._news_at = self._repeat_at = 0.0
+        self._news_at = self._repeat_at = self._quiet_until = 0.0
         self._old_cloud_at = inf
         """A cloud that has acknowledged nothing by this time may be too old for ``CellStatus``."""
 
@@ -127,16 +140,27 @@ class CellReport:
         return [each for each in self._held.get(node, ()) if each.number > taken]
 
     def handle_north(self, event: mqtt.Event) -> bool:
-        """Handle the control plane's acknowledgement, and return whether the event is one."""
-        if not (isinstance(event, mqtt.Received) and carries(event.frame, StatusTaken)):
+        """Handle the control plane's request or acknowledgement, and return whether it is one."""
+        if not isinstance(event, mqtt.Received):
+            return False
+        if carries(event.frame, ReportWanted):
+            self._has_news = True
+            return True
+        if not carries(event.frame, StatusTaken):
             return False
         try:
-            number = unpack_as(StatusTaken, event.frame).number
+            taken = unpack_as(StatusTaken, event.frame)
         except FrameError:
             return False
-        if max(self._taken, self._first_number) < number <= self._number:
-            self._forget_before(number)
+        if max(self._taken, self._first_number) < taken.number <= self._number:
+            self._allows_quiet = taken.allows_quiet
+            self._forget_before(taken.number)
         return True
+
+    @property
+    def owes_news(self) -> bool:
+        """Whether it keeps a heartbeat that the control plane has not acknowledged."""
+        return any(map(self._untaken, self._held))
 
     def _forget_before(self, number: int) -> None:
         present = self._downlink.nodes
@@ -174,21 +198,27 @@ class CellReport:
         """Return the parts of a report if one is due."""
         present = self._downlink.nodes.keys()
         if not uplink.is_connected:
-            self._told, self._old_cloud_at = None, inf
+            self._told, self._old_cloud_at, self._connected_after = None, inf, self._number
             return ()
-        has_news = now >= self._news_at and (self._has_news or self._told != present)
-        if self._told is not None and now < self._repeat_at and not has_news:
+        has_news = self._has_news or self._told != present or self._presented != self.presented
+        works = any(each.active for each in self._downlink.nodes.values())
+        is_quiet = self._allows_quiet and self._taken >= self._reported and not works
+        repeat_at = max(self._repeat_at, self._quiet_until if is_quiet else 0.0)
+        if self._told is not None and now < (self._news_at if has_news else repeat_at):
             return ()
-        self._told, self._has_news = set(present), False
+        longer = QUIET_FACTOR * int(REPEAT_SECONDS if has_news else self._quiet_seconds)
+        self._quiet_seconds = min(longer, QUIET_SECONDS_MAX) * self.may_be_quiet
+        self._quiet_until = now + self._quiet_seconds
+        self._told, self._has_news, self._presented = set(present), False, self.presented
         self._old_cloud_at = min(self._old_cloud_at, now + REPEAT_SECONDS)
-        self._number += 1
+        self._number = self._reported = self._number + 1
         frames = list(map(pack, self._parts(now)))
         airtime_seconds = uplink.tier.seconds_for(sum(map(len, frames)))
         pause = max(
             CHANGED_SECONDS, airtime_seconds / LINK_SHARE, len(present) / MEMBERS_PER_SECOND
         )
-        self._news_at = now + pause
         self._repeat_at = now + max(REPEAT_SECONDS, airtime_seconds / LINK_SHARE_MAX)
+        self._news_at = min(now + pause, self._repeat_at)
         topic = topics.members(self._downlink.job, self._downlink.cell)
         return tuple(Outgoing(topic, frame) for frame in frames)
 
@@ -215,6 +245,8 @@ class CellReport:
             omitted=len(self._omitted),
             certificate_ends=0 if ends is None else max(1, int(ends.timestamp())),
             certificate_error=self.presented.error[:320],
+            quiet_seconds=self._quiet_seconds,
+            is_back=self.may_be_quiet and self._taken <= self._connected_after,
         )
         yield from (replace(head, part=part, payload=each) for part, each in enumerate(payloads))
         if not self._taken and now >= self._old_cloud_at:

@@ -116,9 +116,10 @@ SECTIONS = {
 SPOKEN = {name: way for _, ways in SECTIONS.values() for name, way in ways.items()}
 UNSPOKEN = {
     "from gateways and aggregators to the cloud; not described here": (
-        "PartialSums Bundle AggregatorStatus CellStatus StatusTaken CellMembers Member ReportBundle"
+        "PartialSums Bundle AggregatorStatus CellStatus StatusTaken CellMembers Member "
+        "ReportBundle HeldAssignments"
     ),
-    "from the cloud to gateways; not described here": "SampledPlan",
+    "from the cloud to gateways; not described here": "SampledPlan ReportWanted",
     "within one machine; never sent": (
         "TrainCommand InterruptCommand TrainerReady Trained TrainFailed MemoryShared SavedVector "
         "SavedResidual ModelBuilt AnchorGiven DataChanged PrivateCommand ChosenBatch ClosedBatch "

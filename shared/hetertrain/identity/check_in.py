@@ -1,6 +1,7 @@
 """What a data centre's cell and the control plane tell each other every few seconds, over HTTPS.
 
-The cell signs each check-in with its enrolled key, and dates it, so any replica can verify it.
+The cell signs each check-in with its enrolled key, and dates it, so any replica can verify it. A
+depot checks in on news, and otherwise every few hours.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from hetertrain.identity.acl_folder import AclFiles
 from hetertrain.identity.known_brokers import BrokerCa, RetiredHosts
 from hetertrain.wire.cells import HOST_PATTERN
 
-CHECK_IN_SECONDS = 5.0
+CHECK_IN_SECONDS, DEPOT_CHECK_IN_SECONDS = 5.0, 6 * 3600.0
 GATEWAYS_MAX = 64
 """Of one cell, besides the one for vehicles without a job."""
 SIGNED_PREFIX = b"hetertrain check-in\n"
@@ -48,6 +49,7 @@ class CheckIn(BaseModel):
     broker_certificate: Annotated[str, Field(max_length=4096)]
     """PEM; empty: it has none."""
     rights_digest: Digest
+    is_depot: bool = False
 
 
 class CellJob(BaseModel):
@@ -70,3 +72,4 @@ class Instructions(BaseModel):
     retired_broker_hosts: RetiredHosts | None = Field(None, description="never to be used again")
     certificate: Pem = Field(description="PEM, of the shard's broker")
     rights: AclFiles | None = Field(description="of the shard's broker; null if unchanged")
+    is_depot: bool = Field(False, description="the shard is kept off the vehicles' list")

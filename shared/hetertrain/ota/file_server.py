@@ -35,6 +35,8 @@ class FileServer:
         self._log = log or silent_logger()
         self._verified = lru_cache(VERIFIED_MAX)(StoredFile)
         self._folder = folder
+        self.stock: Path | None = None
+        """A further folder, which another process fills."""
         self._publish = publish
         self._waiting: dict[str, FileRequest] = {}
         """What each node asks for, the first first."""
@@ -50,11 +52,16 @@ class FileServer:
         asked = unpack_as(FileRequest, frame)
         if topics.sender_of(topic) != asked.node:
             raise FrameError("identity", f"a request on {topic} in the name of {asked.node}")
-        path = self._folder / asked.file
+        path = self._path(asked.file)
         if path.exists():
             self._waiting[asked.node] = asked
             self._answer()  # It sets a damaged file aside.
         return "" if path.exists() else asked.file
+
+    def _path(self, file: str) -> Path:
+        if self.stock is not None and (self.stock / file).exists():
+            return self.stock / file
+        return self._folder / file
 
     def delivered(self, number: int) -> None:
         """Make room for the next answer: the broker has taken or refused the end of this one."""
@@ -84,7 +91,7 @@ class FileServer:
     def _read(self, asked: FileRequest) -> list[FileChunk]:
         """Return a piece; empty: the file is damaged, was deleted meanwhile, or ends before."""
         try:
-            file = self._verified(self._folder / asked.file)
+            file = self._verified(self._path(asked.file))
             content = memoryview(file.read(asked.start, asked.num_bytes))
         except StoreError as error:
             self._log.error("file_not_served", file=asked.file, error=str(error))

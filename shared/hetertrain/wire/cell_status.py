@@ -6,6 +6,7 @@ The heartbeats' frames pass unchanged, so a gateway also relays the fields that 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import field
 from functools import cache
 from typing import Annotated, NamedTuple
 
@@ -13,7 +14,7 @@ import msgpack
 import zstandard
 from pydantic import Field, TypeAdapter
 
-from hetertrain.core.frames import Message, Payload, message
+from hetertrain.core.frames import SPARSE, Message, Payload, message
 from hetertrain.core.messages import Count, Name, Text
 from hetertrain.errors import FrameError
 from hetertrain.wire.reports import LAST_SECOND
@@ -31,6 +32,10 @@ ENTRY_BYTES = 96
 """An entry needs at most this many bytes beside its frame."""
 AGE_SECONDS_MAX = float(1 << 26)
 """This is about two years."""
+QUIET_SECONDS_MAX = 3600
+"""A gateway without news reports at least this often."""
+DEPOT_VEHICLES_MAX = 1024
+"""A depot lists the assignments of at most this many vehicles, so that they fit one packet."""
 
 
 class Relayed(NamedTuple):
@@ -66,6 +71,13 @@ class CellStatus(Message):
     """When the certificate of the cell's broker expires, in seconds since 1970, or 0 if unknown."""
     certificate_error: Text = ""
     """Why the gateway could not read that certificate, or empty."""
+    quiet_seconds: Annotated[int, Field(ge=0, le=QUIET_SECONDS_MAX)] = field(
+        default=0, metadata=SPARSE
+    )
+    """How long the next report may take, or 0 for the usual half minute."""
+    is_back: bool = field(default=False, metadata=SPARSE)
+    """Whether the gateway has just connected, and may have missed orders. A gateway that reports
+    every half minute does not say so, because its silence shows it."""
     payload: Payload = b""
 
 
@@ -74,6 +86,25 @@ class StatusTaken(Message):
     """Tells a gateway that the control plane has received a report, and stored its verdicts."""
 
     number: Count
+    allows_quiet: bool = field(default=False, metadata=SPARSE)
+    """Whether the control plane heeds ``quiet_seconds``, and asks for a report that it needs."""
+
+
+@message(112)
+class ReportWanted(Message):
+    """Asks a gateway for a report. A depot also checks in, and lists its assignments."""
+
+    gone: Annotated[tuple[Name, ...], Field(max_length=DEPOT_VEHICLES_MAX)] = ()
+    """The vehicles in a depot's list that have left the fleet."""
+
+
+@message(113)
+class HeldAssignments(Message):
+    """The assignments that a depot keeps. The control plane answers with those that differ."""
+
+    cell: Name
+    numbers: Annotated[dict[Name, Count], Field(max_length=DEPOT_VEHICLES_MAX)]
+    """By vehicle."""
 
 
 def compressed(entries: Iterable[Relayed]) -> Iterator[bytes]:

@@ -13,7 +13,7 @@ from hetertrain.wire.reports import MEMBER_PARTS_MAX, CellMembers
 REPORT_SECONDS_MIN = 1.0
 """Reports that follow each other faster are dropped."""
 REPORT_SECONDS_MAX = 75.0
-"""A gateway repeats its report every half minute; one may be lost."""
+"""A gateway repeats its report every half minute, unless it says otherwise; one may be lost."""
 Part = CellStatus | CellMembers
 
 
@@ -25,6 +25,8 @@ class Cell:
     """The number of the newest report."""
     at: float = 0.0
     """When the newest part arrived, in monotonic seconds."""
+    quiet_seconds: int = 0
+    """How long the gateway has said that its next report may take."""
     members: dict[str, int] = field(default_factory=dict)
     """By vehicle, the last report in which it was present."""
     presented: Presented = field(default_factory=Presented)
@@ -37,6 +39,10 @@ class Cell:
     _num_parts: int = 0
     _began_at: float = -inf
     _status_at: float = -inf
+
+    def is_current(self, now: float) -> bool:
+        """Tell whether the newest report still holds."""
+        return now < self.at + self.quiet_seconds + REPORT_SECONDS_MAX
 
     def expects(self, report: Part, now: float) -> bool:
         """Tell whether to use a part, rather than drop it as a repeat or as too early."""
@@ -59,6 +65,7 @@ class Cell:
             )
         self.at, self._part = now, report.part
         self._num_parts += 1
+        self.quiet_seconds = report.quiet_seconds if isinstance(report, CellStatus) else 0
         if isinstance(report, CellStatus):
             self._status_at = now
         ends = report.certificate_ends
