@@ -56,6 +56,7 @@ from hetertrain.wire.node.log_share import LogShare
 from hetertrain.wire.node.received import Cause
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.signing import Sign
+from hetertrain_vehicle.applicant import Applicant
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.interface import Driver
 from hetertrain_vehicle.link import Linked, VehicleLink
@@ -161,6 +162,7 @@ class Agent:
         if settings.follows_cell_list:
             self._listed = ListedCells(settings, self._run_on_disk, self._log, self._refuse_older)
             self._state = replace(self._state, cell=self._listed.roaming.cell)
+        self._applicant = Applicant()
         self._table = table
         self._job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
         owners = settings if choice is None else choice.owner_settings
@@ -443,6 +445,7 @@ class Agent:
         if self._listed is not None and self._listed.take(event, self._driver.uplink, now):
             self._check_at = now
             return
+        self._link.publish(self._applicant.take(event, self._driver.uplink.state, now))
         match event:
             case mqtt.Connected():
                 self._lost_at = None
@@ -596,7 +599,8 @@ class Agent:
         if self._link.is_connecting(now):
             return self._driver.uplink.state.cell
         if self._listed is not None:
-            driver, is_open = self._driver, self._link.is_open
+            driver = self._driver
+            is_open = self._link.is_open and not self._applicant.is_patient(now)
             cell = self._listed.wanted(driver.uplink, now, is_open=is_open, rests=driver.rests)
             self._follow_list(self._listed, cell)
             return cell
@@ -623,7 +627,8 @@ class Agent:
         """
         since, num_bytes = self._joins_since
         judged_at, self._judged_at = self._judged_at, now
-        if not self._driver.awaits_aggregator:  # Such as for days before the job starts.
+        # Such as for days before the job starts.
+        if not self._driver.awaits_aggregator or self._applicant.is_patient(now):
             self._joins_since = since + max(0.0, now - max(judged_at, since)), num_bytes
             return False
         is_late = now > since + ALONE_PATIENCES * self._settings.cell_patience_seconds
@@ -634,7 +639,12 @@ class Agent:
         uplink, refusal = self._driver.uplink, permission.send
         has_moved = self._listed is not None and self._listed.take_move()
         moves = cell != uplink.state.cell or has_moved  # A cell may have another address.
-        if self._link.is_open and (refusal or moves):
+        ends = bool(refusal) or moves or self._applicant.is_admitted
+        if ends:
+            self._applicant = Applicant()
+        elif uplink.is_connected:
+            self._link.publish(self._applicant.tick(uplink.state, now))
+        if self._link.is_open and ends:
             reason = refusal or Coded.of(Code.SWITCHING, f"switching to cell {cell}")
             self._log.info("link_closed", reason=reason)
             self._link.close(uplink.farewell("link_closed", reason))

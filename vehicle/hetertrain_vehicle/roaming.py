@@ -17,10 +17,15 @@ from math import inf
 
 from hetertrain.core.retry import retry_seconds
 from hetertrain.wire import topics
-from hetertrain.wire.cells import CellAddress, CellList, CellPresence, gateway_name, ranked
+from hetertrain.wire.cells import (
+    CANDIDATES,
+    CellAddress,
+    CellList,
+    CellPresence,
+    gateway_name,
+    ranked,
+)
 
-CANDIDATES = 3
-"""Cells that are tried before the cloud's broker, which has the newest list."""
 ARRIVAL_SECONDS = 5.0
 """What a broker retains comes within this time. It is acted on at once: arrivals are spread."""
 RESTING_SECONDS_MAX = 60.0

@@ -24,6 +24,7 @@ from hetertrain_cloud.control.broker.access import (
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.broker.acl_source import AclSource
 from hetertrain_cloud.control.broker.audiences import fleet_rights
+from hetertrain_cloud.control.broker.guests import Guests
 from hetertrain_cloud.control.broker.leases import leased
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import BATCH, Database
@@ -119,6 +120,7 @@ class ControlPlane:
     """The client of the identity provider, or None without single sign-on."""
     fleet: Fleet = field(init=False)
     acl: AclSource = field(init=False)
+    guests: Guests = field(init=False)
     _follower: events.JobFollower = field(init=False)
     _is_relabelled: bool = True
     _revocations: tuple[object, str] | None = None
@@ -131,6 +133,7 @@ class ControlPlane:
     def __post_init__(self) -> None:
         self.fleet = Fleet(self.database, self.live)
         self.acl = AclSource(self.database, self.authority, self.now)
+        self.guests = Guests(self.database, self.live, self.acl.guests_among)
         self._follower = events.JobFollower(self.live.events)
 
     @property

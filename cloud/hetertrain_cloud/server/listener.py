@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from sqlalchemy.exc import SQLAlchemyError
 
@@ -117,6 +117,7 @@ class Listener:
         match message:
             case NodeState() if topic == topics.state(message.node, message.job, message.cell):
                 self._live.see(message, frame, is_retained=is_retained)
+                self._hear_guests(topics.CLOUD_CELL, (message.node,))
             case NodeState() if topic == topics.first_state(message.node):
                 is_current = message.is_online and not is_retained
                 self._live.software_news.add(message.node, FIRST, is_current=is_current)
@@ -130,6 +131,10 @@ class Listener:
                 self._hear_answer(topic, message, len(frame))
             case _ if not self._hear_statistics(topic, message):
                 self._log.warning("frame_refused", topic=topic[:128], reason="misplaced")
+
+    def _hear_guests(self, via: str, nodes: Iterable[str]) -> None:
+        if self._plane.leadership.term is not None:
+            self._plane.guests.hear(via, nodes)
 
     def _hear_answer(self, topic: str, answer: LogLines | Inventory, num_bytes: int) -> None:
         if isinstance(answer, Inventory):
@@ -158,6 +163,7 @@ class Listener:
         except (FrameError, SQLAlchemyError) as error:  # The gateway repeats its report.
             self._log.warning("members_not_taken", cell=report.cell, error=str(error))
             return
+        self._hear_guests(report.cell, known)
         if not self._live.has_own_broker(report.cell):
             self._returned.add(report.cell)
         if isinstance(report, CellStatus):

@@ -138,6 +138,7 @@ class Reconciler:
             self._plane.save_events()
             self._rollouts.advance()
             self._yielding.review()
+            self._plane.guests.review(self._plane.now())
             if requests := self._inventories.review(self._listener.take_inventories()):
                 self._connection.publish(requests)
         self._forget_missed()

@@ -14,6 +14,8 @@ from hetertrain.core.messages import Certificate, Count, Name, Signature
 from hetertrain.wire import topics
 
 CELLS_MAX = 512
+CANDIDATES = 3
+"""Cells that a vehicle tries before the cloud's broker, which has the newest list."""
 SPREAD_SECONDS_MAX = 600
 HOST_PATTERN = r"[A-Za-z0-9:][A-Za-z0-9.:-]{0,252}"
 _NAME_CHARACTERS_MAX = 64
@@ -94,4 +96,9 @@ def ranked(cells: CellList, node: str) -> list[CellAddress]:
     comes or goes changes the favourite of its own share of the nodes only.
     """
     serving = (cell for cell in cells.cells if not cell.is_draining)
-    return sorted(serving, key=lambda cell: hashlib.sha256(f"{cell.name} {node}".encode()).digest())
+    return sorted(serving, key=lambda cell: rank_key(cell.name, node))
+
+
+def rank_key(cell: str, node: str) -> bytes:
+    """Return the value by which a node ranks a cell; it prefers the smallest."""
+    return hashlib.sha256(f"{cell} {node}".encode()).digest()

@@ -2,7 +2,7 @@
 
 Patterns with ``%u``, the common name of the certificate, give every node its own topics and the
 jobs that are open to all. Only the cloud's parts, gateways, members of jobs with labels and nodes
-that are locked out have entries of their own.
+that are locked out have entries of their own. ``rosters`` decides which members a broker lists.
 
 Checked with Mosquitto 2.0.11: a user's rules come before the patterns, and the first match decides.
 Every subscription is accepted, and each message, retained or not, is checked as it is delivered.
@@ -14,6 +14,7 @@ import hashlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from math import sqrt
 
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.wire import topics
@@ -30,6 +31,9 @@ from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, TOP
 
 STEP_SECONDS = 5e-9
 """Mosquitto walks its list of users for each line of the file; a step takes about this long."""
+CACHED_LINES = 35_000
+"""Beyond this, the list outgrows the processor's cache. Up to 140,000 lines, a step's measured time
+grows with the square root of their number."""
 _USER, _ANY = "%u", topics.ANY
 _HEAD = "# The control plane renders this file from its database; changes here are overwritten."
 Jobs = tuple[str, ...]
@@ -115,7 +119,8 @@ def cell_acl(fleet: FleetRights, gateways: Collection[str]) -> str:
 
 def reload_seconds(acl: str) -> float:
     """Estimate how long Mosquitto takes to load an ACL."""
-    return STEP_SECONDS * acl.count("\nuser ") * acl.count("\n")
+    lines = acl.count("\n")
+    return STEP_SECONDS * sqrt(max(1.0, lines / CACHED_LINES)) * acl.count("\nuser ") * lines
 
 
 def _render(fleet: FleetRights | None, users: Mapping[str, Rights]) -> str:

@@ -1,7 +1,8 @@
 """Reads the fleet's access rights from the database, and turns them into a broker's files.
 
 The digests depend on the database and the date alone, so every process that shares the database
-agrees on them: the supervisor, and each replica of the control plane.
+agrees on them: the supervisor, and each replica of the control plane. Only a change of a vehicle's
+software can make them disagree, for up to ``SOFTWARE_SECONDS``.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from datetime import datetime
 from functools import cache
 from math import inf
@@ -19,7 +21,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.identity.acl_folder import AclFiles
-from hetertrain_cloud.control.broker import leases
+from hetertrain_cloud.control.broker import guests, leases, rosters
 from hetertrain_cloud.control.broker.acl import (
     FleetRights,
     Jobs,
@@ -28,7 +30,15 @@ from hetertrain_cloud.control.broker.acl import (
     reload_seconds,
 )
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import AuditHead, Certificate, Job, Node
+from hetertrain_cloud.control.db.tables import (
+    AuditEntry,
+    AuditHead,
+    Cell,
+    Certificate,
+    Job,
+    ListOfCells,
+    Node,
+)
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.pki.authority import Authority
 
@@ -36,6 +46,12 @@ LOOK_SECONDS = 0.2
 """The database is asked for changes at most this often, however many brokers wait for one."""
 READ_SHARE = 0.02
 """While nodes enrol, reading the whole fleet takes at most this share of a core."""
+SOFTWARE_SECONDS = 60
+"""A change of software leaves no audit entry, so members are read again this often."""
+LOCK_OUT_TIME = 3 * enrolment.CERTIFICATE_LIFETIME
+"""An expelled node keeps its entry this long. By then its certificates have expired, and so has the
+revocation list of any broker that has not loaded that entry. A shorter retention of the audit log
+shortens it, but not while the node has a certificate."""
 
 
 class AclSource:
@@ -46,7 +62,10 @@ class AclSource:
     ) -> None:
         self._database, self._authority, self._now = database, authority, now
         self._lock = threading.Lock()
-        self._rights = FleetRights()
+        self._fleet = self._rights = FleetRights()
+        """The rights of the whole fleet, and those that the cloud's broker loads."""
+        self._where, self._rosters = rosters.Whereabouts(), rosters.Rosters()
+        self._guests_change: object = None
         self._revoked: list[tuple[str, datetime]] = []
         self._change: object = None
         """The newest audit entry and lease when they were read: each change renews one."""
@@ -54,22 +73,27 @@ class AclSource:
         self._look_at = self._read_at = -inf
 
     def rights(self, *, is_exact: bool = False) -> FleetRights:
-        """Return the rights; unless ``is_exact``, those of a moment ago will do."""
+        """Return those of the cloud's broker; unless ``is_exact``, of a moment ago."""
         with self._lock:
             self._refresh(is_exact=is_exact)
             return self._rights
 
-    def files(self, known: str = "", gateways: Collection[str] = ()) -> AclFiles | None:
-        """Return the files of the cloud's broker, or of the cell's broker of these gateways; None:
-        ``known`` is their ``digest`` or their ``urgent_digest``.
+    def files(
+        self, known: str = "", gateways: Collection[str] = (), shard: str = ""
+    ) -> AclFiles | None:
+        """Return the files of the cloud's broker, or of the broker of these gateways, which may be
+        a shard's; None: ``known`` is their ``digest`` or their ``urgent_digest``.
         """
-        with self._lock:
-            # Twice: another replica may have told the broker of something newer.
-            for is_exact in (False, True):
+        # Twice: another replica may have told the broker of something newer.
+        for is_exact in (False, True):
+            with self._lock:
                 self._refresh(is_exact=is_exact)
-                if known in (self._rights.digest, self._rights.urgent_digest):
-                    return None
-            rights, revoked = self._rights, self._revoked
+                rights = self._fleet if gateways else self._rights
+                where, revoked = self._where, self._revoked
+            if shard:  # Without the lock, since ranking a large fleet takes seconds.
+                rights = self._rosters.at_shard(rights, where, shard, gateways)
+            if known in (rights.digest, rights.urgent_digest):
+                return None
         acl = cell_acl(rights, gateways) if gateways else cloud_acl(rights)
         return AclFiles(
             acl=acl,
@@ -78,6 +102,15 @@ class AclSource:
             urgent_digest=rights.urgent_digest,
             reload_seconds=reload_seconds(acl),
         )
+
+    def guests_among(self, broker: str, heard: Collection[str]) -> list[str]:
+        """Return those of the vehicles ``heard`` at a broker that it must remember as guests."""
+        if not heard:
+            return []
+        with self._lock:
+            self._refresh(is_exact=False)
+            fleet, where = self._fleet, self._where
+        return self._rosters.guests_among(fleet, where, broker, heard)
 
     def is_newcomer(self, node: Node) -> bool:
         """Tell whether a node is a vehicle that no broker can have locked out."""
@@ -92,7 +125,11 @@ class AclSource:
             return
         with self._database.read() as transaction:
             # Before the rest, so that a change in between is read again.
-            change = transaction.scalar(select(AuditHead.number)), leases.revision(transaction)
+            change = (
+                transaction.scalar(select(AuditHead.number)),
+                leases.revision(transaction),
+                self._now().timestamp() // SOFTWARE_SECONDS,
+            )
             urgent = (self._now().date(), *enrolment.newest_revocation(transaction))
             is_due = change != self._change and (is_exact or began >= self._read_at)
             if is_due or urgent != self._urgent:
@@ -100,7 +137,24 @@ class AclSource:
                 self._read(transaction)
                 self._change, self._urgent = change, urgent
                 self._read_at = began + (time.thread_time() - worked) / READ_SHARE
+            self._read_whereabouts(transaction)
         self._look_at = began + LOOK_SECONDS
+
+    def _read_whereabouts(self, transaction: Transaction) -> None:
+        listed = frozenset(transaction.scalars(select(Cell.name).where(Cell.is_listed)))
+        shards = listed if listed or transaction.scalar(select(ListOfCells.id)) else None
+        change = guests.revision(transaction)
+        if (shards, change) != (self._where.shards, self._guests_change):
+            self._take(
+                self._fleet, replace(self._where, shards=shards, guests=guests.stored(transaction))
+            )
+            self._guests_change = change
+
+    def _take(self, fleet: FleetRights, where: rosters.Whereabouts) -> None:
+        """Keep the objects that are unchanged, and with them their digests and rosters."""
+        self._fleet = self._fleet if fleet == self._fleet else fleet
+        self._where = self._where if where == self._where else where
+        self._rights = rosters.at_cloud(self._fleet, self._where)
 
     def _read(self, transaction: Transaction) -> None:
         jobs = sorted(transaction.scalars(select(Job)), key=lambda job: job.name)
@@ -112,26 +166,47 @@ class AclSource:
             given = json.loads(labels)
             return tuple(job.name for job in labelled if not job.missing(given))
 
-        nodes = select(Node.name, Node.role, cast(Node.labels, Text)).where(Node.state == "active")
-        members, gateways = {}, {}
+        columns = (cast(Node.labels, Text), Node.software, Node.seen_at.is_not(None))
+        nodes = select(Node.name, Node.role, *columns).where(Node.state == "active")
+        members, gateways, older = {}, {}, set()
+        asks = cache(rosters.asks_for_admission)
         connection = transaction.connection()
-        for name, role, labels in connection.execute(
+        for name, role, labels, software, was_seen in connection.execute(
             nodes if labelled else nodes.where(Node.role == GATEWAY_ROLE)
         ):
             if role == GATEWAY_ROLE:
                 gateways[name] = tuple(sorted(open_jobs + jobs_of(labels)))
             elif of := jobs_of(labels):
                 members[name] = of
+                if (software or was_seen) and not asks(software or ""):
+                    older.add(name)
         certificates = select(Certificate.serial, Certificate.revoked_at)
         revoked = connection.execute(certificates.where(Certificate.revoked_at.is_not(None)))
         self._revoked = sorted((serial, at) for serial, at in revoked if at is not None)
-        self._rights = FleetRights(
+        fleet = FleetRights(
             open_jobs=open_jobs,
             labelled_jobs=tuple(job.name for job in labelled),
             members=members,
             gateways=gateways,
             leased=leases.leased(transaction),
-            locked_out=frozenset(enrolment.locked_out(transaction)),
+            locked_out=self._locked_out(transaction),
             # With the date: the list expires, so it is signed again each day.
             revoked=(self._now().date().isoformat(), *(serial for serial, _ in self._revoked)),
+        )
+        self._take(fleet, replace(self._where, older=frozenset(older)))
+
+    def _locked_out(self, transaction: Transaction) -> frozenset[str]:
+        today = self._now().replace(hour=0, minute=0, second=0, microsecond=0)
+        recent_entries = select(AuditEntry.number).where(
+            AuditEntry.kind == Node.noun(),
+            AuditEntry.object == Node.name,
+            AuditEntry.at > today - LOCK_OUT_TIME,
+        )
+        long_gone = select(Node.name).where(
+            Node.state.in_(enrolment.EXPELLED),
+            ~recent_entries.exists(),
+            Node.name.not_in(select(Certificate.node)),
+        )
+        return frozenset(enrolment.locked_out(transaction)).difference(
+            transaction.scalars(long_gone)
         )

@@ -276,6 +276,19 @@ class InboxLease(Table):
     expires_at: Mapped[datetime] = mapped_column(UtcTime)
 
 
+class BrokerGuest(Table):
+    """A vehicle that a broker lists because it has been there (``control.broker.guests``)."""
+
+    __tablename__ = "broker_guest"
+
+    broker: Mapped[str] = mapped_column(_NAME, primary_key=True)
+    """A shard's name, or ``cloud``."""
+    node: Mapped[str] = mapped_column(_NAME, primary_key=True)
+    heard_at: Mapped[datetime] = mapped_column(UtcTime)
+    """When the row was last written."""
+    expires_at: Mapped[datetime] = mapped_column(UtcTime)
+
+
 class ForgottenNode(Table):
     """A vehicle that is erased, or being erased (``operations.forgetting``). Its name stays, so
     that what it left at gateways and brokers is refused, and no other vehicle inherits its past.

@@ -37,7 +37,7 @@ def check_in(plane: ControlPlane, text: str, signature: str) -> Instructions:
         certificate=cells.broker_certificate(
             plane.authority, node, cell.host, said.broker_certificate, plane.now()
         ),
-        rights=plane.acl.files(said.rights_digest, cells.gateway_names(cell)),
+        rights=plane.acl.files(said.rights_digest, cells.gateway_names(cell), cell.name),
     )
 
 

@@ -27,6 +27,7 @@ from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.question_tables import Addressee, Question
 from hetertrain_cloud.control.db.tables import (
     AuditEntry,
+    BrokerGuest,
     Claim,
     ForgottenNode,
     InboxLease,
@@ -115,6 +116,7 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
     alias = new_alias()
     transaction.execute(delete(LeaderRequest).where(LeaderRequest.node == name))
     transaction.execute(delete(InboxLease).where(InboxLease.node == name))
+    transaction.execute(delete(BrokerGuest).where(BrokerGuest.node == name))
     transaction.execute(delete(Participation).where(Participation.node == name))
     for job in transaction.scalars(select(Job).order_by(Job.name).with_for_update()):
         job.reason = in_text(job.reason, name, alias)
