@@ -68,6 +68,7 @@ from hetertrain.wire.node.uplink import Heard, Uplink
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_edge.private.private_cell import PrivateCell
+from hetertrain_edge.reporting import Reporting
 from hetertrain_edge.updates.backlog import INBOX_BYTES_MAX, Loaded
 from hetertrain_edge.updates.cell_versions import CellVersions
 from hetertrain_edge.updates.forwarding import Form, Passage
@@ -145,6 +146,7 @@ class GatewayDriver:
         self._started_at = 0.0
         self._machine_wakes_at = 0.0
         self._updates_by_lag: Counter[int] = Counter()
+        self._reporting = Reporting()
 
     def recover(self, now: float, writer: Writer | None = None) -> None:
         """Take up what a crash interrupted: the partial in flight, updates not yet in one, and the
@@ -235,6 +237,7 @@ class GatewayDriver:
         )
         for state in self.cell.downlink.nodes.values():
             machine.members.handle(state)
+        self._machine_wakes_at = 0.0
         return machine
 
     @property
@@ -266,7 +269,9 @@ class GatewayDriver:
         """When to call ``tick``, if nothing happens before."""
         if self.store.is_due:
             return 0.0
-        links = min(self._north.wakes_at, self.cell.wakes_at)
+        links = min(self._north.wakes_at, self.uplink.heartbeat_due_at, self.cell.wakes_at)
+        if self._reporting.has_changed or self.store.is_busy:
+            links = min(links, self._reporting.due_at)
         if self._stores.failure:
             return min(links, self._stores.retry_at)
         local_due_at = self._versions.local_due_at(self.machine, self._down_since)
@@ -287,12 +292,16 @@ class GatewayDriver:
                 self._retry(now)
         else:
             self._work(now)
-        if now >= self._north.wakes_at:
-            self._report(now)
-            self._north.apply(self.uplink.tick(now), now)
         if now >= self.cell.wakes_at:
             self.cell.tick(now)
         self._commit(now)
+        self._reporting.has_changed = True
+        if now >= min(self._north.wakes_at, self.uplink.heartbeat_due_at, self._reporting.due_at):
+            self._reporting.counted_at, self._reporting.has_changed = now, False
+            self._report(now)
+            self._north.apply(self.uplink.tick(now), now)
+        if self._reporting.has_beaten(self.uplink.beat_at):
+            self._north.link.publish(self._reporting.status_news(self.status(now), now))
 
     def _work(self, now: float) -> None:
         if now >= self._machine_wakes_at:
@@ -312,6 +321,7 @@ class GatewayDriver:
 
     def written(self, done: Done, now: float) -> None:
         """Learn from the writer how a job for the disk ended, and do what waited for it."""
+        self._reporting.has_changed = True
         try:
             self.store.take(done, now)
         except StoreError as error:
@@ -330,6 +340,7 @@ class GatewayDriver:
         Raises:
             TransportError: the connection ended for good.
         """
+        self._reporting.has_changed = True
         match side, event:
             case "south", _:
                 self.cell.take(event, now)
@@ -338,6 +349,7 @@ class GatewayDriver:
                 return
             case _, mqtt.Connected():
                 self._down_since = None
+                self._reporting.connected()
                 self._report(now)
             case _, mqtt.Disconnected() if self._down_since is None:
                 self._down_since = now
@@ -452,7 +464,7 @@ class GatewayDriver:
 
     def _step(self, event: Event, now: float) -> None:
         if self.machine is None or self._stores.failure:
-            self._machine_wakes_at = now + 1.0
+            self._machine_wakes_at = inf
             return  # There is no version yet to work on, or nothing to write it down.
         self.machine.left_out = self.turns.left_out
         self.machine.is_flooded = isinstance(event, Update) and self.turns.is_flooding(
@@ -461,7 +473,7 @@ class GatewayDriver:
         self._apply(self.machine.handle(event, now), self.machine, now)
 
     def _apply(self, ready: Ready, machine: Gateway, now: float) -> None:
-        self._machine_wakes_at = ready.wake_at if ready.wake_at is not None else now + 1.0
+        self._machine_wakes_at = inf if ready.wake_at is None else ready.wake_at
         if ready.persist is not None:
             update = ready.persist
             self._stores.config.cover({update.base_version}, machine.statistics)

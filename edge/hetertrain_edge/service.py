@@ -16,7 +16,6 @@ from typing import Any, ClassVar
 
 from pydantic import Field
 
-from hetertrain.core.frames import pack
 from hetertrain.core.gateway import BatchPolicy
 from hetertrain.core.messages import GATEWAY_ROLE, NodeState
 from hetertrain.core.tiers import TIERS
@@ -163,12 +162,16 @@ class EdgeSettings(BrokerSettings):
                 "`hetertrain vehicle enroll`, and name its settings file in own_work_config"
             )
 
+    def endpoint(self, client_id: str) -> mqtt.Endpoint:
+        """Describe the cloud's broker, whose link may be metered."""
+        return replace(super().endpoint(client_id), is_quiet=True)
+
     def south(self, north: mqtt.Endpoint, broker: EmbeddedBroker | None) -> mqtt.Endpoint:
         """Describe the cell's broker for a connection."""
         client_id = f"{north.client_id}-south"
         if broker is not None:
             return mqtt.Endpoint(host=broker.host, port=broker.port, client_id=client_id)
-        south = replace(north, client_id=client_id)
+        south = replace(north, client_id=client_id, is_quiet=not self.has_own_broker)
         has_moved = (north.host, north.port) != (self.broker_host, self.broker_port)
         if not self.has_own_broker and (has_moved or self.south_host is None):
             return south
@@ -433,14 +436,10 @@ class EdgeService:
         return self._files.handle_south(event)
 
     def _tell(self, now: float) -> None:
-        """Say what the gateway and its cell do, while somebody hears it."""
-        uplink, status = self._driver.uplink, self._driver.status(now)
-        if status is not None and uplink.is_connected:
-            topic = topics.status(self._settings.job, self._settings.node)
-            self._north.publish((Outgoing(topic, pack(status)),))
+        """Report a cell that has a broker of its own, as far as that is due."""
         if self._report is not None:
             self._report.presented = self._watch.presented
-            self._north.publish(self._report.tick(uplink, now))
+            self._north.publish(self._report.tick(self._driver.uplink, now))
         if self._statuses is not None:
             self._statuses.save(now)
 

@@ -172,6 +172,7 @@ class VirtualLink:
         self.subscriptions = tuple(subscriptions)
         self.will = will
         self.is_connected = False
+        self.will_seconds = WILL_SECONDS
         self.keeps_session = False
         """The broker queues messages during a break, as it does for agents up to 0.5.0."""
         self.fuse: int | None = None
@@ -217,7 +218,7 @@ class VirtualLink:
         self.is_connected = False
         self._up.close()
         self._down.close()
-        self._broker.left(self, noticed_seconds if is_abrupt else WILL_SECONDS)
+        self._broker.left(self, noticed_seconds if is_abrupt else self.will_seconds)
         if not is_abrupt:
             self._on_event(mqtt.Disconnected(reason))
 

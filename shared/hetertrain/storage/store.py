@@ -223,6 +223,11 @@ class Store:
             self._run("file", do, then or nothing, now)
 
     @property
+    def is_busy(self) -> bool:
+        """Whether anything is on its way to the disk, so that ``commit`` must be called again."""
+        return bool(self._gathered.writes or self._written or self._jobs)
+
+    @property
     def is_due(self) -> bool:
         """Whether there is something for ``commit`` to hand over."""
         return self._writing is None and self._gathered.is_due

@@ -11,6 +11,8 @@ SESSION_EXPIRY_SECONDS = 0
 offline sessions corrupt Mosquitto 2.0 (``offline_sessions``)."""
 KEEPALIVE_SECONDS = 29
 """In Mosquitto's log, this value marks a client that leaves no session. Older clients send 30."""
+QUIET_KEEPALIVE_SECONDS = 121
+"""This value marks such a client too. One ping falls between two heartbeats of a resting node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +42,15 @@ class Endpoint:
     """A whole job waits for this connection: try often while the broker is away."""
     is_local: bool = False
     """The broker is inside the vehicle, so no proxy is tried."""
+    is_quiet: bool = False
+    """The connection idles for months, and its pings would be most of its traffic."""
+
+    @property
+    def keepalive_seconds(self) -> int:
+        """How long the connection may be silent. Web proxies often close one after a minute."""
+        if self.is_quiet and self.websocket_path is None and not self.session_seconds:
+            return QUIET_KEEPALIVE_SECONDS
+        return KEEPALIVE_SECONDS + bool(self.session_seconds)
 
 
 def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:

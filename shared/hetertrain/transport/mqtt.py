@@ -37,7 +37,12 @@ from hetertrain.errors import LinkError
 from hetertrain.transport.backoff import SETTLED_SECONDS, Backoff
 from hetertrain.transport.dialect import STANDARD, dialect_of
 from hetertrain.transport.dialer import HANDSHAKE_SECONDS, Dialer, Open
-from hetertrain.transport.endpoint import KEEPALIVE_SECONDS, tls_context, trust_of
+from hetertrain.transport.endpoint import (
+    KEEPALIVE_SECONDS,
+    QUIET_KEEPALIVE_SECONDS,
+    tls_context,
+    trust_of,
+)
 from hetertrain.transport.endpoint import Endpoint as Endpoint
 from hetertrain.transport.frame_queue import FrameQueue
 from hetertrain.transport.link_error import (
@@ -203,7 +208,9 @@ class Connection(threading.Thread):
         self._is_ready = self._is_answered = self._is_revoked = self._is_serving = False
         self._is_taken_over = self._is_aborted = self._respells_will = False
         self._backoff = Backoff(is_prompt=endpoint.is_prompt)
-        self._ready_at = 0.0
+        self._ready_at = self._acknowledge_by = 0.0
+        self._pause_seconds = QUIET_KEEPALIVE_SECONDS
+        """The longest silence of a quiet connection that the broker allows."""
         self._will = will
         self._client = self._build_client(trust_of(endpoint))
 
@@ -361,7 +368,7 @@ class Connection(threading.Thread):
         self._client.connect(
             self._endpoint.host,
             self._endpoint.port,
-            keepalive=KEEPALIVE_SECONDS + bool(self._endpoint.session_seconds),
+            keepalive=self._endpoint.keepalive_seconds,
             clean_start=not self._endpoint.keeps_session,
             properties=_expiry(self._endpoint.session_seconds),
         )
@@ -409,7 +416,7 @@ class Connection(threading.Thread):
     def _serve(self) -> None:
         """Read, write and keep alive until the connection ends or we stop."""
         # paho would count the handshakes against the time for the CONNACK.
-        answer_by = time.monotonic() + KEEPALIVE_SECONDS
+        answer_by = self._acknowledge_by = time.monotonic() + KEEPALIVE_SECONDS
         with selectors.DefaultSelector() as selector:
             selector.register(self._wake_read, selectors.EVENT_READ)
             while not self._stopping.is_set():
@@ -423,9 +430,21 @@ class Connection(threading.Thread):
                 if raw is None:
                     return
                 self._wait(selector, raw)
+                if self._endpoint.keepalive_seconds == QUIET_KEEPALIVE_SECONDS:
+                    self._adapt_keepalive()
                 is_timed = self._is_answered or time.monotonic() >= answer_by
                 if is_timed and self._client.loop_misc() != paho.MQTT_ERR_SUCCESS:
                     return
+
+    def _adapt_keepalive(self) -> None:
+        """Let a quiet connection give up on a silent broker as soon as any other, once an answer is
+        outstanding. paho has one time for both the pause before a ping and the wait for its answer.
+        """
+        now, client = time.monotonic(), self._client
+        if not self._unacknowledged:
+            self._acknowledge_by = now + KEEPALIVE_SECONDS
+        is_waiting = client._ping_t or now >= self._acknowledge_by or not self._is_ready
+        client._keepalive = KEEPALIVE_SECONDS if is_waiting else self._pause_seconds
 
     def _wait(self, selector: selectors.BaseSelector, raw: Any) -> None:
         """Let paho read and write as soon as it can."""
@@ -543,6 +562,8 @@ class Connection(threading.Thread):
             return
         self._backoff.accepted()
         self.packet_bytes_max = getattr(properties, "MaximumPacketSize", None)
+        allowed = getattr(properties, "ServerKeepAlive", 0) or QUIET_KEEPALIVE_SECONDS
+        self._pause_seconds = min(allowed, QUIET_KEEPALIVE_SECONDS)
         self.has_qos1 = getattr(properties, "MaximumQoS", 1) > 0
         self._window = min(INFLIGHT_MAX, getattr(properties, "ReceiveMaximum", INFLIGHT_MAX))
         with self._lock:

@@ -16,7 +16,12 @@ import ssl
 import threading
 import time
 
-from hetertrain.transport.endpoint import KEEPALIVE_SECONDS, Endpoint, tls_context
+from hetertrain.transport.endpoint import (
+    KEEPALIVE_SECONDS,
+    QUIET_KEEPALIVE_SECONDS,
+    Endpoint,
+    tls_context,
+)
 
 KEPT_SECONDS = 3600 + 60
 """The broker's ``persistent_client_expiration``, and a margin."""
@@ -25,6 +30,7 @@ _LEFT = re.compile(
     r"Client (.+?) (?:(?:been )?disconnected|closed its connection|has exceeded timeout)"
     r"|Bad socket read/write on client (.+?): "
 )
+_WITHOUT_SESSION = KEEPALIVE_SECONDS, QUIET_KEEPALIVE_SECONDS
 _DISCONNECT = b"\xe0\0"
 
 
@@ -47,7 +53,7 @@ class OfflineSessions:
             if line.startswith(("Reloading config", "New connection")):
                 self._is_reloading = line.startswith("Reloading")
             elif found := _CONNECTED.fullmatch(line):
-                self._online[found[1]] = int(found[2]) != KEEPALIVE_SECONDS
+                self._online[found[1]] = int(found[2]) not in _WITHOUT_SESSION
                 self._left_at.pop(found[1], None)
             elif found := _LEFT.match(line):
                 client_id = found[1] or found[2]

@@ -391,7 +391,7 @@ def _model(case: Case) -> str | Fault:
     which = "the newest version" if is_private_vehicle(said) else "its first model"
     text, cell = f"The node is waiting for {which}", said.cell
     is_direct = cell in (topics.CLOUD_CELL, said.node)
-    if not is_direct and case.live.status(said.job, cell) is None:
+    if not (is_direct or case.live.serves(cell, said.job) or case.live.status(said.job, cell)):
         text += f", but {cell}, its gateway, does not respond"
         return Fault(text, "start the gateway", url_path("nodes", cell))
     return Fault(text, "wait: on a slow link a model takes minutes", None, "waiting")

@@ -1,7 +1,8 @@
 """What the fleet says right now: the newest heartbeat of each node and status of each aggregator.
 
 Kept in memory only: the broker retains heartbeats, and aggregators repeat their status twice a
-second. A gateway with its own broker relays its vehicles' heartbeats every half minute.
+second. A gateway sends its status when that changes, and every half hour. One with its own broker
+also relays its vehicles' heartbeats.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass, replace
 from threading import Lock
 
 from hetertrain.core.frames import unpack_as
-from hetertrain.core.messages import NOT_ELIGIBLE, NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, NodeState
 from hetertrain.core.private import PrivateState
 from hetertrain.core.reasons import Code
 from hetertrain.core.software import software_of
@@ -451,9 +452,16 @@ class LiveFleet:
         return seen.state.is_online and speaks and now < cell.at + REPORT_SECONDS_MAX
 
     def status(self, job: str, cell: str = topics.CLOUD_CELL) -> AggregatorStatus | None:
-        """Return an aggregator's status, if it is new."""
+        """Return an aggregator's status if it is new, or a gateway's while that serves the job."""
         status, at, _ = self._statuses.get((job, cell), (None, 0.0, 0))
-        return status if self.clock() - at <= STATUS_SECONDS_MAX else None
+        is_valid = self.clock() - at <= STATUS_SECONDS_MAX or self.serves(cell, job)
+        return status if is_valid else None
+
+    def serves(self, gateway: str, job: str) -> bool:
+        """Tell whether a gateway is online, and works for a job."""
+        ((seen, is_online),) = self.presence([gateway])
+        is_gateway = seen is not None and (seen.state.role, seen.state.job) == (GATEWAY_ROLE, job)
+        return is_online and is_gateway and gateway != topics.CLOUD_CELL
 
     def silence_of(self, job: str) -> float:
         """Return how many seconds ago a job's aggregator was last heard; endless: never."""

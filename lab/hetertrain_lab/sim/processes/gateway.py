@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.transport import mqtt
+from hetertrain.transport.endpoint import QUIET_KEEPALIVE_SECONDS
 from hetertrain.wire import topics
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_edge.driver import GatewayDriver
@@ -75,6 +76,7 @@ class GatewayProcess(Process):
         downlink = Downlink(JOB, self.name, fleet.tiers, heartbeat_seconds=beat, **keys)
         north = self.new_link(self.name, uplink.subscriptions, self.shape, uplink.will)
         south = self.new_link(f"{self.name}{SOUTH}", downlink.subscriptions, CLOUD_SHAPE)
+        north.will_seconds = 1.5 * QUIET_KEEPALIVE_SECONDS
         self.links = [north, south]
         self.driver = GatewayDriver(
             uplink=uplink,

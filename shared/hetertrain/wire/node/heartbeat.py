@@ -1,10 +1,12 @@
 """When a node sends its heartbeat: at a fixed period while it works, and with exponential backoff
-while it rests and has nothing new to say, or while its aggregator has not answered.
+while it rests and has nothing new to say, or while its aggregator has not answered. A gateway rests
+while none of its vehicles trains.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
+from functools import cache
 from math import inf
 
 from hetertrain.core.messages import GATEWAY_ROLE, SIGNATURE_STATE, Need, NodeState
@@ -19,6 +21,11 @@ WINDOW_REPEAT_SECONDS = 35.0
 """Heartbeats repeat a release's window this long, as an older gateway samples them every 30 s."""
 SKIP_PAUSE_SECONDS = 300.0
 """The cause of skipped batches is repeated likewise, and after further skips at most so often."""
+_STATISTICS = (
+    *("bytes_up", "bytes_down", "month_bytes", "rss_mib", "goodput_bits_per_second"),
+    *("heartbeat_seconds", "step_seconds", "doing", "waiting_for"),
+)
+"""The fields of a gateway's heartbeat whose numbers change without any news."""
 
 
 @dataclass(slots=True)
@@ -27,7 +34,7 @@ class Heartbeat:
 
     least_seconds: float
     due_at: float = 0.0
-    _sent_at: float = -inf
+    sent_at: float = -inf
     _regular_at: tuple[float, float] = (inf, inf)
     """The time that ``ask_for_more`` has set, and the one that it has replaced."""
     _news_at: float = 0.0
@@ -73,7 +80,7 @@ class Heartbeat:
         """Return to the usual period: the aggregator has spoken, or the connection is new."""
         if self._unanswered_since < inf:
             self._unanswered_since = inf
-            self.due_at = min(self.due_at, self._sent_at + self.least_seconds)
+            self.due_at = min(self.due_at, self.sent_at + self.least_seconds)
 
     def ask_for_more(self, at: float) -> None:
         """Bring the next heartbeat forward to ``at``: the aggregator may have more to give."""
@@ -87,18 +94,22 @@ class Heartbeat:
 
     def notice(self, state: NodeState) -> None:
         """Bring a resting node's next heartbeat forward if it has news."""
-        soonest = self._sent_at + self.least_seconds
-        if self.due_at > soonest and _rests(state) and gist(state) != self._said:
+        soonest = self.sent_at + self.least_seconds
+        if self.due_at > soonest and _news(state) != self._said:
             self.due_at = soonest
+
+    def restart(self) -> None:
+        """Back off from the start again, as after news."""
+        self._said = None
 
     def send(self, state: NodeState, asked_seconds: float, now: float) -> float:
         """Note a heartbeat; return the seconds until the next, at least those asked for."""
         seconds = max(self.least_seconds, asked_seconds)
-        said = gist(state) if _rests(state) else None
+        said = _news(state)
         if said is None or said != self._said:
             self._said, self._news_at = said, now
         seconds = max(seconds, min(now - self._news_at, QUIET_SECONDS))
-        self._sent_at, self.due_at = now, now + seconds
+        self.sent_at, self.due_at = now, now + seconds
         return seconds
 
 
@@ -112,5 +123,18 @@ def paced_seconds(state: NodeState, policy: SyncPolicy) -> float:
     return min(period / 2, PACED_SECONDS_MAX)
 
 
-def _rests(state: NodeState) -> bool:
-    return not state.follows or state.need == Need.REPAIR
+def _news(state: NodeState) -> object:
+    """Return a value that changes when a resting node has news; None if the node works.
+
+    A gateway's heartbeat steers the cloud, so all of it is news, except for its statistics.
+    """
+    if state.role != GATEWAY_ROLE:
+        return gist(state) if not state.follows or state.need == Need.REPAIR else None
+    if state.active:
+        return None
+    return gist(state), [getattr(state, name) for name in _steering(type(state))]
+
+
+@cache
+def _steering(kind: type[NodeState]) -> tuple[str, ...]:
+    return tuple(each.name for each in fields(kind) if each.name not in _STATISTICS)

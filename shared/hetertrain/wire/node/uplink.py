@@ -162,10 +162,13 @@ class Uplink:
     @property
     def subscriptions(self) -> tuple[str, ...]:
         """The topics that the driver subscribes to."""
+        probe = topics.probe(self.state.node, self.state.cell)
         if not self.state.follows:
-            return (*self.quiet_subscriptions, topics.probe(self.state.node, self.state.cell))
+            return (*self.quiet_subscriptions, probe)
         sync = topics.sync(self.state.job, self.state.cell)
         mine = (self._down(self.tier.name), sync, *self.quiet_subscriptions)
+        if self.state.role == GATEWAY_ROLE:  # Its heartbeat backs off even while it follows.
+            mine = (*mine, probe)
         # Listen before the proposal is confirmed, so that no difference is missed between.
         proposed = self.state.proposed_tier
         return (*mine, self._down(proposed)) if proposed else mine
@@ -193,6 +196,16 @@ class Uplink:
     def offered_bytes(self) -> int:
         """The size of the content that waits for its verdict; 0: none does."""
         return 0 if self._upload.sender is None else len(self._upload.sender.content)
+
+    @property
+    def beat_at(self) -> float:
+        """When the last heartbeat was sent."""
+        return self._heartbeat.sent_at
+
+    @property
+    def heartbeat_due_at(self) -> float:
+        """When the next heartbeat is sent, if there is a connection."""
+        return self._heartbeat.due_at if self.is_connected else inf
 
     @property
     def model_bytes(self) -> int:
@@ -285,6 +298,8 @@ class Uplink:
         """The connection stands and the subscriptions are made."""
         self.is_connected = True
         self._heartbeat.connected()
+        if self.state.role == GATEWAY_ROLE:  # It needs several heartbeats to catch up.
+            self._heartbeat.restart()
         self.packet_bytes_max = packet_bytes_max
         self._upload.reconnected(packet_bytes_max, self._make_sender)
         for missing in self._reassembly.resume(now):
@@ -433,8 +448,7 @@ class Uplink:
             if self._reports.waiting:
                 wake_at = min(wake_at, self._send_reports(now))
         else:
-            is_gateway = self.state.role == GATEWAY_ROLE
-            wake_at = now + (self.heartbeat_seconds if is_gateway else QUIET_SECONDS)
+            wake_at = now + QUIET_SECONDS
         ready = LinkReady(tuple(self._send), tuple(self._events), wake_at, self._resubscribes)
         self._send.clear()
         self._events.clear()

@@ -63,7 +63,7 @@ class EvaluationServer:
 
     def offer(self, plan: EvaluationPlan, blobs: Mapping[str, Blob]) -> None:
         """Replace the plan; each node gets it in reply to its next heartbeat, or with the next
-        ``tick`` if it is on standby or the plan has a sample.
+        ``tick`` if it is on standby or a gateway, or if the plan has a sample.
         """
         self._is_new = True
         self._is_resampled = isinstance(plan, SampledPlan) or isinstance(self.plan, SampledPlan)
@@ -185,7 +185,7 @@ class EvaluationServer:
             for state in self.nodes.values():
                 if self._is_resampled and state.peer.fetches_candidates:
                     self._tell(state, now, may_repeat=False)
-                elif state.doing == STANDBY:
+                elif state.doing == STANDBY or state.role == GATEWAY_ROLE:
                     self._tell(state, now)
         while self._asking and self._serve_at < now + SERVE_SECONDS:
             num_bytes = self._serve(self._asking.pop(next(iter(self._asking))))
