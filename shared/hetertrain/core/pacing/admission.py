@@ -11,6 +11,9 @@ from math import inf
 
 RETELL_FACTOR = 1.25
 """Gateways learn how many nodes can train when that number has changed by this factor."""
+RETELL_NODES, RETELL_SECONDS = 8, 600.0
+"""A change by fewer nodes waits this long after the last. Otherwise most arrivals, departures and
+moves in a small fleet would be a message to every gateway."""
 
 
 @dataclass(slots=True)
@@ -46,6 +49,26 @@ class Admission:
     def _fill(self, now: float) -> None:
         gained = max(0.0, now - self._filled_at) * self._per_second
         self._tokens, self._filled_at = min(self._tokens + gained, self._capacity), now
+
+
+@dataclass(slots=True)
+class Headcount:
+    """How many nodes can train, as gateways are told."""
+
+    told: int = 0
+    due_at: float = inf
+    """When to ``update`` again, because a change waits."""
+    _told_at: float = -inf
+
+    def update(self, actual: int, now: float) -> None:
+        """Take the present number."""
+        self.due_at = inf
+        if retold(self.told, actual) == self.told:
+            return
+        if abs(actual - self.told) < RETELL_NODES and now < self._told_at + RETELL_SECONDS:
+            self.due_at = self._told_at + RETELL_SECONDS
+        else:
+            self.told, self._told_at = actual, now
 
 
 def retold(told: int, actual: int) -> int:

@@ -26,7 +26,7 @@ from hetertrain.core import algorithm
 from hetertrain.core.events import Waiting
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, LEFT_OUT_MAX, Invitation, Mode, Need, NodeState
-from hetertrain.core.pacing.admission import Admission, retold
+from hetertrain.core.pacing.admission import Admission, Headcount
 from hetertrain.core.pacing.budget import Budget, Spending
 from hetertrain.core.pacing.meeting import Meeting
 from hetertrain.core.pacing.progress import Evidence, Progress
@@ -109,7 +109,7 @@ class Turns:
     """This cell's share of the turns that may run at once."""
     _num_relayed: int = 0
     """How many of the nodes that can train are behind gateways."""
-    _told_able: int = 0
+    _headcount: Headcount = field(default_factory=Headcount)
     _has_new_data: bool = False
     """Whether any node had something to learn at the last review."""
     _renewed_at: float = -inf
@@ -403,7 +403,7 @@ class Turns:
     def _share_turns(self, now: float) -> None:
         """Give this cell its share of the fleet's turns."""
         able, rules = self.present.able, self._rules
-        self._told_able = retold(self._told_able, able)
+        self._headcount.update(able, now)
         everywhere = max(able, self.above.able if self.above else 0)
         # While nobody can train, only the cloud saves up for a turn.
         share = (able - self._num_relayed) / everywhere if everywhere else float(not self.above)
@@ -428,6 +428,8 @@ class Turns:
         self._has_new_data = any(need in (Need.LEARNING, Need.NEW_DATA) for need in needs)
         self._judge(now)
         self.wake_at = self._meeting.changes_at(now)
+        if self._num_relayed:
+            self.wake_at = min(self.wake_at, self._headcount.due_at)
         if self.spending.num_held and self.epoch is not None:
             self.wake_at = min(self.wake_at, now + DAY - (self.epoch + now) % DAY)
         self._make_room(now)
@@ -566,7 +568,7 @@ class Turns:
                 steps=self.steps,
                 steps_max=self._paying_steps,
                 fleet=self.fleet_size,
-                able=self._told_able if self.is_large else 0,
+                able=self._headcount.told if self.is_large else 0,
                 is_together=self._meeting.is_together,
                 is_learning=self._plateau_at is None,
                 is_settled=self.is_settled,
