@@ -25,8 +25,8 @@ CARS = {
 
 
 @pytest.fixture
-def centre(tmp_path: Path) -> Iterator[Centre]:
-    centre = Centre(tmp_path, task=STEPPED)
+def centre(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Centre]:
+    centre = Centre(tmp_path, task=STEPPED, members_max=getattr(request, "param", None))
     try:
         centre.start()
         yield centre
@@ -34,6 +34,7 @@ def centre(tmp_path: Path) -> Iterator[Centre]:
         centre.stop()
 
 
+@pytest.mark.parametrize("centre", [0], indirect=True, ids=["only favourites are listed"])
 def test_each_update_counts_once_though_a_cell_is_killed_and_the_other_drained(
     centre: Centre,
 ) -> None:
@@ -44,7 +45,7 @@ def test_each_update_counts_once_though_a_cell_is_killed_and_the_other_drained(
     more = ("--log-json", "--log-level", "debug", "--share-log")
     # Only an agent that starts its own trainer can wait for a job, so these are no stepping nodes.
     for index, car in enumerate(CARS.values()):
-        centre.enrol(car)
+        centre.enrol(car, "vehicle", "--label", "region=north")
         centre.vehicle(car, index, 2, *more, "--step-seconds-min", "0.5")
 
     # Without a job, vehicles find their cells, are seen there, and are given one there.
@@ -55,12 +56,16 @@ def test_each_update_counts_once_though_a_cell_is_killed_and_the_other_drained(
     wait_until(lambda: seen() == CARS, "each vehicle in its cell")
     # Under sap a vehicle waits for its version, so a backlog would grow more slowly than the
     # supervisor replaces a stopped aggregator.
-    centre.create_job(policy="fedbuff", pace_steps=3)
+    centre.create_job(policy="fedbuff", pace_steps=3, eligible_labels={"region": "north"})
     for cell, car in CARS.items():
         centre.works_in(car, f"{cell}_fleet")
     # The gateway's report, by which the cloud knows the vehicle, can come after its first update.
     wait_until(lambda: centre.json("node", "show", first)["live"]["is_online"], "its report")
     assert any("agent_started" in line or "update_" in line for line in centre.node_log(first))
+
+    # Each failover below needs an admission, since only its favourite lists a vehicle.
+    acl = next((centre.directory / "volumes" / "cell-1").rglob("acl")).read_text()
+    assert (f"user {first}\n" in acl, f"user {second}\n" in acl) == (False, True)
 
     # A cell is killed with updates that only it has.
     aggregator = [e for e in centre.events("cloud", "process_started") if "fleet" in e["process"]]

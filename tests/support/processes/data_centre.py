@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import urllib.request
 from collections import Counter
@@ -22,6 +23,20 @@ class Centre(Production):
 
     broker: str = "mosquitto-acl"
     ports: dict[str, tuple[int, int]] = field(default_factory=dict)
+    members_max: int | None = None
+    """Replaces the cloud's ``MEMBERS_MAX``, so that a few vehicles count as a large fleet."""
+
+    def spawn(self, name: str, *arguments: str, pass_fds: tuple[int, ...] = ()) -> None:
+        usual = self.environment
+        if name == "cloud" and self.members_max is not None:
+            (site := self.directory / "site").mkdir(exist_ok=True)
+            (site / "sitecustomize.py").write_text(
+                "from hetertrain_cloud.control.broker import rosters\n"
+                f"rosters.MEMBERS_MAX = {self.members_max}\n"
+            )
+            self.environment = usual | {"PYTHONPATH": f"{site}{os.pathsep}{usual['PYTHONPATH']}"}
+        super().spawn(name, *arguments, pass_fds=pass_fds)
+        self.environment = usual
 
     def cell(self, name: str) -> None:
         claim = self.directory / "claim"
