@@ -595,7 +595,7 @@ class Agent:
         named, known = self._permissions.cell(now), self._settings.cells
         if named and (named in known if known else topics.is_name(named)):
             self._follow_list(None, named)
-            return named
+            return self._unless_idle(named, now)
         if self._link.is_connecting(now):
             return self._driver.uplink.state.cell
         if self._listed is not None:
@@ -610,7 +610,12 @@ class Agent:
         if self._lost_at is None or now < self._lost_at + self._settings.cell_patience_seconds:
             return present
         place = cells.index(present) + 1 if present in cells else 0
-        return cells[place % len(cells)] if cells else present
+        return self._unless_idle(cells[place % len(cells)], now) if cells else present
+
+    def _unless_idle(self, cell: str, now: float) -> str:
+        """Return ``cell``, or the present one if the job's budget postpones the move."""
+        may_move = self._driver.may_move(now) or self._downloads.is_fetching
+        return cell if may_move else self._driver.uplink.state.cell
 
     def _follow_list(self, listed: ListedCells | None, cell: str) -> None:
         """Listen to what the list of cells needs; None: the owner's signal decides from now on."""

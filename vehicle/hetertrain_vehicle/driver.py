@@ -34,6 +34,8 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.node.trainer_slot import Activity, Presence
 from hetertrain.core.node.worker import Event, NotStored, Ready, TrainerReplaced, Worker
+from hetertrain.core.pacing.budget import Budget
+from hetertrain.core.pacing.turns import AWAITS_BUDGET
 from hetertrain.core.private import PRIVATE, Call
 from hetertrain.core.reasons import Code, Coded, reasons_in, recoded
 from hetertrain.core.rules.recording import AWAITED
@@ -62,6 +64,9 @@ from hetertrain_vehicle.saved_progress import SavedProgress
 CODE_NOTE = "code"
 FAILURE_CHARACTERS_MAX = 240
 """A heartbeat stays small."""
+AWAITS_WASTED_BUDGET = Coded.of(
+    Code.OVERHEAD, f"{AWAITS_BUDGET}, mostly for heartbeats, changes of cell or code"
+)
 
 
 class VehicleDriver(Driver):
@@ -119,11 +124,14 @@ class VehicleDriver(Driver):
         self._has_job = uplink.state.job != topics.NO_JOB
         self._refusal = ""
         """Why the vehicle may not train now by its rules; empty: it may."""
+        self._entered_at = -inf
+        """When it started in its present cell, or moved there."""
 
     def recover(self, now: float, writer: Writer | None = None) -> None:
         """Offer again what was under way when the vehicle last ended. From now on ``writer`` writes
         to the disk; None: who calls ``tick`` does.
         """
+        self._entered_at = now
         self._drop_earlier_code()
         pending = self._outbox.pending()
         if pending is not None:
@@ -180,12 +188,27 @@ class VehicleDriver(Driver):
         before, self._has_code = self.rests, has_code
         self._rest_or_work(before, now)
 
+    def may_move(self, now: float) -> bool:
+        """Tell whether a change of cell is worth its bytes now. Under a job's budget, an idle
+        vehicle mostly stays while it has a link, or while it has nothing to spare for one.
+        """
+        uplink, participation = self.uplink, self.participation
+        limits = None if uplink.invitation is None else uplink.invitation.budget
+        if limits is None or not participation.is_standby or self.worker.in_flight is not None:
+            return True
+        budget = Budget(*limits)
+        if now >= self._entered_at + budget.move_pause_seconds:
+            return True
+        wall_seconds = participation.wall_seconds(now)
+        return not uplink.is_connected and budget.has_spare(uplink.state, wall_seconds)
+
     def move(self, cell: str, now: float) -> None:
         """Go over to another cell's aggregator."""
         if self.uplink.is_connected and self._outbox.offer_in(cell):
             self.store.then(lambda now: self.move(cell, now), now)
             return
         self._log.info("cell_changed", before=self.uplink.state.cell, cell=cell)
+        self._entered_at = now
         self.upstream.apply(self.uplink.move(cell, now), now)
         self._follow(now)
 
@@ -437,6 +460,8 @@ class VehicleDriver(Driver):
             waiting_for = f"the disk, before it can send updates: {why}"[:500]
         elif invitation is not None and self.participation.is_standby:
             doing_now, waiting_for = STANDBY, invitation.reason or "its next turn"
+            if waiting_for == AWAITS_BUDGET and self._traffic.is_mostly_overhead:
+                waiting_for = AWAITS_WASTED_BUDGET
         return doing_now, waiting_for
 
     def report(self, doing: str | None = None) -> None:
@@ -671,6 +696,7 @@ class VehicleDriver(Driver):
         content = pack(self.participation.published(update, now))
         # One copy of the payload is enough.
         self.worker.in_flight = unpack_as(Update, content, is_verified=True)
+        self._traffic.on_training(len(content))
         self._is_storing = True
         self._outbox.put(
             update.seq, content, self.uplink.state.cell if self.uplink.is_connected else ""

@@ -111,6 +111,10 @@ class Driver(ABC):
     def await_code(self, has_code: bool, now: float) -> None:
         """Rest until the task's code has come."""
 
+    def may_move(self, now: float) -> bool:  # noqa: ARG002
+        """Tell whether a change of cell is worth its bytes now."""
+        return True
+
     @abstractmethod
     def move(self, cell: str, now: float) -> None:
         """Switch to another cell's aggregator."""

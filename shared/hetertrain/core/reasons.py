@@ -19,6 +19,8 @@ class Code(StrEnum):
     """A budget is used up. An argument names it where the text differs between vehicles."""
     MONTHLY_BUDGET = "monthly_budget"
     """Training pauses to spare the monthly budget."""
+    OVERHEAD = "overhead"
+    """It has used its share of the job's budget, mostly for other things than learning."""
     RECORDINGS = "recordings"
     """The node has too few recordings."""
     REPORTS_SENT = "reports_sent"

@@ -129,6 +129,11 @@ class Downloads:
             return float(file in self._syncing or self.find(file) is not None)
         return self._download.num_bytes / (self._download.size_bytes or 1)
 
+    @property
+    def is_fetching(self) -> bool:
+        """Whether a file has begun to arrive, and is not whole yet."""
+        return self._download is not None
+
     def wakes_at(self, uplink: Uplink) -> float:
         """Return when to call ``tick``, if nothing comes before."""
         is_asking = uplink.is_connected and self._download is not None

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 
+from hetertrain.core.frames import carries
+from hetertrain.core.messages import Chunk
 from hetertrain.core.pacing.budget import month_of
 from hetertrain.core.recipe import DAY
 from hetertrain.storage.store import Store
 from hetertrain.wire.node.received import is_for_evaluation
+from hetertrain.wire.planes import Planes
 
 UNSAVED_SHARE = 0.0002
 """A power cut loses at most this share of the budget, for about 5,000 writes a month."""
@@ -22,6 +25,9 @@ class JobTraffic:
         self._since, self._bytes, self.budget_bytes, self.evaluation_bytes = json.loads(
             store.noted(self._name) or "[0, 0, 0, 0]"
         )
+        self._training_name = f"training {self._name}"
+        self._training_bytes = int(store.noted(self._training_name) or self._bytes)
+        """Of versions and updates. It has a note of its own, which an older agent ignores."""
         self._saved = self._since, self._bytes, self.budget_bytes
         self._month = month_of(self._since) if self._since else range(0)
 
@@ -30,20 +36,32 @@ class JobTraffic:
         """As in ``NodeState``."""
         return (self._since, self._bytes) if self.budget_bytes and self._since else None
 
+    @property
+    def is_mostly_overhead(self) -> bool:
+        """Whether versions, updates and evaluations are less than half of this month's bytes."""
+        return 2 * (self._training_bytes + self.evaluation_bytes) < self._bytes
+
     def on_frame(self, frame: bytes) -> None:
-        """Count a received frame towards ``NodeState.spent_evaluating``, if it belongs there."""
+        """Count a received frame towards evaluation or training, if it belongs to either."""
         if self.budget_bytes and is_for_evaluation(frame):
             self.evaluation_bytes += len(frame)
+        elif carries(frame, Chunk) or carries(frame, Planes):
+            self.on_training(len(frame))
+
+    def on_training(self, num_bytes: int) -> None:
+        """Count the bytes of a version or an update."""
+        self._training_bytes += num_bytes
 
     def count(self, link_bytes: int, wall_seconds: float | None) -> None:
         """Take the link's running total, and the cloud's time if it is known."""
         more, self._link_bytes = link_bytes - self._link_bytes, link_bytes
         if self.budget_bytes and wall_seconds and int(wall_seconds // DAY) not in self._month:
             self._since, self._bytes, self.evaluation_bytes = int(wall_seconds // DAY), 0, 0
-            self._month = month_of(self._since)
+            self._month, self._training_bytes = month_of(self._since), 0
         self._bytes += max(more, 0)
         since, saved_bytes, budget_bytes = self._saved
         is_behind = 0 < UNSAVED_SHARE * budget_bytes < self._bytes - saved_bytes
         if is_behind or (since, budget_bytes) != (self._since, self.budget_bytes):
             self._saved = self._since, self._bytes, self.budget_bytes
             self._store.note(self._name, json.dumps([*self._saved, self.evaluation_bytes]))
+            self._store.note(self._training_name, str(self._training_bytes))

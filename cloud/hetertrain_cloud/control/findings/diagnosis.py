@@ -413,6 +413,9 @@ def _taking_part(case: Case) -> str | Fault:
         does = "is sending its progress" if doing == "flushing" else "is pausing"
         text = f"The node {does} briefly for {waits}"
         return Fault(text, "nothing to do: it resumes automatically", None, "waiting")
+    if Code.OVERHEAD in reasons_of(said):
+        advice = "raise the job's megabytes_per_month, or have the node change cells less often"
+        return Fault(f"The node is idle until {waits}", advice, url_path("jobs", said.job))
     if doing == STANDBY:
         advice = "nothing to do: this saves data and energy; with fixed pacing, it never pauses"
         return Fault(

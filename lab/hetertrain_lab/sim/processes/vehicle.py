@@ -143,14 +143,15 @@ class Vehicle(Process):
             self.after_running(2 * mean * self.fleet.rng.random(), self._roam)
 
     def _roam(self) -> None:
-        """Go over to another gateway, whatever is under way."""
+        """Go over to another gateway, whatever is under way, unless the driver postpones that."""
         fleet = self.fleet
         if fleet.is_calm:
             return
-        others = [cell for cell in fleet.cells if cell != self.cell]
-        self.cell = fleet.rng.choice(others)
-        self.cells.add(self.cell)
-        self.act(lambda: self.driver.move(self.cell, fleet.clock.now))
+        if self.driver.may_move(fleet.clock.now):
+            others = [cell for cell in fleet.cells if cell != self.cell]
+            self.cell = fleet.rng.choice(others)
+            self.cells.add(self.cell)
+            self.act(lambda: self.driver.move(self.cell, fleet.clock.now))
         self._roam_later()
 
     def _trained(self, report: Trained) -> None:

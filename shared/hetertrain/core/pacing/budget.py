@@ -27,6 +27,10 @@ PERIOD_MESSAGES = 3
 """In continuous training, a vehicle receives about two versions for each update."""
 CONTROL_BYTES = 16_000
 """What is reserved for the heartbeats, announcements and signatures around a turn."""
+MOVE_BYTES, MOVE_SHARE = 2_500, 0.1
+"""What a change of cell costs, and the share of the budget that an idle vehicle spends on that."""
+MOVE_PAUSE_SECONDS_MAX = 3600.0
+"""A vehicle without a link hears of no rollback, so it never postpones a move for longer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +79,18 @@ class Budget:
         """
         share = (self.month_bytes - self.reserve_bytes) * min(days, month_days) / (month_days + 1)
         return max(share, CONTROL_BYTES)
+
+    @property
+    def move_pause_seconds(self) -> float:
+        """The time between two changes of cell by an idle vehicle that need not move."""
+        month_moves = max(1.0, MOVE_SHARE * self.month_bytes / MOVE_BYTES)
+        return min(31 * DAY / month_moves, MOVE_PAUSE_SECONDS_MAX)
+
+    def has_spare(self, state: NodeState, wall_seconds: float | None) -> bool:
+        """Tell whether a vehicle has half a day's share left, so a move cannot cost it a turn."""
+        today = None if wall_seconds is None else int(wall_seconds // DAY)
+        spent, allowed = _account(state, self, today)
+        return spent + MOVE_BYTES + self.allowed_bytes(1) / 2 <= allowed
 
 
 @dataclass(slots=True)
