@@ -459,10 +459,13 @@ class VehicleDriver(Driver):
             why = self._silence or self._disk_failure
             waiting_for = f"the disk, before it can send updates: {why}"[:500]
         elif invitation is not None and self.participation.is_standby:
-            doing_now, waiting_for = STANDBY, invitation.reason or "its next turn"
-            if waiting_for == AWAITS_BUDGET and self._traffic.is_mostly_overhead:
-                waiting_for = AWAITS_WASTED_BUDGET
+            doing_now, waiting_for = STANDBY, self._awaited_turn(invitation)
         return doing_now, waiting_for
+
+    def _awaited_turn(self, invitation: Invitation) -> str:
+        if invitation.reason == AWAITS_BUDGET and self._traffic.is_mostly_overhead:
+            return AWAITS_WASTED_BUDGET
+        return invitation.reason or "its next turn"
 
     def report(self, doing: str | None = None) -> None:
         """Bring the figures of the next heartbeat up to date."""

@@ -28,6 +28,8 @@ class JobTraffic:
         self._training_name = f"training {self._name}"
         self._training_bytes = int(store.noted(self._training_name) or self._bytes)
         """Of versions and updates. It has a note of its own, which an older agent ignores."""
+        self._new_training_bytes = 0
+        """Those since the last ``count``, which may begin a month."""
         self._saved = self._since, self._bytes, self.budget_bytes
         self._month = month_of(self._since) if self._since else range(0)
 
@@ -39,7 +41,7 @@ class JobTraffic:
     @property
     def is_mostly_overhead(self) -> bool:
         """Whether versions, updates and evaluations are less than half of this month's bytes."""
-        return 2 * (self._training_bytes + self.evaluation_bytes) < self._bytes
+        return bool(2 * (self._training_bytes + self.evaluation_bytes) < self._bytes)
 
     def on_frame(self, frame: bytes) -> None:
         """Count a received frame towards evaluation or training, if it belongs to either."""
@@ -50,7 +52,7 @@ class JobTraffic:
 
     def on_training(self, num_bytes: int) -> None:
         """Count the bytes of a version or an update."""
-        self._training_bytes += num_bytes
+        self._new_training_bytes += num_bytes
 
     def count(self, link_bytes: int, wall_seconds: float | None) -> None:
         """Take the link's running total, and the cloud's time if it is known."""
@@ -59,6 +61,8 @@ class JobTraffic:
             self._since, self._bytes, self.evaluation_bytes = int(wall_seconds // DAY), 0, 0
             self._month, self._training_bytes = month_of(self._since), 0
         self._bytes += max(more, 0)
+        self._training_bytes += self._new_training_bytes
+        self._new_training_bytes = 0
         since, saved_bytes, budget_bytes = self._saved
         is_behind = 0 < UNSAVED_SHARE * budget_bytes < self._bytes - saved_bytes
         if is_behind or (since, budget_bytes) != (self._since, self.budget_bytes):

@@ -397,6 +397,14 @@ def _model(case: Case) -> str | Fault:
     return Fault(text, "wait: on a slow link a model takes minutes", None, "waiting")
 
 
+def _idle(said: NodeState, text: str) -> Fault:
+    if Code.OVERHEAD in reasons_of(said):
+        advice = "raise the job's megabytes_per_month, or have the node change cells less often"
+        return Fault(text, advice, url_path("jobs", said.job))
+    advice = "nothing to do: this saves data and energy; with fixed pacing, it never pauses"
+    return Fault(text, advice, url_path("jobs", said.job), "waiting")
+
+
 def _taking_part(case: Case) -> str | Fault:
     said = _said(case)
     doing, waits = doing_of(said), reworded(said.waiting_for)
@@ -413,14 +421,8 @@ def _taking_part(case: Case) -> str | Fault:
         does = "is sending its progress" if doing == "flushing" else "is pausing"
         text = f"The node {does} briefly for {waits}"
         return Fault(text, "nothing to do: it resumes automatically", None, "waiting")
-    if Code.OVERHEAD in reasons_of(said):
-        advice = "raise the job's megabytes_per_month, or have the node change cells less often"
-        return Fault(f"The node is idle until {waits}", advice, url_path("jobs", said.job))
     if doing == STANDBY:
-        advice = "nothing to do: this saves data and energy; with fixed pacing, it never pauses"
-        return Fault(
-            f"The node is idle until {waits}", advice, url_path("jobs", said.job), "waiting"
-        )
+        return _idle(said, f"The node is idle until {waits}")
     if doing == "collecting":
         if Code.INBOX_FULL in reasons_of(said):
             text = f"The gateway accepts no more updates: {waits}"
