@@ -16,7 +16,7 @@ from sqlalchemy import delete, func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.wire import topics
-from hetertrain_cloud.control import cells
+from hetertrain.wire.cells import gateway_name
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import BrokerGuest, Cell
 from hetertrain_cloud.control.nodes.live import LiveFleet
@@ -56,14 +56,12 @@ class Guests:
         present = self._live.presence(self._among(topics.CLOUD_CELL, direct))
         stayed = [seen.state.node for seen, is_on in present if seen and is_on and not seen.via]
         with self._database.read() as transaction:
-            shards = [
-                (cell.name, cell.is_listed, cells.gateway_names(cell))
-                for cell in transaction.scalars(select(Cell))
-            ]
+            shards = transaction.execute(select(Cell.name, Cell.is_listed, Cell.jobs)).all()
             is_expired = BrokerGuest.expires_at <= now
             has_expired = transaction.scalar(select(BrokerGuest.node).where(is_expired).limit(1))
         self._keep(topics.CLOUD_CELL, stayed, now, GUEST_TIME)
-        for shard, is_listed, gateways in shards:
+        for shard, is_listed, jobs in shards:
+            gateways = (gateway_name(shard, job) for job in (topics.NO_JOB, *jobs))
             nodes = self._among(shard, {node for via in gateways for node in heard.get(via, ())})
             self._keep(shard, nodes, now, GUEST_TIME if is_listed else UNLISTED_GUEST_TIME)
         if has_expired:
