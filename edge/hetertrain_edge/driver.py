@@ -26,7 +26,7 @@ from typing import Literal
 
 from hetertrain.core.aggregation.gate import Gate, quarantine
 from hetertrain.core.aggregation.update import Model, Partial
-from hetertrain.core.events import Tick, Waiting
+from hetertrain.core.events import NodeGone, Tick, Waiting
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import Batch, BatchPolicy, Event, Gateway, Ready
@@ -37,6 +37,7 @@ from hetertrain.core.messages import (
     Invitation,
     JobOrder,
     ModelContent,
+    NodeState,
     Outcome,
     Pull,
     Reason,
@@ -67,6 +68,7 @@ from hetertrain.wire.node.evaluation_client import Fetched
 from hetertrain.wire.node.uplink import Heard, Uplink
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain_edge.following import Following
 from hetertrain_edge.private.private_cell import PrivateCell
 from hetertrain_edge.reporting import Reporting
 from hetertrain_edge.updates.backlog import INBOX_BYTES_MAX, Loaded
@@ -98,13 +100,15 @@ class GatewayDriver:
         inbox_bytes_max: int = INBOX_BYTES_MAX,
         local_after_seconds: float | None = None,
         recipe: Recipe = RECIPE,
+        works_offline: bool = True,
     ) -> None:
         """Open the store in ``directory``; in a new one partials count from ``first_seq``. Where
         the cell has a broker of its own, an operator's orders must be relayed to it.
 
         Partials are sent as ``forward`` and ``batch_policy`` say. What the cloud has not settled
         takes ``inbox_bytes_max`` of the disk. Once the cloud is out of reach for so many seconds,
-        the gateway makes versions for its cell; None: it never does.
+        the gateway makes versions for its cell; None: it never does. A cell that ``works_offline``
+        has a recent version ready even while its vehicles need none.
 
         Raises:
             StoreError: the directory is not usable.
@@ -147,6 +151,7 @@ class GatewayDriver:
         self._machine_wakes_at = 0.0
         self._updates_by_lag: Counter[int] = Counter()
         self._reporting = Reporting()
+        self._following = Following(self._north, self.cell, works_offline=works_offline)
 
     def recover(self, now: float, writer: Writer | None = None) -> None:
         """Take up what a crash interrupted: the partial in flight, updates not yet in one, and the
@@ -270,6 +275,7 @@ class GatewayDriver:
         if self.store.is_due:
             return 0.0
         links = min(self._north.wakes_at, self.uplink.heartbeat_due_at, self.cell.wakes_at)
+        links = min(links, self._following.wakes_at)
         if self._reporting.has_changed or self.store.is_busy:
             links = min(links, self._reporting.due_at)
         if self._stores.failure:
@@ -294,6 +300,7 @@ class GatewayDriver:
             self._work(now)
         if now >= self.cell.wakes_at:
             self.cell.tick(now)
+        self._follow_versions(now)
         self._commit(now)
         self._reporting.has_changed = True
         if now >= min(self._north.wakes_at, self.uplink.heartbeat_due_at, self._reporting.due_at):
@@ -302,6 +309,11 @@ class GatewayDriver:
             self._north.apply(self.uplink.tick(now), now)
         if self._reporting.has_beaten(self.uplink.beat_at):
             self._north.link.publish(self._reporting.status_news(self.status(now), now))
+
+    def _follow_versions(self, now: float) -> None:
+        has_backlog, is_running = self.backlog[0] > 0, self._is_wanted
+        for update in self._following.tick(now, has_backlog=has_backlog, is_running=is_running):
+            self._take_cell(update, now)
 
     def _work(self, now: float) -> None:
         if now >= self._machine_wakes_at:
@@ -346,14 +358,18 @@ class GatewayDriver:
                 self.cell.take(event, now)
                 if isinstance(event, mqtt.Connected):
                     self._relay_order()
+                self._follow_versions(now)
                 return
             case _, mqtt.Connected():
                 self._down_since = None
                 self._reporting.connected()
+                self._following.connected(now)
                 self._report(now)
             case _, mqtt.Disconnected() if self._down_since is None:
                 self._down_since = now
+                self._following.lost(now)
         self._north.take(event, now)
+        self._follow_versions(now)
         if isinstance(event, mqtt.Disconnected):
             self.keep(now)
 
@@ -368,7 +384,11 @@ class GatewayDriver:
         elif isinstance(event, Content) and not isinstance(event, Update):
             detail = "a gateway merges updates, not partials"
             self.cell.answer(quarantine(event, Reason.PARTIAL, detail), now)
-        elif not (self._is_draining and isinstance(event, Update)):
+        elif not isinstance(event, Update):
+            if isinstance(event, NodeState | NodeGone):
+                self._following.on_vehicle(event)
+            self._step(event, now)
+        elif not (self._is_draining or self._following.sets_aside(event, self.machine)):
             self._step(event, now)
 
     def _hear(self, event: Heard, now: float) -> None:
@@ -613,10 +633,11 @@ class GatewayDriver:
             # Its backlog may have to wait, too: who would settle it may have ended first.
             doing = "resting"
         waiting_for = self._waiting_for(now).text
+        is_fetching = fetched.lacks and (self.uplink.state.follows or votes.able)
         self.uplink.report(
             replace(
                 self.private.stated(now),
-                owes=bool(fetched.lacks or fetched.unsent or self.cell.evaluation.awaited()),
+                owes=bool(is_fetching or fetched.unsent or self.cell.evaluation.awaited()),
                 votes=(votes.able, votes.learning + votes.deferring),
                 deferring=votes.deferring,
                 over_budget=self.turns.spending.num_held,

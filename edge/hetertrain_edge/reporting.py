@@ -12,7 +12,7 @@ from hetertrain.wire.reports import AggregatorStatus
 
 FIGURES_SECONDS = 1.0
 """The figures are counted at most this often, because that walks over the whole cell."""
-REPEAT_SECONDS = 1800.0
+REPEAT_SECONDS = 900.0
 """An unchanged status is repeated this often, for a control plane that has restarted."""
 
 

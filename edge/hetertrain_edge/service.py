@@ -330,6 +330,7 @@ class EdgeService:
             forward=settings.forward,
             batch_policy=settings.batch_policy,
             inbox_bytes_max=settings.inbox_mib_max << 20,
+            works_offline=settings.has_own_broker,
             local_after_seconds=settings.local_after_seconds if settings.local_versions else None,
         )
         self._files.sync_beside(self._driver.store)

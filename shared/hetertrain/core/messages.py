@@ -224,7 +224,7 @@ class NodeState(_KeepsPeer):
     """The version of ``metrics``; -1: none."""
     follows: bool = True
     """Whether it receives versions now. An idle node needs none, and some turns need only their
-    first (``Invitation.steps_max``)."""
+    first (``Invitation.steps_max``). A gateway needs none while its vehicles are idle."""
     budgets: Text = field(default="", metadata=FIGURE)
     """How much of its owner's budgets it has used, as text for people."""
     month_bytes: Count = field(default=0, metadata=FIGURE)
@@ -352,8 +352,11 @@ class NodeState(_KeepsPeer):
 
     @property
     def evaluates(self) -> bool:
-        """Whether it evaluates models now, as it does between its turns too."""
-        return self.follows or self.is_in_quiet_turn or self.doing == STANDBY
+        """Whether it evaluates models now, as it does between its turns too. A gateway passes them
+        on while any of its vehicles can train.
+        """
+        has_vehicles = self.votes is not None and self.votes[0] > 0
+        return self.follows or self.is_in_quiet_turn or self.doing == STANDBY or has_vehicles
 
     @property
     def is_in_quiet_turn(self) -> bool:
@@ -412,6 +415,9 @@ class Invitation(Message):
     they suffice for continuous training. A vehicle only has to report ``spent``."""
     is_settled: bool = field(default=False, metadata=SPARSE)
     """Whether the cloud has found that the job has stopped improving."""
+    terms: Digest = field(default="", metadata=SPARSE)
+    """For gateways: a name for the job's run and parameters. A gateway that does not follow
+    versions learns from a change that it must. Empty: it must follow while it has vehicles."""
 
 
 @message(2)

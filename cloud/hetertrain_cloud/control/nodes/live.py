@@ -1,7 +1,7 @@
 """What the fleet says right now: the newest heartbeat of each node and status of each aggregator.
 
 Kept in memory only: the broker retains heartbeats, and aggregators repeat their status twice a
-second. A gateway sends its status when that changes, and every half hour. One with its own broker
+second. A gateway sends its status when that changes, and every 16 minutes. One with its own broker
 also relays its vehicles' heartbeats.
 """
 

@@ -83,6 +83,8 @@ class Turns:
     recipe: Recipe = RECIPE
     decayed_at: int = field(default=0, init=False)
     """Passed on to nodes, as in ``Invitation``."""
+    terms: str = field(default="", init=False)
+    """Passed on to gateways, likewise."""
     exclusions: Exclusions = field(default_factory=Exclusions, init=False)
     left_out: frozenset[str] = field(default=frozenset(), init=False)
     """Those that ``exclusions`` leaves out: they rest, and are no part of the fleet."""
@@ -573,6 +575,7 @@ class Turns:
                 is_learning=self._plateau_at is None,
                 is_settled=self.is_settled,
                 decayed_at=self.decayed_at,
+                terms=self.terms,
             )
         if mode == Mode.FIXED:
             # In powers of two, with hysteresis: each change is a message to every node.

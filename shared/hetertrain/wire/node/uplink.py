@@ -329,6 +329,12 @@ class Uplink:
             self._resubscribes = True
         return self.beat(now)
 
+    def ask_for_invitation(self) -> None:
+        """Have the aggregator repeat its invitation, with the number of its newest version. It does
+        so for a heartbeat without the invitation's mode, which ``state`` has again afterwards.
+        """
+        self.state = replace(self.state, mode="")
+
     def move(self, cell: str, now: float) -> UplinkReady:
         """Go over to another cell's aggregator; what is under way starts again there."""
         self._send.append(self.farewell("offline", f"the node, which went over to {cell}"))
@@ -519,11 +525,13 @@ class Uplink:
 
     def _send_heartbeat(self, now: float) -> None:
         self.report(self.state)
+        is_gateway = self.state.role == GATEWAY_ROLE
+        is_quiet = not self.state.follows if is_gateway else self.state.is_in_quiet_turn
         asked = max(
             self.model.config.heartbeat_seconds if self.model else 0.0,
             paced_seconds(self.state, self.model.config.policy) if self.model else 0.0,
             self.invitation.heartbeat_seconds if self.invitation else 0.0,
-            QUIET_SECONDS if self.state.is_in_quiet_turn else 0.0,  # The last will tells of a loss.
+            QUIET_SECONDS if is_quiet else 0.0,  # The last will tells of a loss.
             self._heartbeat.patience(now, is_answered=self._is_answered),
         )
         seconds = self._heartbeat.send(self.state, asked, now)

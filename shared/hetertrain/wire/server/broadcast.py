@@ -525,7 +525,7 @@ class Broadcaster:
             or (feed.newest is not None and feed.newest[0] != config.run_id)
         )
         if not is_whole:
-            base, (vector, payload) = feed.digest, self._difference(feed, nodes, budget, now)
+            base, (vector, payload) = feed.digest, self._difference(feed, budget, now)
         elif not is_exact and self._has_planes and all(map(self._rebuilds, nodes)):
             base, vector, payload = ANY_BASE, self.on_grid(checkpoint).vector, b""
         else:
@@ -554,15 +554,14 @@ class Broadcaster:
         feed.sending = Bursts(offer, feed.tier, [state.node for state in nodes], now)
         self._go_on(feed, now)
 
-    def _difference(
-        self, feed: TierFeed, nodes: Sequence[NodeState], budget: int | None, now: float
-    ) -> tuple[Vector, bytes]:
+    def _difference(self, feed: TierFeed, budget: int | None, now: float) -> tuple[Vector, bytes]:
         """Encode the step from the tier's model towards the newest; return the result with it."""
         assert self.model is not None, "there is a version to send"
         assert feed.held is not None, "a difference has a base"
         policy = self.model.config.policy
-        # A gateway compresses once more for its cell, and the errors would add up.
-        is_relayed = any(state.role == GATEWAY_ROLE for state in nodes)
+        # A gateway compresses once more for its cell, and the errors would add up. One that does
+        # not follow now will catch up with this tier's model.
+        is_relayed = any(state.role == GATEWAY_ROLE for state in self._nodes_of(feed))
         is_scaled = feed.readers.are_current and policy.name != PRIVATE
         gridded = self.tensors if self._has_planes else ()
         tolerance = policy.tolerance(now - feed.sent_at, is_version=True, recipe=self.recipe)

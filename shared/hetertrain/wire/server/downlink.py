@@ -23,6 +23,7 @@ from hetertrain.core.messages import (
     CodecAccepted,
     Content,
     Flushed,
+    Invitation,
     Missing,
     Mode,
     NodeState,
@@ -138,6 +139,10 @@ class Downlink:
     """Takes the place of ``turns`` in a private job; None: the job is plain."""
     codec: int = SCALED_VERSION
     """The newest codec version that updates may have. A gateway passes them on to its cloud."""
+    is_behind: bool = field(default=False, init=False)
+    """A gateway may lack the cloud's newest version, so no node is given a model or a turn."""
+    withheld: dict[str, Invitation] = field(default_factory=dict, init=False)
+    """By node, the invitation to train that waits for that reason."""
     _present: dict[str, _Presence] = field(default_factory=dict)
     """Has the same keys as ``nodes``."""
     _clocks: Clocks = field(default_factory=Clocks)
@@ -220,7 +225,7 @@ class Downlink:
 
     def announce(self, model: Model, now: float) -> DownlinkReady:
         """Announce a version."""
-        before = self.broadcaster.model
+        before, self.turns.terms = self.broadcaster.model, model.config.terms_digest
         if before is not None and before.config.terms != model.config.terms:
             self.turns.renew(now)
         if self._clocks.bound != model.config.policy.clock_bound:
@@ -233,7 +238,7 @@ class Downlink:
 
     def select(self, selection: Selection | None, now: float) -> None:
         """Go on as a private job's aggregator, or with None as a plain job's."""
-        self.selection = selection
+        self.selection, self.withheld = selection, {}
         for state in list(self.nodes.values()):
             self._present[state.node].misplaced_at = None
             self.turns.gone(state.node, now)
@@ -379,15 +384,27 @@ class Downlink:
             return
         model = self.broadcaster.model
         run_id, version = ("", 0) if model is None else (model.config.run_id, model.version)
-        for node, invitation in self.turns.due(now):
+        for node, invitation in self._due_invitations(now).items():
             # Not compared by ``turns``: each change would be a message to every node.
             fleet = invitation.fleet or len(self.nodes) * (invitation.mode == Mode.REST)
             sent_at = self.turns.stamp(now)
             told = replace(invitation, run_id=run_id, version=version, fleet=fleet, sent_at=sent_at)
             state = newest if newest and newest.node == node else self.nodes.get(node)
-            if state is not None and invitation.mode != Mode.REST:
+            is_idle_gateway = state and state.role == GATEWAY_ROLE and not state.follows
+            if state is not None and invitation.mode != Mode.REST and not is_idle_gateway:
                 self.moments.tell(state, now)  # It must be there for a turn's first step.
             self._publish(topics.inbox(node), told)
+
+    def _due_invitations(self, now: float) -> dict[str, Invitation]:
+        due = dict(self.turns.due(now))
+        if not self.is_behind:
+            due, self.withheld = self.withheld | due, {}
+            return due
+        for node in list(due):
+            self.withheld.pop(node, None)
+            if due[node].mode != Mode.REST:
+                self.withheld[node] = due.pop(node)
+        return due
 
     def _publish(self, topic: str, message: Message | bytes) -> None:
         self._send.append(Outgoing(topic, message if isinstance(message, bytes) else pack(message)))
@@ -508,7 +525,8 @@ class Downlink:
         self._agree_on_codec(state)
         if (report := self.evaluation.on_heartbeat(state, before, now)) is not None:
             self._events.append(report)
-        self.broadcaster.on_heartbeat(state, before, now)
+        served = replace(state, follows=False) if self.is_behind and state.follows else state
+        self.broadcaster.on_heartbeat(served, before, now)
 
     def _agree_on_codec(self, state: NodeState) -> None:
         writes_other = state.codec != self.codec and state.peer.reads_scales
@@ -559,6 +577,7 @@ class Downlink:
     def _forget(self, node: str, now: float) -> None:
         (self.selection or self.turns).gone(node, now)
         self._clocks.forget(node)
+        self.withheld.pop(node, None)
         del self._present[node], self.nodes[node]
         self.broadcaster.forget(node)
         self.evaluation.forget(node)
