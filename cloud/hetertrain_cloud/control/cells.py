@@ -3,12 +3,15 @@ vehicles choose from. All of it is in the database, so any replica takes a check
 
 A cell is a gateway node that enrolled with a claim for cells. For each job that it serves, it gets
 a further gateway node with the same key and the job's labels.
+
+A *depot* is a cell whose vehicles name it. It is never listed, and so never lost. Because it checks
+in rarely, its gateways' heartbeats say how it is.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, replace
 from datetime import datetime, timedelta
 
@@ -41,6 +44,7 @@ from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
 from hetertrain_cloud.control.db.tables import Cell, Claim, Job, ListOfCells, Node, number_after
 from hetertrain_cloud.control.nodes import enrolment
+from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.pki.authority import (
     CLOCK_SKEW,
     OWN_LIFETIME,
@@ -109,7 +113,8 @@ def check_in(change: Change, said: CheckIn, node: Node, reserved_hosts: Collecti
     ):
         cell.epoch = number_after(cell.epoch, change.now)
     # One that restarts stays listed, so that its vehicles need not move.
-    cell.is_listed = {"serving": True, "drained": False}.get(said.state, cell.is_listed)
+    is_listed = {"serving": True, "drained": False}.get(said.state, cell.is_listed)
+    cell.is_listed, cell.is_depot = is_listed and not said.is_depot, said.is_depot
     cell.host, cell.port, cell.boot, cell.state = host, said.port, said.boot, said.state
     cell.gateways, cell.seen_at = [each.model_dump() for each in said.gateways], change.now
     return cell
@@ -158,16 +163,24 @@ def assign_jobs(
 ) -> tuple[list[CellJob], list[Node]]:
     """Give a cell a gateway for each job that runs or that it asks for, and retire those of deleted
     jobs. Return all jobs, and the nodes whose rights have changed.
+
+    A depot cannot ask while it is offline. So it also gets gateways for the jobs that do not run,
+    and fresh certificates for gateways that may not run for weeks.
     """
     change = replace(change, actor=f"cell {cell.name}")
     jobs = change.transaction.scalars(select(Job).order_by(*running_first())).all()
     changed = _expel_gateways(change, cell, "decommissioned", but={job.name for job in jobs})
     asked = {each["job"] for each in cell.gateways}
+    if cell.is_depot:
+        enrolment.certify_again(change, authority, node)
     found = [CellJob(name=topics.NO_JOB, is_running=True, certificate=node.certificate)]
     for place, job in enumerate(jobs):
         runs, certificate = job.wanted == "running" and job.state != "completed", None
-        if job.name in asked or job.name in cell.jobs or (runs and place < GATEWAYS_MAX):
+        is_foreseen = (runs or cell.is_depot) and place < GATEWAYS_MAX
+        if job.name in asked or job.name in cell.jobs or is_foreseen:
             gateway, is_changed = _gateway(change, authority, cell, node, job)
+            if gateway is not None and cell.is_depot:
+                enrolment.certify_again(change, authority, gateway)
             certificate = None if gateway is None else gateway.certificate
             changed += [gateway] if gateway is not None and is_changed else []
         found.append(CellJob(name=job.name, is_running=runs, certificate=certificate))
@@ -266,7 +279,7 @@ def remove(change: Change, name: str, *, is_forced: bool) -> list[Node]:
 def _obstacle(cell: Cell, now: datetime) -> str:
     """Say why a cell cannot be removed without loss, and what helps; empty: it can."""
     if cell.state != "drained":
-        if not is_up(cell, now):
+        if not (cell.is_depot or is_up(cell, now)):
             return "is down, and was not drained: start it and drain it"
         return "is still draining: wait" if cell.is_to_drain else "is not drained: drain it first"
     held = [
@@ -334,16 +347,33 @@ def store_list(transaction: Transaction, now: datetime) -> None:
     transaction.flush()
 
 
-def describe(cell: Cell, now: datetime) -> CellShown:
+def describe(cell: Cell, now: datetime, live: LiveFleet) -> CellShown:
     """Describe a cell. One that has fallen silent has no sessions, whatever it said last."""
-    is_heard = is_up(cell, now)
-    down = {} if is_heard else {"is_up": False, "sessions": 0}
+    is_heard = live.is_online(cell.name) if cell.is_depot else is_up(cell, now)
+    down = {} if is_heard and not cell.is_depot else {"is_up": False, "sessions": 0}
+    gateways = {each["job"]: GatewayFigures(**each | down) for each in cell.gateways}
+    if cell.is_depot:
+        gateways |= {each.job: each for each in _connected(cell, live)}
     return CellShown.of(
         cell,
-        state=cell.state if is_heard or cell.state == "drained" else "lost",
+        state=cell.state if is_heard or cell.is_depot or cell.state == "drained" else "lost",
         is_up=is_heard,
-        sessions=total(cell, "sessions") * is_heard,
-        backlog_updates=total(cell, "backlog_updates"),
-        backlog_bytes=total(cell, "backlog_bytes"),
-        gateways=[GatewayFigures(**each | down) for each in cell.gateways],
+        sessions=sum(each.sessions for each in gateways.values()),
+        backlog_updates=sum(each.backlog_updates for each in gateways.values()),
+        backlog_bytes=sum(each.backlog_bytes for each in gateways.values()),
+        gateways=list(gateways.values()),
     )
+
+
+def _connected(depot: Cell, live: LiveFleet) -> Iterator[GatewayFigures]:
+    """Yield the figures of a depot's connected gateways, from their heartbeats."""
+    for job in (topics.NO_JOB, *depot.jobs):
+        ((seen, is_online),) = live.presence([name := gateway_name(depot.name, job)])
+        if seen is not None and is_online:
+            yield GatewayFigures(
+                job=job,
+                is_up=True,
+                sessions=live.num_present(name),
+                backlog_updates=seen.state.backlog_updates,
+                backlog_bytes=seen.state.backlog_bytes,
+            )

@@ -314,7 +314,7 @@ COMMANDS = (
         routes.list_gateways,
         rows.gateway_row,
     ),
-    listing("shard list", "list a data centre's shards", routes.list_cells, rows.cell_row),
+    listing("shard list", "list the shards and depots", routes.list_cells, rows.cell_row),
     call("shard show", "show a shard and its gateways", routes.show_cell, NAME),
     call(
         "shard drain",
@@ -362,7 +362,7 @@ COMMANDS = (
             dest="cell_hosts",
             action="append",
             metavar="HOST",
-            help="for a data centre's shards: an allowed host, such as {node}.shards.example.org, "
+            help="for shards and depots: an allowed host, such as {node}.shards.example.org, "
             "or a network; may be repeated",
         ),
         adds=_checked_token,

@@ -62,6 +62,7 @@ def cell_row(cell: CellShown) -> Row:
         "port": cell.port,
         "state": cell.state,
         "up": cell.is_up,
+        "depot": cell.is_depot,
         "drain requested": cell.is_to_drain,
         "vehicles": cell.sessions,
         "backlog updates": cell.backlog_updates,

@@ -144,7 +144,7 @@ class GatewayShown(Body):
 
 
 class CellShown(Body):
-    """A data centre's shard, as of its last check-in."""
+    """A data centre's shard or a depot, as of its last check-in."""
 
     name: str
     host: str
@@ -152,7 +152,10 @@ class CellShown(Body):
     state: Literal["starting", "serving", "draining", "drained", "lost"] = Field(
         description="`lost`: it stopped reporting without draining"
     )
-    is_up: bool = Field(description=f"it checked in within {SILENCE.seconds} seconds")
+    is_up: bool = Field(
+        description=f"it checked in within {SILENCE.seconds} seconds, or is a connected depot"
+    )
+    is_depot: bool = Field(False, description="its vehicles name it, and it may be offline")
     is_to_drain: bool = Field(description="an operator has drained it")
     is_listed: bool = Field(description="it is in the list that vehicles choose from")
     sessions: int = Field(description="vehicles connected to its gateways; 0 while it is down")

@@ -16,7 +16,7 @@ from hetertrain.logging import get_logger
 from hetertrain.service import Mailbox, Stop
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain.wire.cell_status import CellStatus, expanded
+from hetertrain.wire.cell_status import CellStatus, HeldAssignments, expanded
 from hetertrain.wire.cells import CellList
 from hetertrain.wire.inventory import Inventory
 from hetertrain.wire.reports import AggregatorStatus, CellMembers, LogLines, LogRequest
@@ -24,6 +24,7 @@ from hetertrain_cloud.control.broker.own_role import complete_role
 from hetertrain_cloud.control.nodes.fleet import members_known
 from hetertrain_cloud.control.nodes.node_logs import FRAME_BYTES_MAX, NodeLogs
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.server.depots import call
 from hetertrain_cloud.server.returned_orders import ReturnedOrders
 
 IDLE_SECONDS = 30.0
@@ -47,6 +48,9 @@ class Listener:
         self._log = get_logger(part="control")
         self._mailbox: Mailbox[mqtt.Event] = Mailbox()
         self._returned: set[str] = set()
+        self._called: set[str] = set()
+        """The gateways that were asked for a report on this connection."""
+        self._held: dict[str, HeldAssignments] = {}
         self._refused: set[str] = set()
         self._inventories: dict[str, Inventory] = {}
         self.returned_orders = returned_orders
@@ -65,6 +69,10 @@ class Listener:
     def take_returned(self) -> set[str]:
         """Return the gateways that are back since the last call, and may have missed orders."""
         return {self._returned.pop() for _ in range(len(self._returned))}
+
+    def take_held(self) -> list[HeldAssignments]:
+        """Return the depots' lists of assignments that have come since the last call."""
+        return [self._held.popitem()[1] for _ in range(len(self._held))]
 
     def take_refused(self) -> set[str]:
         """Return the vehicles whose assignments the broker has refused since the last call."""
@@ -89,6 +97,7 @@ class Listener:
                 case mqtt.Connected():
                     self._live.broker_error, self._plane.broker_lost_at = "", None
                     self.num_connections += 1
+                    self._called.clear()
                     self._plane.access_changed.set()
                     self._log.info("broker_connected")
                 case mqtt.Disconnected(reason, is_final):
@@ -117,6 +126,9 @@ class Listener:
         match message:
             case NodeState() if topic == topics.state(message.node, message.job, message.cell):
                 self._live.see(message, frame, is_retained=is_retained)
+                if message.reports_cell and message.is_online and message.node not in self._called:
+                    self._called.add(message.node)  # Its next report could take an hour.
+                    self._connection.publish((call(message.node),))
                 self._hear_guests(topics.CLOUD_CELL, (message.node,))
             case NodeState() if topic == topics.first_state(message.node):
                 is_current = message.is_online and not is_retained
@@ -125,6 +137,8 @@ class Listener:
                 self._live.on_status(message)
             case CellStatus() | CellMembers() if topic == topics.members(message.job, message.cell):
                 self.hear_members(message)
+            case HeldAssignments() if topic == topics.members(topics.NO_JOB, message.cell):
+                self._held[message.cell] = message
             case Assignment() | JobOrder() | LogRequest() | CellList():
                 self.returned_orders.hear(message)  # Also the list that the broker retains.
             case LogLines() | Inventory() if topic in self._log_topics(message.node):
@@ -164,7 +178,8 @@ class Listener:
             self._log.warning("members_not_taken", cell=report.cell, error=str(error))
             return
         self._hear_guests(report.cell, known)
-        if not self._live.has_own_broker(report.cell):
+        is_back = isinstance(report, CellStatus) and report.is_back
+        if is_back or not self._live.has_own_broker(report.cell):
             self._returned.add(report.cell)
         if isinstance(report, CellStatus):
             self._live.on_relayed(report, (each for each in entries if each.node in known))

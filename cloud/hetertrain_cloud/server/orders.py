@@ -8,7 +8,7 @@ where the broker may have failed to retain them (``repeats``).
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import cache
 
@@ -30,9 +30,12 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.jobs import order_to_nodes, record_frames, wanted_jobs
 from hetertrain_cloud.control.upkeep.cell_list import CellWatch
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
+from hetertrain_cloud.server.depots import Depots, call
 from hetertrain_cloud.server.leader_link import LeaderLink
 from hetertrain_cloud.server.repeats import Repeats
 from hetertrain_cloud.server.splitter import Splitter
+
+Told = tuple[tuple[WantedJob, ...], tuple[bytes, ...], str]
 
 
 class Orders:
@@ -48,9 +51,11 @@ class Orders:
         """By job, the number of the code that all its vehicles were sent."""
         self._cells, self._splitter = CellWatch(plane), Splitter(plane)
         self._listed: CellList | None = None
-        self.repeats = Repeats(plane.live)
-        self._assigned: dict[str, tuple[tuple[WantedJob, ...], tuple[bytes, ...], str]] = {}
+        self.repeats, self.depots = Repeats(plane.live), Depots(plane)
+        self._assigned: dict[str, Told] = {}
         """What each vehicle was told last: its jobs, its releases, and through which gateway."""
+        self._sent: dict[str, int] = {}
+        """The numbers of those assignments."""
         self._numbers: tuple[dict[str, int], dict[str, str]] | None = None
         """Of jobs and releases when that was, and nodes' gateways; None: not all have been told."""
         self._change = 0
@@ -73,8 +78,8 @@ class Orders:
             self._numbers = None
 
     def forget_cells(self, gateways: Collection[str]) -> None:
-        """Have the assignments sent again that go through these gateways."""
-        if not gateways:
+        """Have the assignments sent again that go through these gateways, unless a depot's do."""
+        if not (gateways := set(gateways) - self.depots.of_gateway.keys()):
             return
         for node, gateway in self._live.members().items():
             if gateway in gateways:
@@ -82,12 +87,14 @@ class Orders:
         self._numbers = None
 
     def announce(self) -> None:
-        """Tell the nodes of each job whether they are to train, and vehicles which cells there
-        are, if that has changed.
+        """Tell the nodes of each job whether they are to train, vehicles which cells there are,
+        and depots to check in, if there is news.
         """
         self._list_cells()
         if self._live.broker_error:
             return
+        if calls := self.depots.calls():
+            self._connection.publish(calls)
         with self._database.read() as transaction:
             jobs = list(transaction.scalars(select(Job)))
         for job in jobs:
@@ -123,6 +130,8 @@ class Orders:
         if self._live.broker_error:
             return
         assigned, gateways = self._assigned, self._live.members()
+        if depots := self.depots.of_gateway:  # One gateway of a depot keeps all its assignments.
+            gateways = {name: depots.get(via, via) for name, via in gateways.items()}
         with self._database.read() as transaction:
             change = transaction.scalars(select(AuditHead.number)).one()
             jobs = list(transaction.scalars(select(Job)))
@@ -165,23 +174,38 @@ class Orders:
             with self._database.begin() as transaction:
                 numbered = number_messages(transaction, names, self._plane.now())
             for name, number in numbered:
-                jobs_of, releases_of, gateway = wanted[name]
-                order = Assignment(node=name, number=number, jobs=jobs_of, releases=releases_of)
-                order = signed(order, "", "", self._sign)
-                self._publish(order, gateway)
+                order = self._signed(name, number, wanted[name])
+                self._publish(order, {wanted[name][2], *self.depots.holding(name)})
                 self.repeats.add_assignment(order)
-                assigned[name] = wanted[name]
+                assigned[name], self._sent[name] = wanted[name], number
+        for depot, held in self.depots.pop_lists(gateways):
+            self._answer(depot, held, set(changed))
         self._numbers, self._change = (numbers, gateways), change
         self._codes = {job.name: job.assigned_code for job in jobs}
         for order in self.repeats.due_assignments():
             if order.node in self._splitter.vehicles:  # It has not been revoked since.
-                self._publish(order, gateways.get(order.node, ""))
+                self._publish(order, {gateways.get(order.node, "")})
 
-    def _publish(self, order: Assignment, gateway: str) -> None:
+    def _signed(self, name: str, number: int, told: Told) -> Assignment:
+        order = Assignment(node=name, number=number, jobs=told[0], releases=told[1])
+        return signed(order, "", "", self._sign)
+
+    def _answer(self, depot: str, held: Mapping[str, int | None], just_sent: set[str]) -> None:
+        """Send a depot the assignments that it lacks, and name its vehicles that have left."""
+        active = self._splitter.vehicles
+        for name, number in held.items():
+            is_known = name in active and name in self._assigned and name not in just_sent
+            if is_known and number != self._sent[name]:
+                frame = pack(self._signed(name, self._sent[name], self._assigned[name]))
+                self._connection.publish((Outgoing(topics.inbox(depot), frame),))
+        if gone := tuple(n for n, number in held.items() if number is not None and n not in active):
+            self._connection.publish((call(depot, gone),))
+
+    def _publish(self, order: Assignment, gateways: set[str]) -> None:
         frame = pack(order)
         sent = [Outgoing(topics.jobs(order.node), frame, retain=True)]
-        if gateway:  # The node may hear no other broker than its cell's.
-            sent.append(Outgoing(topics.inbox(gateway), frame))
+        # The node may hear no other broker than its cell's.
+        sent += [Outgoing(topics.inbox(gateway), frame) for gateway in sorted(gateways) if gateway]
         self._connection.publish(tuple(sent))
 
 

@@ -158,7 +158,7 @@ class Reconciler:
         self.orders.assign(self._reconcile)
         self._ledger.review()
         for gateway, number in reports.items():
-            frame = pack(StatusTaken(number=number))
+            frame = pack(StatusTaken(number=number, allows_quiet=True))
             self._connection.publish((Outgoing(topics.inbox(gateway), frame),))
         self._retention.tick()
         self._eraser.lead()
@@ -210,6 +210,8 @@ class Reconciler:
             self._num_losses = num_losses
             self.orders.forget()
         self.orders.forget_cells(self._listener.take_returned())
+        for held in self._listener.take_held():
+            self.orders.depots.on_list(held)
         self.orders.repeats.note_refused(self._listener.take_refused())
         nodes, jobs = self._listener.returned_orders.catch_up()
         self.orders.forget_nodes(nodes)

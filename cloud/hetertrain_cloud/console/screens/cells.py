@@ -19,13 +19,15 @@ TONES = {"serving": "good", "draining": "warning", "lost": "bad"}
 def status(cell: CellShown) -> dict[str, str]:
     """Say how a cell is."""
     down = [each.job for each in cell.gateways if not each.is_up]
+    is_offline = cell.is_depot and not cell.is_up and cell.state not in ("drained", "lost")
     notes = (
+        "depot" if cell.is_depot else "",
         "drained by an operator" if cell.is_to_drain else "",
         "shut down" if cell.state == "drained" and not cell.is_up else "",
-        f"no gateway for {', '.join(down)}" if down and cell.is_up else "",
+        f"no gateway for {', '.join(down)}" if down and cell.is_up and not cell.is_depot else "",
     )
-    tone = TONES.get(cell.state, "quiet")
-    return {"text": cell.state, "tone": tone, "note": "; ".join(filter(None, notes))}
+    text = "offline" if is_offline else cell.state
+    return {"text": text, "tone": TONES.get(text, "quiet"), "note": "; ".join(filter(None, notes))}
 
 
 def backlog(cell: CellShown | GatewayShown) -> str:
@@ -53,10 +55,15 @@ def cell_list(view: View) -> List[CellShown]:
 
     def drain(cell: CellShown) -> None:
         text = "Its vehicles move to other shards, and it forwards its backlog to the cloud."
+        if cell.is_depot:
+            text = "It accepts no more updates, and forwards its backlog to the cloud."
         ask("Drain", text, cell, routes.drain_cell)
 
     def resume(cell: CellShown) -> None:
-        ask("Resume", "Its share of the vehicles returns to it.", cell, routes.resume_cell)
+        text = "Its share of the vehicles returns to it."
+        if cell.is_depot:
+            text = "It accepts updates again."
+        ask("Resume", text, cell, routes.resume_cell)
 
     def remove(cell: CellShown) -> None:
         text = "Its gateways are decommissioned. If it is restarted, it enrols again."

@@ -295,7 +295,7 @@ CATALOGUE = {
     "gateways_unseen": Entry(
         "node",
         "warning",
-        "Active gateways have been silent for 24 hours.",
+        "Active gateways have been silent for 24 hours, or depots for a week.",
         "Start them again: they may hold acknowledged updates. Decommission gateways that are "
         "permanently gone.",
     ),

@@ -56,6 +56,10 @@ def _nodes(
 
     is_expiring = (Node.state == "active") & (Node.expires_at < now + EXPIRING)
     is_gateway = Node.role == GATEWAY_ROLE
+    depots = transaction.scalars(select(Cell).where(Cell.is_depot)).all()
+    in_depots = {name for each in depots for name in cells.gateway_names(each)}
+    # A depot may be offline for days, and runs most of its gateways only on demand.
+    unseen_depots = unseen(Node.name.in_([each.name for each in depots]), UNSEEN) if depots else ()
     states = plane.live.states()
     skipping = (s.node for s in states if s.skipped_batches)
     damaged = (s.node for s in states if s.failure and Code.PACKAGE_DAMAGED in reasons_of(s))
@@ -76,7 +80,7 @@ def _nodes(
             f"active vehicles have not been seen for {UNSEEN.days} days",
         ),
         "gateways_unseen": (
-            unseen(is_gateway, GATEWAY_UNSEEN),
+            sorted({*unseen(is_gateway, GATEWAY_UNSEEN)} - in_depots | {*unseen_depots}),
             "active gateway has not been seen for 24 hours",
             "active gateways have not been seen for 24 hours",
         ),
@@ -115,7 +119,8 @@ def _nodes(
 
 def _cells(transaction: Transaction, now: datetime) -> Iterator[Alert]:
     """Find cells that fell silent while they served, or that ended a drain with a backlog."""
-    for cell in transaction.scalars(select(Cell).where(Cell.seen_at < now - cells.LOST)):
+    silent = select(Cell).where(~Cell.is_depot, Cell.seen_at < now - cells.LOST)
+    for cell in transaction.scalars(silent):
         backlog = cells.total(cell, "backlog_updates")
         if cell.state == "lost" or (cell.state == "drained" and backlog):
             holds = f", and holds {many(backlog, 'acknowledged update')}" if backlog else ""

@@ -48,28 +48,34 @@ def list_cells(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Pa
     """List a data centre's shards, by name."""
     query = by_name(Cell, cursor)
     return listed(
-        plane.database, query, limit, "name", lambda cell: cells.describe(cell, plane.now())
+        plane.database,
+        query,
+        limit,
+        "name",
+        lambda cell: cells.describe(cell, plane.now(), plane.live),
     )
 
 
 @router.get("/cells/{name}", dependencies=READ)
 def show_cell(name: Name, plane: Plane) -> CellShown:
     """Show a shard."""
-    return cells.describe(plane.database.find(Cell, name), plane.now())
+    return cells.describe(plane.database.find(Cell, name), plane.now(), plane.live)
 
 
 @router.post("/cells/{name}/drain", dependencies=WRITE)
 def drain_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
     """Drain a shard until it is resumed: move its vehicles, and forward its backlog."""
     with plane.change(caller.name) as change:
-        return cells.describe(cells.order_drain(change, name, is_to_drain=True), change.now)
+        cell = cells.order_drain(change, name, is_to_drain=True)
+        return cells.describe(cell, change.now, plane.live)
 
 
 @router.post("/cells/{name}/resume", dependencies=WRITE)
 def resume_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
     """Return a drained shard to service."""
     with plane.change(caller.name) as change:
-        return cells.describe(cells.order_drain(change, name, is_to_drain=False), change.now)
+        cell = cells.order_drain(change, name, is_to_drain=False)
+        return cells.describe(cell, change.now, plane.live)
 
 
 @router.delete("/cells/{name}", status_code=204, dependencies=WRITE)

@@ -316,6 +316,8 @@ class Cell(Table):
     is_to_drain: Mapped[bool] = mapped_column(default=False)
     """An operator's order."""
     is_listed: Mapped[bool] = mapped_column(default=False)
+    is_depot: Mapped[bool] = mapped_column(default=False, server_default=false())
+    """Its vehicles name it, so it is never listed, and it may be offline for days."""
     boot: Mapped[str] = mapped_column(_DIGEST, default="")
     epoch: Mapped[int] = mapped_column(BigInteger, default=0)
     jobs: Mapped[list[str]] = mapped_column(JSON, default=list)

@@ -249,17 +249,22 @@ def renew(change: Change, authority: Authority, request_pem: str) -> Enrolled:
     if node is None or not is_known or node.state != "active":
         text = f"{name} is not an active node with this key: enrol it again"
         raise ProblemError(403, "node_refused", text)
-    assert node.expires_at is not None, "an active node has a certificate"
     # Only the node itself can end the need for its signature, as after a downgrade.
     node.signed_at = (
         (node.signed_at or node.enrolled_at) if promises_signatures(request_pem) else None
     )
+    return Enrolled(node, certify_again(change, authority, node))
+
+
+def certify_again(change: Change, authority: Authority, node: Node) -> bool:
+    """Give an active node a new certificate unless its own is recent, and return whether."""
+    assert node.expires_at is not None, "an active node has a certificate"
     latest = min(change.now + CERTIFICATE_LIFETIME, authority.expires_at)
     is_last = node.expires_at < latest == authority.expires_at
     if latest - node.expires_at < RENEWAL_GAIN_MIN and not is_last:
-        return Enrolled(node, False)
+        return False
     _certify(change, authority, node)
-    return Enrolled(node, True)
+    return True
 
 
 def approve(change: Change, authority: Authority, name: str) -> Node:

@@ -377,7 +377,12 @@ class LiveFleet:
     def has_own_broker(self, gateway: str) -> bool:
         """Tell whether a gateway reports its cell, because nobody else hears that."""
         cell = self._cells.get(gateway)
-        return cell is not None and self.clock() < cell.at + REPORT_SECONDS_MAX
+        return cell is not None and cell.is_current(self.clock())
+
+    def num_present(self, gateway: str) -> int:
+        """Return how many vehicles were connected to a gateway at its last report."""
+        with self._lock:
+            return sum(each >= 0 for each in self._cells.get(gateway, Cell()).members.values())
 
     def on_status(self, status: AggregatorStatus) -> None:
         """Take an aggregator's status."""
@@ -449,7 +454,7 @@ class LiveFleet:
             return seen.state.is_online and now - seen.at < patience
         cell, gateway = self._cells[seen.via], self._nodes.get(seen.via)
         speaks = gateway is not None and not gateway.via and self._is_fresh(gateway, now)
-        return seen.state.is_online and speaks and now < cell.at + REPORT_SECONDS_MAX
+        return seen.state.is_online and speaks and cell.is_current(now)
 
     def status(self, job: str, cell: str = topics.CLOUD_CELL) -> AggregatorStatus | None:
         """Return an aggregator's status if it is new, or a gateway's while that serves the job."""

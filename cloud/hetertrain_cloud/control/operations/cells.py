@@ -26,8 +26,11 @@ def check_in(plane: ControlPlane, text: str, signature: str) -> Instructions:
         cell = cells.check_in(change, said, node, _reserved_hosts(plane))
         jobs, changed = cells.assign_jobs(change, plane.authority, cell, node)
     _update_access(plane, changed, must_succeed=False)
+    if cell.is_depot:  # It may not ask again for hours.
+        plane.acl.rights(is_exact=True)
     return Instructions(
         is_to_drain=cell.is_to_drain,
+        is_depot=cell.is_depot,
         jobs=jobs,
         broker_host=plane.advertised.host,
         broker_port=plane.advertised.port,

@@ -93,13 +93,14 @@ def _gauge_cells(registry: CollectorRegistry, plane: ControlPlane) -> None:
     def gauge(name: str, text: str, *labels: str) -> Gauge:
         return Gauge(f"hetertrain_cell_{name}", text, ["cell", *labels], registry=registry)
 
-    up = gauge("up", "1 if the shard has checked in within 30 seconds, else 0")
+    up = gauge("up", "1 if the shard has checked in within 30 seconds or is a connected depot")
     state = gauge("state", "1 for the shard's current state", "state")
     sessions = gauge("sessions", "Vehicles connected to the shard's gateways")
     updates = gauge("backlog_updates", "Acknowledged updates that the shard has not forwarded")
     num_bytes = gauge("backlog_bytes", "Size of the shard's backlog")
     with plane.database.read() as transaction:
-        found = [cells.describe(cell, plane.now()) for cell in transaction.scalars(select(Cell))]
+        rows = transaction.scalars(select(Cell))
+        found = [cells.describe(cell, plane.now(), plane.live) for cell in rows]
     for cell in found:
         up.labels(cell.name).set(cell.is_up)
         state.labels(cell.name, cell.state).set(1)

@@ -220,7 +220,8 @@ class Authority:
         builder = (
             x509.CertificateRevocationListBuilder(revoked_certificates=entries)
             .issuer_name(self._certificate.subject)
-            .last_update(now - CLOCK_SKEW)
+            # A broker whose clock is behind this date would lock everybody out.
+            .last_update(now - timedelta(days=REVOCATION_DAYS))
             .next_update(now + timedelta(days=REVOCATION_DAYS))
         )
         signed = builder.sign(self._key, hashes.SHA256())
