@@ -18,7 +18,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.cell_status import HeldAssignments, ReportWanted
 from hetertrain.wire.events import Outgoing
 from hetertrain_edge.cell.gateway import CellGateway, GatewaySettings
-from hetertrain_edge.cell.gateway_process import Said
+from hetertrain_edge.cell.gateway_process import CHECK_IN, OWES_NEWS
 from hetertrain_edge.cell.settings import INSTRUCTIONS_FILE
 from hetertrain_edge.driver import Side
 from hetertrain_edge.relay.cell_needs import CellNeeds
@@ -92,6 +92,6 @@ class DepotGateway(CellGateway):
         """Even without a version, it has assignments and files for its vehicles."""
         return True
 
-    def _requests(self) -> Said:
+    def _requests(self) -> int:
         owes_news = self._report is not None and self._report.owes_news
-        return Said.OWES_NEWS * owes_news | Said.CHECK_IN * self._wants_check_in
+        return OWES_NEWS * owes_news | CHECK_IN * self._wants_check_in

@@ -28,7 +28,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.cells import CellPresence
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import LogLines, LogRequest
-from hetertrain_edge.cell.gateway_process import Said
+from hetertrain_edge.cell.gateway_process import DRAINING, OWES_NEWS
 from hetertrain_edge.driver import Side
 from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_edge.service import EdgeService, EdgeSettings
@@ -148,7 +148,7 @@ class CellGateway(EdgeService):
             backlog_updates=backlog[0],
             backlog_bytes=backlog[1],
         )
-        said = self._requests() | Said.DRAINING * presence.is_draining
+        said = self._requests() | DRAINING * presence.is_draining
         with suppress(OSError):
             self._pipe.send_bytes(bytes([said]) + figures.model_dump_json().encode())
 
@@ -157,16 +157,16 @@ class CellGateway(EdgeService):
         self._has_reached_cloud |= self._driver.uplink.is_connected
         return self._has_reached_cloud or self._driver.machine is not None
 
-    def _requests(self) -> Said:
-        """Return what it needs of its cell now."""
-        return Said(0)
+    def _requests(self) -> int:
+        """Return the bits of what it needs of its cell now."""
+        return 0
 
     def _end(self) -> None:
         if self._said is None or not self._said.is_draining:
             self._south.publish((self._absence,))
         # Without a version's configuration it has not read its store.
         is_known = self._driver.machine is not None or self._began_empty
-        is_empty = is_known and not (self._driver.backlog[0] or Said.OWES_NEWS in self._requests())
+        is_empty = is_known and not (self._driver.backlog[0] or self._requests() & OWES_NEWS)
         super()._end()
         if is_empty:
             with suppress(OSError):

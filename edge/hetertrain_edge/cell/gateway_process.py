@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from enum import IntFlag, auto
 from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any
@@ -18,16 +17,9 @@ from hetertrain.wire.cells import CellPresence
 HUNG_SECONDS, START_SECONDS = 60.0, 600.0
 """A gateway that is silent for so long is killed. At its start it reads its whole backlog."""
 Run = Callable[[dict[str, Any], Connection], None]
-
-
-class Said(IntFlag):
-    """The byte before a gateway's figures."""
-
-    DRAINING = auto()
-    OWES_NEWS = auto()
-    """It must keep running until the cloud has its vehicles' heartbeats."""
-    CHECK_IN = auto()
-    """The cloud may have new instructions."""
+DRAINING, OWES_NEWS, CHECK_IN = 1, 2, 4
+"""The bits of the byte before a gateway's figures: it takes no more updates, it must run until the
+cloud has its vehicles' heartbeats, and the cloud may have new instructions."""
 
 
 class GatewayProcess:
@@ -85,9 +77,9 @@ class GatewayProcess:
 
     def _on_message(self, said: bytes, now: float) -> None:
         self.figures = GatewayFigures.model_validate_json(said[1:])
-        self.has_reported, self.is_draining = True, bool(said[0] & Said.DRAINING)
-        self.wants_check_in |= bool(said[0] & Said.CHECK_IN)
-        if self.figures.sessions or said[0] & Said.OWES_NEWS:
+        self.has_reported, self.is_draining = True, bool(said[0] & DRAINING)
+        self.wants_check_in |= bool(said[0] & CHECK_IN)
+        if self.figures.sessions or said[0] & OWES_NEWS:
             self.busy_at = now
         if not self._child.is_stopping:
             self._child.kill_at = now + HUNG_SECONDS

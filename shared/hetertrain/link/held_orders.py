@@ -66,9 +66,12 @@ class HeldOrders:
                     return self._compare(unpack_as(LogRequest, frame))
         return None
 
-    def job_order(self) -> bytes:
-        """Return the frame of the held job order, or nothing if there is none."""
-        return bytes.fromhex(self._store.noted(f"JobOrder {self._uplink.state.job}") or "")
+    def job_order(self) -> JobOrder | None:
+        """Return this fleet's held job order, whatever the clock shows."""
+        job = self._uplink.state.job
+        text = self._store.noted(f"JobOrder {job}")
+        held = unpack_as(JobOrder, bytes.fromhex(text)) if text else None
+        return held if held and is_authentic(held, self._uplink.check, job) else None
 
     def _compare(self, order: JobOrder | LogRequest) -> JobOrder | LogRequest | None:
         state, check = self._uplink.state, self._uplink.check

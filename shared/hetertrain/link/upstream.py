@@ -88,8 +88,8 @@ class Upstream:
 
     def recall_order(self, now: float) -> None:
         """Follow the job order of an earlier life, until the broker has a newer one."""
-        if self._held is not None and (frame := self._held.job_order()):
-            self.apply(self.uplink.received(topics.order(self.uplink.state.job), frame, now), now)
+        if self._held is not None and (order := self._held.job_order()) is not None:
+            self._on_event(order, now)
 
     def _receive(self, topic: str, frame: bytes, now: float) -> None:
         if self._held is not None and (held := self._held.screen(frame)) is not None:

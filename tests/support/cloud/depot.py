@@ -45,8 +45,8 @@ class Depot:
         self.uplink.is_connected = True
         return self.told(now)
 
-    def acknowledge(self, number):
-        frame = pack(StatusTaken(number=number))
+    def acknowledge(self, number, **more):
+        frame = pack(StatusTaken(number=number, **more))
         assert self.report.handle_north(mqtt.Received(topics.inbox(self.name), frame))
 
     def deliver(self, live, *, is_acknowledged=True):

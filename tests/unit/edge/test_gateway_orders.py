@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment, JobOrder, NodeState
 from hetertrain.core.tiers import TIERS
+from hetertrain.errors import FrameError
 from hetertrain.logging import silent_logger
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
@@ -40,25 +41,43 @@ def test_neither_a_forged_assignment_nor_another_fleets_hides_later_ones(tmp_pat
     assert (south.numbers, [each.number for each in held]) == ([5, 1], [5])
 
 
-def test_a_gateway_relays_no_old_job_order_after_a_restart(tmp_path):
+def live(directory, check, side, event):
+    """Start a gateway for one event; return the numbers of the orders that go south and north."""
     north, south = link(), link()
     state = NodeState(node="edge", job="job", cell="cloud", role="edge", tier="t1", is_online=True)
-    for number in (5, 4):
-        driver = GatewayDriver(
-            uplink=Uplink(state, TIERS["t1"], check=trusting(b"a")),
-            downlink=Downlink("job", "edge"),
-            directory=tmp_path,
-            first_seq=0,
-            north=north,
-            south=south,
-            log=silent_logger(),
-            relays_orders=True,
-        )
-        driver.recover(0.0)
-        order = JobOrder(number=number, state="running", signature=b"a")
-        driver.take("north", mqtt.Received(topics.order("job"), pack(order)), 0.0)
-        driver.close(0.0)
-    assert (south.numbers, north.numbers) == ([5, 5], [5])
+    driver = GatewayDriver(
+        uplink=Uplink(state, TIERS["t1"], check=check),
+        downlink=Downlink("job", "edge"),
+        directory=directory,
+        first_seq=0,
+        north=north,
+        south=south,
+        log=silent_logger(),
+        relays_orders=True,
+    )
+    driver.recover(0.0)
+    driver.take(side, event, 0.0)
+    driver.close(0.0)
+    return set(south.numbers), north.numbers
+
+
+def job_order(number):
+    order = JobOrder(number=number, state="running", signature=b"a")
+    return "north", mqtt.Received(topics.order("job"), pack(order))
+
+
+def test_a_gateway_relays_no_old_job_order_after_a_restart(tmp_path):
+    assert live(tmp_path, trusting(b"a"), *job_order(5)) == ({5}, [])
+    assert live(tmp_path, trusting(b"a"), *job_order(4)) == ({5}, [5])
+
+
+def test_a_restarted_broker_gets_the_job_order_without_the_cloud_or_the_right_time(tmp_path):
+    def by_a_wrong_clock(*_):
+        raise FrameError("signature", "the certificate is not valid yet")
+
+    live(tmp_path, trusting(b"a"), *job_order(5))
+    assert live(tmp_path, by_a_wrong_clock, "south", mqtt.Connected()) == ({5}, [])
+    assert live(tmp_path, trusting(b"b"), "south", mqtt.Connected()) == (set(), [])
 
 
 def test_an_order_that_a_vehicle_returns_reaches_the_cloud_once_a_minute():

@@ -15,7 +15,7 @@ from hetertrain.logging import silent_logger
 from hetertrain.transport import mqtt
 from hetertrain.wire.cells import CellPresence
 from hetertrain_edge.cell.gateway import EMPTY_FILE
-from hetertrain_edge.cell.gateway_process import GatewayProcess
+from hetertrain_edge.cell.gateway_process import OWES_NEWS, GatewayProcess
 from hetertrain_edge.cell.gateways import IDLE_SECONDS, STARTING_SECONDS, Gateways
 from hetertrain_edge.cell.settings import CellSettings
 from hetertrain_edge.relay.cell_orders import CellOrders
@@ -120,3 +120,12 @@ def test_orders_are_passed_on_before_the_disk_has_them_and_never_go_back(tmp_pat
     other.handle_south(mqtt.Connected())
     writes.pop()()
     assert (sent, writes) == ([new, new], [])
+
+
+def test_a_stopped_jobs_gateway_runs_until_the_cloud_has_its_vehicles_news(cell: Cell) -> None:
+    cell.tell(old=False)
+    cell.gateways.want("old", 0.0)
+    said = bytes([OWES_NEWS]) + GatewayFigures(job="old").model_dump_json().encode()
+    cell.gateways.processes["old"]._on_message(said, 86400.0)
+    assert cell.tell(86401.0, old=False) == {"old"}
+    assert cell.tell(86401.0 + IDLE_SECONDS, old=False) == set()

@@ -1,0 +1,132 @@
+"""What a depot fetches in advance, and when it checks in."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from types import SimpleNamespace
+
+from hetertrain.core.frames import pack, unpack
+from hetertrain.core.messages import Assignment, WantedJob
+from hetertrain.core.tiers import TIERS
+from hetertrain.identity.check_in import DEPOT_CHECK_IN_SECONDS, GatewayFigures
+from hetertrain.logging import silent_logger
+from hetertrain.ota.file_server import FileServer
+from hetertrain.ota.messages import Release, Shadows
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.files import FileRequest
+from hetertrain.wire.node.uplink import Uplink
+from hetertrain_edge.cell import check_ins
+from hetertrain_edge.cell.check_ins import CheckIns
+from hetertrain_edge.cell.settings import CellSettings
+from hetertrain_edge.relay.cell_files import CellFiles
+from hetertrain_edge.relay.cell_needs import CellNeeds
+from tests.support.builders import make_state
+
+A, B, C, D, E, F = (letter * 64 for letter in "abcdef")
+CONTENT = b"a package"
+FILE = hashlib.sha256(CONTENT).hexdigest()
+
+
+def release(*packed: str) -> bytes:
+    ways = tuple((A, None, each) for each in packed)
+    return pack(Release(manifest=b"", publisher="anna", publishers=b"", packed=ways))
+
+
+def test_a_depot_needs_offers_shadows_and_the_code_of_first_and_running_jobs() -> None:
+    jobs = (WantedJob(job=job, package=file) for job, file in (("a", A), ("b", B), ("c", C)))
+    frames = (release(D, E), release(A)[:-1], pack(Shadows(releases=(release(F),))))
+    needs = CellNeeds()
+    needs.add(Assignment(node="car", number=4, jobs=tuple(jobs), releases=frames))
+    assert (needs.files({"c"}), needs.numbers()) == ([D, E, F, A, C], {"car": 4})
+    needs.forget("car")
+    assert (needs.files({"c"}), needs.numbers()) == ([], {})
+
+
+class Gateway:
+    """One gateway's files, and a cloud that has only ``FILE``."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        self.north, self.south, self.answers = [], [], []
+        (cloud := directory / "cloud").mkdir(exist_ok=True)
+        (cloud / FILE).write_bytes(CONTENT)
+        self.cloud = FileServer(cloud, self.answers.extend)
+        uplink = Uplink(make_state(name, role="edge"), TIERS["t4"], is_connected=True)
+        links = (SimpleNamespace(publish=each.extend) for each in (self.north, self.south))
+        self.files = CellFiles(directory / name, uplink, *links, silent_logger())
+
+    def run(self, start: int, end: int) -> int:
+        """Return how many requests it has sent to the cloud."""
+        num = 0
+        for now in range(start, end):
+            self.files.tick(now)
+            while self.north:
+                asked, num = self.north.pop(), num + 1
+                self.cloud.receive(asked.topic, asked.frame)
+            while self.answers:
+                self.files.handle_north(mqtt.Received("", self.answers.pop().frame), now)
+        return num
+
+    def ask(self) -> list[bytes]:
+        asked = FileRequest(node="car", file=FILE, start=0, num_bytes=99, chunk_bytes=256)
+        self.files.handle_south(mqtt.Received(topics.files("car", "x"), pack(asked)))
+        return [bytes(unpack(each.frame).payload) for each in self.south]
+
+
+def test_a_file_crosses_the_uplink_once_for_all_gateways_of_a_depot(tmp_path: Path) -> None:
+    keeper, other = Gateway(tmp_path, "keeper"), Gateway(tmp_path, "other")
+    other.files.serve_from(tmp_path / "keeper")
+    keeper.files.prefetch([FILE])
+    assert (other.ask(), other.run(0, 5), keeper.run(0, 5)) == ([], 0, 1)
+    assert other.ask() == [CONTENT]
+    keeper.files.prefetch([])
+    assert not list((tmp_path / "keeper").iterdir())
+
+
+def test_a_damaged_file_is_fetched_again(tmp_path: Path) -> None:
+    keeper = Gateway(tmp_path, "keeper")
+    (tmp_path / "keeper").mkdir()
+    (tmp_path / "keeper" / FILE).write_bytes(b"worn")
+    keeper.files.prefetch([FILE])
+    assert (keeper.ask(), keeper.run(0, 5), keeper.ask()) == ([], 1, [CONTENT])
+
+
+def test_a_file_that_the_cloud_has_lost_holds_up_no_other_and_costs_little(tmp_path: Path) -> None:
+    keeper = Gateway(tmp_path, "keeper")
+    keeper.files.prefetch([A, FILE])
+    keeper.run(0, 600)
+    assert keeper.ask() == [CONTENT]
+    assert 0 < keeper.run(600, 600 + 3 * 3600) <= 12
+
+
+def depot(directory: Path) -> CheckIns:
+    given = {"node": "c", "control_url": "https://a", "advertised_host": "c", "depot": True}
+    settings = CellSettings(**given, state_directory=directory)
+    settings.certificate_of("c_known").parent.mkdir(parents=True)
+    settings.certificate_of("c_known").touch()
+    return CheckIns(settings, lambda _: None, silent_logger(), lambda: 0.0)
+
+
+def test_a_depot_checks_in_for_its_state_and_a_missing_certificate_only(tmp_path: Path) -> None:
+    made = depot(tmp_path)
+
+    def is_news(state, job="known", **figures) -> bool:
+        made._is_due.clear()
+        made.report(state, [GatewayFigures(job=job, **figures)])
+        return made._is_due.is_set()
+
+    assert is_news("serving")
+    assert not is_news("serving", is_up=True, sessions=9, backlog_updates=4)
+    assert is_news("serving", "unknown")
+    assert is_news("drained", backlog_updates=4)
+    assert is_news("drained")
+
+
+def test_a_depot_retries_ever_less_often_and_paces_a_flood_of_news(tmp_path: Path) -> None:
+    made = depot(tmp_path)  # It has no enrolment token, so it fails.
+    waits = [made._attempt() or made.pauses()[1] for _ in range(6)]
+    assert waits == [5, 10, 20, 40, 60, 60]
+    made._enrol_and_check_in = lambda: None
+    pauses = [made._attempt() or made.pauses() for _ in range(check_ins.DEPOT_BURST + 1)]
+    assert pauses[-2:] == [(0.5, DEPOT_CHECK_IN_SECONDS), (60, DEPOT_CHECK_IN_SECONDS)]
