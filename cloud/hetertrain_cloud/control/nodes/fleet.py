@@ -22,6 +22,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN, NOT_ELIGIBLE, RECORDING_JOBS_MAX
 from hetertrain.core.private import PrivateState
+from hetertrain.core.reasons import Code
 from hetertrain.core.software import UNKNOWN
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.declaration import record_of
@@ -179,6 +180,8 @@ class Counts:
     not_eligible: Counter[str] = field(default_factory=Counter)
     links_closed: Counter[str] = field(default_factory=Counter)
     """Nodes that may not train now, and that keep their link closed, by rule or budget."""
+    overhead: int = 0
+    """Online vehicles whose share of the job's budget went mostly to other things than learning."""
     declined: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
     """Why nodes that are online decline each job."""
     label_sets: Counter[str] = field(default_factory=Counter)
@@ -257,6 +260,7 @@ class Counts:
             self.epsilons_left[labels, round(seen.epsilon_left, 2)] += 1
         for job, reason in said.refused_jobs.items() if is_online else ():
             self.declined[job][reason] += 1
+        self.overhead += is_online and Code.OVERHEAD in (said.reasons or ())
         self.by_tier[said.tier] += 1
         self.cells[said.cell][doing] += 1
         self.bytes_up += said.bytes_up

@@ -435,9 +435,15 @@ def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
         ((reason, num),) = declined.most_common(1)
         most = "" if num == declined.total() else f", {num} of them with"
         counts += f", {many(declined.total(), 'declines', 'decline')} it{most}: {reason}"
+    counts += _overhead(nodes.overhead)
     if status.active or status.waiting_code in OWN_REASONS:
         return status.waiting_code, f"{reworded(status.waiting_for)} ({counts})"
     return _why_idle(job, census, counts)
+
+
+def _overhead(num: int) -> str:
+    whose = many(num, "vehicle has", "vehicles have")
+    return f"; {whose} spent the budget mostly on heartbeats, changes of cell or code" * bool(num)
 
 
 def _why_at_rest(job: Job) -> str:

@@ -124,6 +124,20 @@ def test_a_job_says_why_it_does_not_go_on(bench: Bench) -> None:
     assert waiting() == "job_paused"
 
 
+def test_a_job_says_how_many_vehicles_spent_its_budget_on_something_else(bench: Bench) -> None:
+    client = bench.client()
+    enrol(bench, client, ["car-1", "car-2"])
+    client.post("/api/v1/jobs", json=JOB)
+    client.post("/api/v1/jobs/fleet/start")
+    bench.plane.live.on_status(make_status(active=0, waiting_code="budget"))
+    say(bench, "car-1", doing="standby", reasons={"overhead": ()})
+    say(bench, "car-2", doing="standby")
+
+    waiting = client.get("/api/v1/jobs/fleet").json()["waiting_for"]
+
+    assert "1 vehicle has spent the budget mostly on heartbeats" in waiting["text"]
+
+
 def test_a_job_whose_nodes_have_closed_their_links_says_so_and_misses_nobody(
     bench: Bench,
 ) -> None:
