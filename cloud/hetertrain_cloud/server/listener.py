@@ -126,9 +126,7 @@ class Listener:
         match message:
             case NodeState() if topic == topics.state(message.node, message.job, message.cell):
                 self._live.see(message, frame, is_retained=is_retained)
-                if message.reports_cell and message.is_online and message.node not in self._called:
-                    self._called.add(message.node)  # Its next report could take an hour.
-                    self._connection.publish((call(message.node),))
+                self._call_once(message)
                 self._hear_guests(topics.CLOUD_CELL, (message.node,))
             case NodeState() if topic == topics.first_state(message.node):
                 is_current = message.is_online and not is_retained
@@ -149,6 +147,12 @@ class Listener:
     def _hear_guests(self, via: str, nodes: Iterable[str]) -> None:
         if self._plane.leadership.term is not None:
             self._plane.guests.hear(via, nodes)
+
+    def _call_once(self, state: NodeState) -> None:
+        """Ask a gateway for its report, which could otherwise take an hour."""
+        if state.reports_cell and state.is_online and state.node not in self._called:
+            self._called.add(state.node)
+            self._connection.publish((call(state.node),))
 
     def _hear_answer(self, topic: str, answer: LogLines | Inventory, num_bytes: int) -> None:
         if isinstance(answer, Inventory):

@@ -47,7 +47,8 @@ def test_a_gateway_says_that_it_is_back_until_the_cloud_has_heard_it(depot):
     depot.acknowledge(depot.told(0)[0].number)
     assert not depot.told(30)[0].is_back
     assert depot.reconnect(40)[0].is_back
-    assert (again := depot.told(70)[0]).is_back
+    (again,) = depot.told(70)
+    assert again.is_back
     depot.acknowledge(again.number)
     assert not depot.told(100)[0].is_back
 
