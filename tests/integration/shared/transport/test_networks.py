@@ -17,7 +17,9 @@ from hetertrain.identity.security import utc_now
 from hetertrain.transport import dialer, mqtt, single_instance
 from hetertrain.transport.endpoint import KEEPALIVE_SECONDS, Endpoint
 from hetertrain.transport.trial_client import TrialClient
+from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.pki.authority import Authority, write_server
+from hetertrain_lab.demo.proxy import ShapingProxy
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.servers.relays import HttpProxy, Relay, use_proxy
@@ -164,3 +166,34 @@ def test_stopping_does_not_wait_for_a_silent_broker_or_api(hosted, monkeypatch, 
     connection.stop(WAIT_SECONDS)
     ends.set()
     assert waits[0] <= 1
+
+
+def test_a_quiet_connection_sends_no_pings_but_gives_up_on_a_frame_without_an_answer(
+    hosted, monkeypatch
+):
+    monkeypatch.setattr(mqtt, "KEEPALIVE_SECONDS", 1)
+    for module in ("mqtt", "endpoint"):
+        monkeypatch.setattr(f"hetertrain.transport.{module}.QUIET_KEEPALIVE_SECONDS", 3600)
+    events = queue.SimpleQueue()
+    with ShapingProxy("127.0.0.1", hosted.port) as link:
+        quiet = replace(hosted, host="localhost", port=link.port, is_quiet=True)
+        connection = mqtt.Connection(quiet, ("a",), events.put)
+        connection.start()
+        try:
+            while not isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected):
+                pass
+            time.sleep(0.5)  # The relay counts bytes after it has passed them on.
+            before = link.bytes_up
+            time.sleep(2.5)
+            assert link.bytes_up == before
+            link.round_trip_seconds = 3600
+            connection.publish((Outgoing("b", b"news"),))
+            assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Disconnected)
+        finally:
+            connection.abort()
+
+
+def test_a_quiet_connection_keeps_the_short_keep_alive_that_web_proxies_need(hosted):
+    quiet = replace(hosted, is_quiet=True)
+    assert quiet.keepalive_seconds > KEEPALIVE_SECONDS
+    assert replace(quiet, websocket_path="/mqtt").keepalive_seconds == KEEPALIVE_SECONDS
