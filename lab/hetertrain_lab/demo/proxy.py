@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import queue
 import socket
+import struct
 import threading
 import time
 from collections.abc import Callable
@@ -20,6 +21,8 @@ CATCH_UP_SECONDS, CATCH_UP_SECONDS_BUSY = 0.01, 0.25
 The second holds after a full piece: more was waiting then, so the link has not been idle."""
 DELAYED_PIECES_MAX = 8192
 """Pieces under way in one direction: over a minute of a full link. Beyond it the sender waits."""
+_SEGMENTS = struct.Struct("136x2I")
+"""``tcpi_segs_out`` and ``tcpi_segs_in`` of Linux's ``struct tcp_info``."""
 
 
 class ShapingProxy:
@@ -59,6 +62,13 @@ class ShapingProxy:
     def __exit__(self, *_: object) -> None:
         self._listener.close()
         self.cut()
+
+    @property
+    def num_segments(self) -> int:
+        """The TCP segments to and from the clients that are connected, as Linux counts them."""
+        clients = (each for each in self._sockets[::2] if each.fileno() >= 0)
+        infos = (each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256) for each in clients)
+        return sum(sum(_SEGMENTS.unpack_from(info)) for info in infos)
 
     def cut(self) -> None:
         """Break all connections; what is on its way is lost."""
