@@ -162,9 +162,9 @@ class EdgeSettings(BrokerSettings):
                 "`hetertrain vehicle enroll`, and name its settings file in own_work_config"
             )
 
-    def endpoint(self, client_id: str) -> mqtt.Endpoint:
+    def configured_endpoint(self, client_id: str) -> mqtt.Endpoint:
         """Describe the cloud's broker, whose link may be metered."""
-        return replace(super().endpoint(client_id), is_quiet=True)
+        return replace(super().configured_endpoint(client_id), is_quiet=True)
 
     def south(self, north: mqtt.Endpoint, broker: EmbeddedBroker | None) -> mqtt.Endpoint:
         """Describe the cell's broker for a connection."""

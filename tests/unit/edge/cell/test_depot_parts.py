@@ -19,6 +19,7 @@ from hetertrain.wire.files import FileRequest
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain_edge.cell import check_ins
 from hetertrain_edge.cell.check_ins import CheckIns
+from hetertrain_edge.cell.depot import DepotGatewaySettings
 from hetertrain_edge.cell.settings import CellSettings
 from hetertrain_edge.relay.cell_files import CellFiles
 from hetertrain_edge.relay.cell_needs import CellNeeds
@@ -130,3 +131,11 @@ def test_a_depot_retries_ever_less_often_and_paces_a_flood_of_news(tmp_path: Pat
     made._enrol_and_check_in = lambda: None
     pauses = [made._attempt() or made.pauses() for _ in range(check_ins.DEPOT_BURST + 1)]
     assert pauses[-2:] == [(0.5, DEPOT_CHECK_IN_SECONDS), (60, DEPOT_CHECK_IN_SECONDS)]
+
+
+def test_the_broker_that_an_enrolled_gateway_finds_is_pinged_rarely(tmp_path: Path) -> None:
+    (file := tmp_path / "pem").touch()
+    files = dict.fromkeys(("tls_ca_file", "tls_certificate_file", "tls_key_file"), str(file))
+    settings = DepotGatewaySettings(node="c", job="none", control_url="https://a", **files)
+    endpoint = settings.broker_search("c").choose()
+    assert (endpoint.is_quiet, endpoint.is_prompt) == (True, False)
