@@ -6,7 +6,6 @@ while none of its vehicles trains.
 from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
-from functools import cache
 from math import inf
 
 from hetertrain.core.messages import GATEWAY_ROLE, SIGNATURE_STATE, Need, NodeState
@@ -132,9 +131,4 @@ def _news(state: NodeState) -> object:
         return gist(state) if not state.follows or state.need == Need.REPAIR else None
     if state.active:
         return None
-    return gist(state), [getattr(state, name) for name in _steering(type(state))]
-
-
-@cache
-def _steering(kind: type[NodeState]) -> tuple[str, ...]:
-    return tuple(each.name for each in fields(kind) if each.name not in _STATISTICS)
+    return gist(state), [getattr(state, f.name) for f in fields(state) if f.name not in _STATISTICS]
