@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -63,9 +65,12 @@ def test_a_vehicle_gets_job_code_and_release_while_the_uplink_is_down(fleet: Wit
     wait_until(lambda: stock(fleet) and (gateway / "model.frame").exists(), "code and model")
     fleet.disconnect()
     wait_until(lambda: not fleet.shown()["is_up"], "the outage")
+    started = fleet.events(DEPOT, "process_started")
+    os.kill(next(e["pid"] for e in started if e["process"] == "mosquitto"), signal.SIGKILL)
 
     fleet.car(CAR)
     wait_until(lambda: fleet.events(CAR, "update_settled"), "an update")
+    assert fleet.events(CAR, "job_state_changed")  # The new broker has the job's order again.
     restart(fleet, kill=True)
     num_updates = len(fleet.events(CAR, "update_settled"))
     wait_until(lambda: len(fleet.events(CAR, "update_settled")) > num_updates, "a further update")
