@@ -12,7 +12,7 @@ offline sessions corrupt Mosquitto 2.0 (``offline_sessions``)."""
 KEEPALIVE_SECONDS = 29
 """In Mosquitto's log, this value marks a client that leaves no session. Older clients send 30."""
 QUIET_KEEPALIVE_SECONDS = 121
-"""This value marks such a client too. One ping falls between two heartbeats of a resting node."""
+"""This value marks such a client too. A broker notices a dead link within about three minutes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
