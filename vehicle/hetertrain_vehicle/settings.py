@@ -498,6 +498,13 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     def _may_name_a_gateway(self) -> bool:
         return self.cell != topics.CLOUD_CELL and self.cell not in self.cells
 
+    def _first_cell(self, job: str) -> str:
+        if self.depot is None:
+            return self.cell
+        if self.cells or self.cell != topics.CLOUD_CELL:
+            raise SettingsError("depot names the vehicle's only cell: leave cell and cells unset")
+        return gateway_name(read_depot(self.depot)[0], job)
+
     def state(self) -> NodeState:
         """Return the node's state as it first announces it.
 
@@ -528,9 +535,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
             topics.check_name("cell", cell)
             read_address(address)
         job = self.job or topics.NO_JOB
-        if self.depot is not None and (self.cells or self.cell != topics.CLOUD_CELL):
-            raise SettingsError("depot names the vehicle's only cell: leave cell and cells unset")
-        cell = self.cell if self.depot is None else gateway_name(read_depot(self.depot)[0], job)
+        cell = self._first_cell(job)
         state = first_state(node=self.node, job=job, cell=cell, tier=self.tier, role="vehicle")
         return replace(
             state, follows=bool(self.job), need=Need.NOTHING if self.takes_turns else None
