@@ -379,13 +379,13 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         "--table",
         type=Path,
         metavar="PATH",
-        help="month: a table as in examples/energy; site: a folder as in examples/roads",
+        help="month, `edge`: a table as in examples/energy; site: a folder as in examples/roads",
     )
     parser.add_argument(
         "--logs",
         type=Path,
         metavar="DIR",
-        help="month: logs of speed and motion, with their DBC file",
+        help="month: logs of speed and motion, with their DBC file; `edge`: NASA's train_FD001.txt",
     )
     parser.add_argument(
         "--trips",
@@ -442,9 +442,11 @@ def run_bench(arguments: argparse.Namespace) -> int:
 def _bench_options(arguments: argparse.Namespace) -> dict[str, Any]:
     """Return the fields of ``Bench`` that only some benchmarks take, and refuse them for others."""
     name, given = arguments.name, vars(arguments).get
-    if given("table") and name not in ("month", "site"):
-        raise SettingsError("only 'bench month' and 'bench site' take --table")
-    for flag in ("logs", "trips", "releases", "race"):
+    if given("table") and name not in ("month", "site", "edge"):
+        raise SettingsError("only 'bench month', 'bench site' and 'bench edge' take --table")
+    if given("logs") and name not in ("month", "edge"):
+        raise SettingsError("only 'bench month' and 'bench edge' take --logs")
+    for flag in ("trips", "releases", "race"):
         if given(flag) and name != "month":
             raise SettingsError(f"only 'bench month' takes --{flag}")
     if given("race") and any(map(given, ("table", "logs", "trips", "releases"))):

@@ -5,6 +5,9 @@ one, in each form of its partials, for as long; counted are the bytes of updates
 cloud, and compared is what accuracy they came to. Partials that are encoded go over a slow link.
 
 Rate and memory are a real gateway's, between a real aggregator and a load of 500 nodes.
+
+``offline`` then measures learning behind gateways that rarely reach the cloud, ``idle_gateway`` the
+traffic of a real gateway without work, and ``shard_rights`` how long a shard loads access rights.
 """
 
 from __future__ import annotations
@@ -17,8 +20,11 @@ from typing import Any
 
 from hetertrain.task import Node
 from hetertrain_lab.bench.cost.codec import RESNET18_PARAMETERS
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target, missed
+from hetertrain_lab.bench.scale import offline
+from hetertrain_lab.bench.scale.idle_gateway import measure_idle_gateway
 from hetertrain_lab.bench.scale.load import NUM_PROCESSES, Nodes, bear
+from hetertrain_lab.bench.scale.shard_rights import measure_shard_rights
 from hetertrain_lab.digits import SmallDigitsTask
 from hetertrain_lab.driving import Batch
 from hetertrain_lab.sim.scenario import parse_scenario
@@ -27,6 +33,8 @@ from hetertrain_lab.sim.simulator import SimulatedFleet
 NUM_VEHICLES, NUM_VEHICLES_QUICK = 500, 60
 SECONDS, SECONDS_QUICK = 90.0, 15.0
 SEED = 1
+SEEDS = offline.SEEDS
+TARGETS = {"megabytes_per_month": Target(at_most=30), "reload_ratio": Target(at_most=10)}
 NUM_PARAMETERS = 1_000_000
 """Of the model that messages count as, and that the real gateway merges."""
 FINAL_EVALUATIONS = 3
@@ -63,6 +71,17 @@ def _paired(node: Node) -> Node:
 
 
 def run(bench: Bench) -> Results:
+    """Measure all parts, one after the other."""
+    learning = offline.measure_offline_learning(bench.part(0, 0.5))
+    savings = _measure_savings(bench.part(0.5, 0.6))
+    rights = measure_shard_rights(bench.part(0.6, 0.65))
+    idle = measure_idle_gateway(bench.part(0.65, 1))
+    # A quick run's window and fleet are too small for these targets.
+    learning["failures"] += missed(rights | idle, bench.choose(TARGETS, {}), "real processes")
+    return savings | learning | {"idle_gateway": [idle], "shard_rights": [rights]}
+
+
+def _measure_savings(bench: Bench) -> Results:
     """Simulate each way, then load a real gateway."""
     num_vehicles = bench.choose(NUM_VEHICLES, NUM_VEHICLES_QUICK)
     seconds = bench.choose(SECONDS, SECONDS_QUICK)
