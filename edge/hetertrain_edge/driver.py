@@ -74,6 +74,7 @@ from hetertrain_edge.reporting import Reporting
 from hetertrain_edge.updates.backlog import INBOX_BYTES_MAX, Loaded
 from hetertrain_edge.updates.cell_versions import CellVersions
 from hetertrain_edge.updates.forwarding import Form, Passage
+from hetertrain_edge.updates.local_versions import LocalVersions
 from hetertrain_edge.updates.stores import Stores
 
 INVITATION_NOTE = "invitation"
@@ -101,14 +102,16 @@ class GatewayDriver:
         local_after_seconds: float | None = None,
         recipe: Recipe = RECIPE,
         works_offline: bool = True,
+        local_bytes_max: float | None = None,
     ) -> None:
         """Open the store in ``directory``; in a new one partials count from ``first_seq``. Where
         the cell has a broker of its own, an operator's orders must be relayed to it.
 
         Partials are sent as ``forward`` and ``batch_policy`` say. What the cloud has not settled
         takes ``inbox_bytes_max`` of the disk. Once the cloud is out of reach for so many seconds,
-        the gateway makes versions for its cell; None: it never does. A cell that ``works_offline``
-        has a recent version ready even while its vehicles need none.
+        the gateway makes versions for its cell; None: it never does. With ``local_bytes_max``, it
+        does so only if they fit into that much memory, and the cloud merges their chains. A cell
+        that ``works_offline`` has a recent version ready even while its vehicles need none.
 
         Raises:
             StoreError: the directory is not usable.
@@ -139,9 +142,8 @@ class GatewayDriver:
         self._counted = (False, False)
         """Whether any nodes, and any older ones, trained when the last batch left."""
         self._writer: Writer | None = None
-        self._versions = CellVersions(
-            self.cell, self._stores.backlog, directory, log, local_after_seconds
-        )
+        self._local = LocalVersions(local_after_seconds, bytes_max=local_bytes_max)
+        self._versions = CellVersions(self.cell, self._stores.backlog, directory, log, self._local)
         self._down_since: float | None = 0.0
         """When the link to the cloud broke; None: it stands."""
         self.own_work = ""
@@ -162,6 +164,7 @@ class GatewayDriver:
             StoreError: the disk is full or broken.
         """
         self._started_at = self._down_since = now
+        self.turns.on_uplink(now, is_up=False)
         self._writer = writer
         if (noted := self.store.noted(INVITATION_NOTE)) is not None:
             self._follow(Invitation(**json.loads(noted)), now)
@@ -361,13 +364,17 @@ class GatewayDriver:
                 self._follow_versions(now)
                 return
             case _, mqtt.Connected():
-                self._down_since = None
+                self._down_since, self._machine_wakes_at = None, now  # A chain may be waiting.
+                self.turns.on_uplink(now, is_up=True)
+                self.cell.tick(now)
                 self._reporting.connected()
                 self._following.connected(now)
                 self._report(now)
             case _, mqtt.Disconnected() if self._down_since is None:
                 self._down_since = now
                 self._following.lost(now)
+                self.turns.on_uplink(now, is_up=False)
+                self.cell.tick(now)
         self._north.take(event, now)
         self._follow_versions(now)
         if isinstance(event, mqtt.Disconnected):
@@ -427,6 +434,8 @@ class GatewayDriver:
     def _relay_plan(self, now: float) -> None:
         fetched, downlink = self.uplink.evaluation, self.cell.downlink
         downlink.codec, downlink.broadcaster.tensors = self.uplink.codec, fetched.tensors
+        if fetched.description is not None and not self._stores.failure:
+            self._versions.on_layout(fetched.description.layout)
         if fetched.plan is not None and fetched.lacks is None:
             self.cell.evaluation.offer(fetched.plan, fetched.blobs)
             self.cell.tick(now)
@@ -448,6 +457,8 @@ class GatewayDriver:
 
     def _follow(self, invitation: Invitation, now: float) -> None:
         self.turns.follow(invitation, now)
+        form = self._stores.forwarding.form
+        self._local.are_chained = invitation.merges_chains and form is not Form.BUNDLE
         self.cell.downlink.leave_out(Exclusions(excluded=frozenset(invitation.left_out)), now)
 
     def _relay_order(self) -> None:
@@ -490,6 +501,10 @@ class GatewayDriver:
         self.machine.is_flooded = isinstance(event, Update) and self.turns.is_flooding(
             event.node, now
         )
+        self.machine.is_offline = self._down_since is not None or self._versions.newest is None
+        if isinstance(event, Update):
+            have_begun = now >= self._local.begin_at(self.machine, self._down_since)
+            self.machine.step = self._local.step(self.machine, self.turns, have_begun=have_begun)
         self._apply(self.machine.handle(event, now), self.machine, now)
 
     def _apply(self, ready: Ready, machine: Gateway, now: float) -> None:
@@ -497,8 +512,8 @@ class GatewayDriver:
         if ready.persist is not None:
             update = ready.persist
             self._stores.config.cover({update.base_version}, machine.statistics)
-            self._stores.backlog.accept(update)
-            self._versions.accepted(update, now)
+            self._stores.backlog.accept(update, machine.step)
+            self._versions.accepted(update, machine.step, now)
             self.turns.worked((update.node,), now)
             self._updates_by_lag[machine.version - update.base_version] += 1
         if ready.verdict is not None:
@@ -531,7 +546,8 @@ class GatewayDriver:
             self._report(now)
             self._north.apply(self.uplink.beat(now), now)
         forwarding = self._stores.forwarding
-        passage = forwarding.begin(batch, machine)
+        chain = self._versions.begin_chain(batch, machine) if batch.is_chain else None
+        passage = forwarding.begin(batch, machine, chain)
 
         def take(updates: Loaded, is_last: bool, now: float) -> bool:
             if machine.gate.run_id != batch.run_id:
@@ -622,6 +638,9 @@ class GatewayDriver:
             return self.private.waiting_for(now) or self.machine.waiting_for()
         number = self._versions.local_number
         own = f"; local version {number} on {self.machine.version}" if number else ""
+        why = self._local.obstacle(self.machine.gate.size)
+        if why and self.machine.policy.name != PRIVATE:
+            own = f"; its vehicles cannot build on each other's work, because {why}"
         return Waiting("cloud", away + own)
 
     def _report(self, now: float) -> None:

@@ -20,6 +20,7 @@ from hetertrain.core.gateway import BatchPolicy
 from hetertrain.core.messages import GATEWAY_ROLE, NodeState
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError
+from hetertrain.hardware import memory_bytes
 from hetertrain.host import REAL_HOST, Host
 from hetertrain.identity.certificate_watch import CertificateWatch
 from hetertrain.logging import get_logger, last_lines
@@ -52,6 +53,7 @@ from hetertrain_edge.relay.saved_statuses import SavedStatuses
 from hetertrain_edge.traffic import MonthTraffic
 from hetertrain_edge.updates.backlog import PAGE_BYTES
 from hetertrain_edge.updates.forwarding import Form
+from hetertrain_edge.updates.local_versions import AFTER_SECONDS
 
 STATUS_SECONDS = 1.0
 
@@ -113,11 +115,13 @@ class EdgeSettings(BrokerSettings):
         description="disk space for updates that the cloud has not acknowledged; when it is full, "
         "vehicles keep their updates",
     )
-    local_versions: bool = Field(
-        False, description="aggregate local versions for the cell while the cloud is unreachable"
+    local_versions: bool | None = Field(
+        None,
+        description="aggregate local versions for the cell while the cloud is unreachable; unset: "
+        "if they fit into half of the memory, and the cloud merges the job's chains",
     )
     local_after_seconds: float = Field(
-        30.0,
+        AFTER_SECONDS,
         ge=0,
         description="how long the cloud must be unreachable before local_versions takes effect",
     )
@@ -331,7 +335,10 @@ class EdgeService:
             batch_policy=settings.batch_policy,
             inbox_bytes_max=settings.inbox_mib_max << 20,
             works_offline=settings.has_own_broker,
-            local_after_seconds=settings.local_after_seconds if settings.local_versions else None,
+            local_after_seconds=(
+                None if settings.local_versions is False else settings.local_after_seconds
+            ),
+            local_bytes_max=None if settings.local_versions else memory_bytes() / 2,
         )
         self._files.sync_beside(self._driver.store)
         self._report: CellReport | None = None

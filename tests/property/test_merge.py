@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregation.local_merge import LocalMerge
 from hetertrain.core.aggregation.partial_gate import examine_partial
 from hetertrain.core.aggregation.relay import read_partial, sums_of
 from hetertrain.core.aggregation.update import Partial, cut
@@ -153,11 +152,6 @@ def test_what_one_node_alone_trains_moves_as_far_as_what_all_train() -> None:
     weights = replace(WEIGHTS, fleet_share=0.0)
     vector = cut(make_checkpoint(), fold(updates), weights, mean_discount=1.0, max_lag=9).vector
     assert vector[7] == vector[0] > 0
-
-    without_cloud = LocalMerge(0, weights, 9, np.zeros(SIZE))
-    for update in updates:
-        without_cloud.add(update, STATISTICS)
-    np.testing.assert_allclose(without_cloud.cut(make_checkpoint()).vector, vector)
 
 
 @given(st.lists(deltas, min_size=1, max_size=6))

@@ -215,7 +215,8 @@ class Participation:
 
 
 def _is_named(model: Model, invitation: Invitation) -> bool:
-    return (model.config.run_id, model.version) >= (invitation.run_id, invitation.version)
+    held = model.config.run_id, model.version, model.local
+    return held >= (invitation.run_id, invitation.version, invitation.local)
 
 
 __getattr__ = former_constants(__name__, RECIPE.schedule, OFFLINE_SECONDS="outage_seconds")

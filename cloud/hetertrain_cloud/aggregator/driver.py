@@ -33,7 +33,7 @@ from hetertrain.core.pacing.period import Period
 from hetertrain.core.pacing.progress import Progress
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import HOUR, RECIPE, Recipe
-from hetertrain.core.strategies import FEDAVG, StrategyConfig
+from hetertrain.core.strategies import AUTO, FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError, SettingsError
 from hetertrain.link.cell import Cell, Refusal
 from hetertrain.link.cell import Event as CellEvent
@@ -320,6 +320,8 @@ class JobDriver:
         """
         self.store.start(writer, now)
         self.turns.epoch, roster = self._wall_seconds() - now, self.turns.roster
+        self.machine.share_of = roster.share_of
+        self.turns.merges_chains = self.machine.optimizer.config.name == AUTO
         roster.former_size, hours = json.loads(self.store.noted(FLEET_NOTE) or "[0, 0]")
         roster.former_until = now + hours * HOUR
         for node, at in self.versions.history.contributors(FLEET_VERSIONS).items():
@@ -571,7 +573,8 @@ class JobDriver:
         if new_version.contributions:
             self._add_version(new_version, now)
             for node in (each.node for each in new_version.contributions):
-                self.turns.worked((node,), now, is_relayed=node not in new_version.senders)
+                is_relayed, cell = node not in new_version.senders, new_version.cells.get(node, "")
+                self.turns.worked((node,), now, is_relayed=is_relayed, cell=cell)
             self._note_fleet(now)
             self._note_batch_norm()
         if new_version.decision is not None:

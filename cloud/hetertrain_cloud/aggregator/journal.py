@@ -33,7 +33,8 @@ from hetertrain_cloud.store.checkpoints import Stored
 
 _CUT = b"cut "
 """How the mark of a cut begins. One seal follows, with the synchronisation that it ended, if any, a
-space, and JSON: the attendance's fields, the recipe's name (after 0.5.0), and any decision."""
+space, and JSON: the attendance's fields, the recipe's name (after 0.5.0), any decision, and
+any shares of chains."""
 _CONFIG = b"config "
 """How a new configuration begins; JSON follows, sealed."""
 _SKIP = b"skip "
@@ -43,9 +44,10 @@ _SKIP = b"skip "
 def write_record(record: Record) -> bytes | memoryview:
     """Write a record; an update as it came."""
     match record:
-        case CutRecord(_, sync, attendance, recipe, decision):
+        case CutRecord(_, sync, attendance, recipe, decision, shares):
             plain = {"recipe": recipe} | ({} if attendance is None else asdict(attendance))
             plain |= {} if decision is None else {"batch_norm": decision}
+            plain |= {"shares": shares} if shares else {}
             text = f"{'' if sync is None else sync} {json.dumps(plain)}"
             return _CUT + seal(text).encode()
         case ConfigRecord():
@@ -66,9 +68,11 @@ def read_record(content: bytes, version: int) -> Record:
         sync, _, text = _unsealed(content.removeprefix(_CUT)).partition(" ")
         plain = json.loads(text or "{}")
         recipe, decision = plain.pop("recipe", None), plain.pop("batch_norm", None)
+        shares = plain.pop("shares", {})
         attendance = Attendance(**plain) if plain else None
         recipe = recipe or recipe_of_unnamed(attendance)
-        return CutRecord(version + 1, int(sync) if sync else None, attendance, recipe, decision)
+        terms = attendance, recipe, decision, shares
+        return CutRecord(version + 1, int(sync) if sync else None, *terms)
     if content.startswith(_CONFIG):
         return ConfigRecord.from_plain(json.loads(_unsealed(content.removeprefix(_CONFIG))))
     if content.startswith(_SKIP):

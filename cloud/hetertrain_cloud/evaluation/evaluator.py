@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from hetertrain.core.aggregation.server_step import AVERAGE_DECAY
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.layers import is_fixed
 from hetertrain.core.layout import ParameterLayout, Vector
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 
-DECAY = 8
+DECAY = AVERAGE_DECAY
 MEMORY_DAYS, MEMORY_VERSIONS_MIN = 30, 128
 """An average counts only the versions of this many days, but at least this number of versions."""
 COMPARE_SECONDS, IDLE_COMPARE_SECONDS = 10.0, 3600.0
@@ -66,7 +67,7 @@ class Average:
         self._by_day: Counter[int] = Counter()
 
     def add(
-        self, checkpoint: Checkpoint, nodes: Iterable[str] = (), now: float = 0.0
+        self, checkpoint: Checkpoint, nodes: Iterable[str] = (), now: float = 0.0, steps: int = 1
     ) -> Checkpoint:
         """Add a version to the average, and return the average under that version's number.
 
@@ -74,9 +75,10 @@ class Average:
             checkpoint: the version.
             nodes: the nodes that have contributed to the version.
             now: the version's time, in seconds of any monotonic clock.
+            steps: how many versions it counts as. One may hold a whole night of a depot's work.
         """
         today = int(now // 86_400)
-        self._by_day[today] += 1
+        self._by_day[today] += steps
         for day in [day for day in self._by_day if day < today - MEMORY_DAYS]:
             del self._by_day[day]
         if is_fixed(checkpoint.integers) != self._is_fixed:  # The weights suit other statistics.
@@ -85,13 +87,16 @@ class Average:
         self._nodes.update(nodes)
         if len(self._nodes).bit_length() > before.bit_length():
             self._count = min(self._count, len(self._nodes))
-        self._count = min(self._count + 1, max(self._by_day.total(), MEMORY_VERSIONS_MIN))
+        weight, most = 0.0, max(self._by_day.total(), MEMORY_VERSIONS_MIN)
+        for _ in range(steps):
+            self._count = min(self._count + 1, most)
+            weight += (1 - weight) * (1 + DECAY) / (self._count + DECAY)
         if self._vector is None:
             self._vector = checkpoint.vector
         else:
             # Subtracted rather than added, so that a frozen -0.0 keeps its sign.
             mean = self._vector - checkpoint.vector
-            mean *= np.float32((1 + DECAY) / (self._count + DECAY))
+            mean *= np.float32(weight)
             self._vector = np.subtract(self._vector, mean, out=mean)
         return replace(checkpoint, vector=self._vector)
 

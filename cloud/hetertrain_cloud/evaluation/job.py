@@ -218,7 +218,8 @@ class JobEvaluation:
         self.wake()
         if parameters != self._parameters:
             self._average, self._parameters = Average(), parameters
-        average = self._average.add(model, (each.node for each in new.contributions), now)
+        nodes = (each.node for each in new.contributions)
+        average = self._average.add(model, nodes, now, new.num_steps)
         is_raw = ends_sync and on_nodes is not None and on_nodes.has_older_agents(now)
         if on_nodes is not None and not is_raw:
             # The rounded model is the one that is evaluated, stored and released.

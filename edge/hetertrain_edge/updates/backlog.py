@@ -15,7 +15,7 @@ from hetertrain.core.frames import carries, unpack_as
 from hetertrain.core.gateway import WAITING_MAX, Gateway
 from hetertrain.core.messages import Update
 from hetertrain.core.private import MaskedReport
-from hetertrain.core.queue import Key, bases_max
+from hetertrain.core.queue import Key, LocalStep, bases_max
 from hetertrain.errors import FrameError
 from hetertrain.logging import Logger
 from hetertrain.storage.inbox import Inbox, read_records
@@ -72,13 +72,13 @@ class Backlog:
         """Give a machine what a crash interrupted; return the partial in flight, if there is one.
         What is damaged or of no use is forgotten.
         """
-        useless = []
+        useless, steps = [], self.inbox.versions()
         for number, content in self.inbox.all():
             if carries(content, MaskedReport):
                 self.reports[number] = len(content)
                 continue
             update = self._read(content)
-            if update is not None and machine.recollect(update, now):
+            if update is not None and machine.recollect(update, now, LocalStep.of(steps[number])):
                 self._note(update, number)
             else:
                 useless.append(number)
@@ -102,10 +102,10 @@ class Backlog:
             self._log.error("update_damaged", error=str(error))
             return None
 
-    def accept(self, update: Update) -> None:
-        """Store an update as it came."""
+    def accept(self, update: Update, step: LocalStep | None = None) -> None:
+        """Store an update as it came, with its step in the cell's local versions."""
         assert update.frame, "it came over the wire"
-        (number,) = self.inbox.append([update.frame])
+        (number,) = self.inbox.append([update.frame], (step or LocalStep()).number)
         self._note(update, number)
         if self._recent_bytes + len(update.frame) <= RECENT_BYTES_MAX:
             self._recent[update.node, update.seq] = update

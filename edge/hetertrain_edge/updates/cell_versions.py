@@ -8,14 +8,19 @@ it is to the cloud as what starts from that (``core.aggregation.local_merge``).
 from __future__ import annotations
 
 import math
+from base64 import b64decode, b64encode
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from hetertrain.core.aggregation.local_merge import LocalMerge
 from hetertrain.core.aggregation.update import Model
-from hetertrain.core.gateway import Gateway
+from hetertrain.core.description import ModelDescription
+from hetertrain.core.gateway import Batch, Gateway
+from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Receipt, Update
+from hetertrain.core.queue import LocalStep
 from hetertrain.link.cell import Cell
 from hetertrain.logging import Logger
 from hetertrain.storage.model_cache import ModelCache
@@ -24,27 +29,24 @@ from hetertrain_edge.updates.local_versions import LocalVersions
 
 LOCAL_NOTED = 16
 """Of this many local versions the first is noted on the disk."""
+LAYOUT_NOTE = "layout"
 
 
 class CellVersions:
     """What one gateway's cell is served; the thread that owns the driver owns it."""
 
     def __init__(
-        self,
-        cell: Cell,
-        backlog: Backlog,
-        directory: Path,
-        log: Logger,
-        local_after_seconds: float | None,
+        self, cell: Cell, backlog: Backlog, directory: Path, log: Logger, local: LocalVersions
     ) -> None:
-        """``local_after_seconds``: how long the cloud must be out of reach before the cell has
-        versions of its own; None: it never has.
-        """
+        """``local`` says whether and when the cell has versions of its own."""
         self._cell = cell
         self._backlog = backlog
         self._log = log
         self._kept = ModelCache(directory / "model.frame", backlog.store.write_file, log)
-        self._local = LocalVersions(local_after_seconds)
+        self._local = local
+        self._merge: LocalMerge | None = None
+        """It outlasts an outage, until the cloud's next version holds its work."""
+        self._layout: ParameterLayout | None = None
         self._serves_local = False
         self._unserved: dict[str, int] = {}
         """By node, the number of its newest update that the next local version will hold."""
@@ -55,6 +57,14 @@ class CellVersions:
         """Go on with a store that was opened again."""
         self._backlog = backlog
         self._kept.write_file = backlog.store.write_file
+        self._merge = None  # It may have updates that the disk has lost.
+
+    def on_layout(self, layout: ParameterLayout) -> None:
+        """Keep the model's layout, which momentum needs, for a restart without the cloud."""
+        if self._layout is None or layout.places != self._layout.places:
+            self._layout = layout
+            text = b64encode(ModelDescription(layout).to_bytes()).decode()
+            self._backlog.store.note(LAYOUT_NOTE, text)
 
     @property
     def local_number(self) -> int:
@@ -65,6 +75,8 @@ class CellVersions:
         """Serve the version that was kept, or the cell's own on it where there was one; return the
         kept one. None: there is none of this run.
         """
+        if (text := self._backlog.store.noted(LAYOUT_NOTE)) is not None:
+            self._layout = ModelDescription.from_bytes(b64decode(text)).layout
         model = self._kept.load()
         if model is None or model.config.run_id != machine.gate.run_id:
             return None
@@ -74,7 +86,7 @@ class CellVersions:
         # At least as many as there were.
         self._local.number = noted + LOCAL_NOTED if noted else 0
         self._local.worked(machine.nodes(), now)
-        if self._local.number and self._local.after_seconds is not None:
+        if self._local.number and not self._local.obstacle(machine.gate.size):
             self.make_local(machine, now)
             self._backlog.store.commit(now)
         if not self._serves_local:
@@ -83,7 +95,7 @@ class CellVersions:
 
     def on_model(self, model: Model, now: float) -> None:
         """Serve a version of the cloud; it takes the place of the cell's own."""
-        self.newest = model
+        self.newest, self._merge = model, None
         self._kept.take(model, now)
         had_local, self._local.number = self._local.number > 0, 0
         self._serve(model, now)
@@ -96,9 +108,11 @@ class CellVersions:
         self._serves_local = False
         self._cell.announce(model, now)
 
-    def accepted(self, update: Update, now: float) -> None:
+    def accepted(self, update: Update, step: LocalStep, now: float) -> None:
         """Note an update that was collected."""
         self._local.worked((update.node,), now)
+        if self._merge is not None:
+            self._merge.add(update, step)
         if self._local.number:
             self._unserved[update.node] = update.seq
 
@@ -106,38 +120,57 @@ class CellVersions:
         """Return when to make a version of the cell's own; infinite where there is no reason to."""
         if machine is None or self.newest is None:
             return math.inf
-        return self._local.due_at(machine.policy, machine.members.num_active, down_since)
+        due_at = self._local.due_at(machine.policy, machine.members.num_active)
+        return max(due_at, self._local.begin_at(machine, down_since))
+
+    def begin_chain(self, batch: Batch, machine: Gateway) -> LocalMerge:
+        """Return a merge that repeats a chain's steps. A newer version than the chain's may stand
+        in for its base, because a move hardly depends on where it starts.
+        """
+        return self._begin(machine, max(batch.bases))
+
+    def _begin(self, machine: Gateway, version: int) -> LocalMerge:
+        model, layout = self.newest, self._layout
+        assert model is not None, "it was received or kept"
+        config = replace(model.config, statistics={version: machine.statistics_at(version)})
+        base = Model(replace(model.checkpoint, version=version), config)
+        fits = layout is not None and layout.size == base.checkpoint.vector.size
+        return LocalMerge(base, layout if fits else None, machine.recipe)
 
     def make_local(self, machine: Gateway, now: float) -> None:
         """Serve what the newest version and all work that the cloud has not got give together."""
-        number = self._local.made()
-        if machine.local is not None:
-            if machine.local.is_whole:
-                self._serve_local(machine.local, number, now)
-            return  # Else the first one after an outage began is still being made.
-        if not machine.nodes():
+        self._local.forget_work()
+        unsettled = () if self._merge is not None else machine.unsettled()
+        if self.newest is None or not (unsettled or self._merge):
             return
-        merge, keys = machine.begin_local()
-        self._unserved = dict(sorted(keys))
+        number = self._local.number = self._local.number + 1
+        if self._merge is not None:
+            if self._merge.is_whole:
+                self._serve_local(self._merge, number, now)
+            return  # Else the first one after an outage began is still being made.
+        merge = self._merge = self._begin(machine, self.newest.version)
+        mean = LocalStep(len(machine.nodes()))
+        steps = {each.key: each.step if each.step.nodes else mean for each in unsettled}
+        self._unserved = dict(sorted(steps))
 
         def on_loaded(updates: Loaded, is_last: bool, now: float) -> bool:
-            if machine.local is not merge:
+            if self._merge is not merge:
                 return False  # The cloud is back.
             for update in updates:
-                merge.add(update, machine.statistics)
+                if update.run_id == machine.gate.run_id and machine.fits(update):
+                    merge.add(update, steps[update.node, update.seq])
             if is_last:
                 merge.is_whole = True
                 self._serve_local(merge, number, now)
             return True
 
-        self._backlog.load(keys, on_loaded, now)
+        self._backlog.load(steps, on_loaded, now)
 
     def _serve_local(self, merge: LocalMerge, number: int, now: float) -> None:
-        model = self.newest
+        model, made = self.newest, merge.checkpoint
         assert model is not None, "it was received or kept"
         if number % LOCAL_NOTED == 1:
             self._backlog.store.note("local", str(number))
-        made = merge.cut(model.checkpoint, self._cell.downlink.broadcaster.tensors or ())
         if not np.isfinite(made.vector).all():
             self._log.error("local_version_not_finite", version=made.version, local=number)
             return

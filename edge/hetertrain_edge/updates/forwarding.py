@@ -9,6 +9,9 @@
 ``bundle``
     The updates one by one, for a cloud that is to see and to examine each. Exact too.
 
+A chain is in neither form, because no sum could repeat its steps. Its move is encoded finely enough
+to need no residual.
+
 The residual is of work that vehicles need not send again, so it is on disk: in the state that the
 last settled partial left. Of the partial in flight it is computed again after a restart, from the
 updates in the inbox and what the partial has of them.
@@ -18,7 +21,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -27,6 +30,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
+from hetertrain.core.aggregation.local_merge import LocalMerge
 from hetertrain.core.aggregation.partial_gate import sums_norm_max
 from hetertrain.core.aggregation.relay import bundle_of, group_payloads, sums_of
 from hetertrain.core.aggregation.update import Contribution, Group, Partial
@@ -44,7 +48,7 @@ from hetertrain.core.messages import (
     Update,
 )
 from hetertrain.core.policy import Statistics
-from hetertrain.core.queue import SUMS_BYTES_MAX
+from hetertrain.core.queue import SUMS_BYTES_MAX, Key, LocalStep
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Write
@@ -54,6 +58,8 @@ from hetertrain_edge.updates.backlog import Loaded
 
 BUNDLE_BYTES_MAX = 64 << 20
 """A bundle takes no more, for the cloud's memory; one update may."""
+CHAIN_BYTES_MIN = 1 << 13
+"""A chain's move takes one byte for each value, or this many bytes if that is more."""
 
 
 @message(55)
@@ -90,6 +96,9 @@ class Passage:
     saved_on: list[tuple[str, int, int]] = field(default_factory=list)
     progress: list[tuple[str, int, float, int]] = field(default_factory=list)
     batch_norm: list[tuple[str, int, bytes]] = field(default_factory=list)
+    chain: LocalMerge | None = None
+    """Repeats the steps of a batch that is a chain; ``partial`` then stays empty."""
+    steps: dict[Key, LocalStep] = field(default_factory=dict)
 
     def add_batch_norm(self, update: Update) -> None:
         """Note an update's report, and shorten the oldest ones to what a header has room for."""
@@ -103,7 +112,7 @@ class Passage:
     @property
     def is_empty(self) -> bool:
         """Whether none of its updates could be read."""
-        return not self.frames and not self.partial.contributions
+        return not self.frames and not (self.chain or self.partial).contributions
 
 
 class Forwarding:
@@ -141,8 +150,11 @@ class Forwarding:
         """Tell whether even the sums of one base version are too much for a content."""
         return self.form is Form.EXACT and 8 * num_parameters > SUMS_BYTES_MAX
 
-    def begin(self, batch: Batch, machine: Gateway) -> Passage:
-        """Choose the form in which a batch goes."""
+    def begin(self, batch: Batch, machine: Gateway, chain: LocalMerge | None = None) -> Passage:
+        """Choose the form in which a batch goes; ``chain`` is a new merge, if the batch is one."""
+        if chain is not None:
+            steps = {each.key: each.step for each in batch.updates}
+            return Passage(batch, Form.ENCODED, recipe=machine.recipe, chain=chain, steps=steps)
         size, form = machine.gate.size, self.form
         if form is Form.EXACT:
             sums_bytes = 8 * size * len(batch.bases)
@@ -156,7 +168,10 @@ class Forwarding:
             if passage.form is Form.BUNDLE:
                 passage.frames.append(bytes(update.frame))
             else:
-                machine.add_to(passage.partial, update)
+                if passage.chain is not None and machine.fits(update):
+                    passage.chain.add(update, passage.steps[update.node, update.seq])
+                else:
+                    machine.add_to(passage.partial, update)
                 passage.add_batch_norm(update)
                 if update.progress is not None:
                     passage.progress.append((update.node, update.seq, *update.progress))
@@ -183,10 +198,13 @@ class Forwarding:
             bases = {version: statistics.get(version, Statistics()) for version in batch.bases}
             bundle = bundle_of(self._node, seq, batch.sync, passage.frames, batch.run_id, bases)
             return pack(bundle)
-        payloads: list[bytes] = []
-        if passage.form is Form.ENCODED:
+        partial, payloads = passage.partial, list[bytes]()
+        if passage.chain is not None:
+            partial, payloads = _encode_chain(passage.chain, passage.recipe, tensors)
+        elif passage.form is Form.ENCODED:
             payloads = self._encode(passage, statistics, budget_bytes, tensors)
-        sums = sums_of(self._node, seq, batch.sync, passage.partial, batch.run_id, payloads)
+        sums = sums_of(self._node, seq, batch.sync, partial, batch.run_id, payloads)
+        sums = replace(sums, is_chain=passage.chain is not None)
         moments, progress = (
             tuple(passage.moments.values()),
             tuple(passage.progress[-CELL_NODES_MAX:]),
@@ -197,9 +215,9 @@ class Forwarding:
         return pack(replace(sums, moments=moments, progress=progress, saved_on=saved_on))
 
     def leaves_out(self, content: bytes) -> bool:
-        """Tell whether a content in flight has left out some of its sums."""
+        """Tell whether a content in flight has left some of its sums to the residual."""
         found = unpack(content)
-        return isinstance(found, PartialSums) and bool(found.group_bytes)
+        return isinstance(found, PartialSums) and bool(found.group_bytes) and not found.is_chain
 
     def recover(self, seq: int, content: bytes, partial: Partial) -> None:
         """Find out, after a restart, what the content in flight has left out of its sums."""
@@ -246,15 +264,8 @@ class Forwarding:
         mass = Counter({base: sum(item.mass for item in items) for base, items in by_base.items()})
 
         def code(base: int, sums: Vector) -> bytes:
-            # The cloud takes no more at a time than as many updates can give; half, for a level may
-            # be a little over what it stands for.
             usual = statistics.get(base, Statistics())
-            limit = np.float32(usual.value_limit * len(by_base[base]) / 2)
-            sums = np.clip(sums, -limit, limit)
-            most = sums_norm_max(by_base[base], usual, passage.recipe) / 2
-            norm = float(np.square(sums, dtype=np.float64).sum()) ** 0.5
-            if norm > most:
-                sums = sums * np.float32(most / norm)
+            sums = _admissible(sums, by_base[base], usual, passage.recipe)
             if budget_bytes is None:
                 return codec.encode(sums, None).payload
             share = budget_bytes * mass[base] // mass.total()
@@ -294,6 +305,30 @@ class Forwarding:
             kept = self._residual = None
         self._run_id = run_id
         return np.zeros(size, np.float32) if kept is None else kept
+
+
+def _admissible(
+    sums: Vector, items: Collection[Contribution], usual: Statistics, recipe: Recipe
+) -> Vector:
+    """Limit sums to half of what their updates can give. The cloud refuses more than all of that,
+    and a level of the codec may be a little over what it stands for.
+    """
+    limit = np.float32(usual.value_limit * len(items) / 2)
+    sums = np.clip(sums, -limit, limit)
+    most = sums_norm_max(items, usual, recipe) / 2
+    norm = float(np.square(sums, dtype=np.float64).sum()) ** 0.5
+    return sums * np.float32(most / norm) if norm > most else sums
+
+
+def _encode_chain(
+    chain: LocalMerge, recipe: Recipe, tensors: Sequence[codec.Tensor] | None
+) -> tuple[Partial, list[bytes]]:
+    """Return the head and the payload of a chain, as ``sums_of`` takes them."""
+    items, usual = chain.contributions, chain.usual
+    sums = _admissible(chain.sums(), items.values(), usual, recipe)
+    payload = codec.encode(sums, max(sums.size, CHAIN_BYTES_MIN), tensors=tensors).payload
+    group = Group(usual.examples_cap, np.empty(0, np.int64))
+    return Partial({chain.base.version: group}, chain.checkpoint.integers, items), [payload]
 
 
 def bundle_bytes_max(num_parameters: int) -> int:

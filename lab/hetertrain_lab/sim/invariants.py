@@ -2,20 +2,22 @@
 
 The ledger follows each update from the outbox to the version that counts it, and repeats each
 version serially from the updates' own bytes: whatever the order of arrival, the gateways between,
-the crashes and repetitions, the model must be the same bit for bit.
+the crashes and repetitions, the model must be the same bit for bit. A chain counts with the move
+that its gateway has sent.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 import numpy as np
 
 from hetertrain import codec
 from hetertrain.core.aggregation.momentum import Block
+from hetertrain.core.aggregation.relay import read_partial
 from hetertrain.core.aggregation.server_step import ServerOptimizer
 from hetertrain.core.aggregation.statistics import FleetStatistics
 from hetertrain.core.aggregation.update import Checkpoint, Partial, cut
@@ -23,7 +25,7 @@ from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.batch_norm.layers import Decision, Layer
 from hetertrain.core.events import Attendance
 from hetertrain.core.layout import VARIANCE, Marks
-from hetertrain.core.messages import Update
+from hetertrain.core.messages import PartialSums, Update
 from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
@@ -61,6 +63,9 @@ class Ledger:
     recipe: Recipe = RECIPE
     layers: tuple[Layer, ...] = field(default=(), kw_only=True)
     decisions: dict[int, Decision | None] = field(default_factory=dict, kw_only=True)
+    shares: dict[int, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
+    chains: dict[Key, PartialSums] = field(default_factory=dict, kw_only=True)
+    """The chain in which an update was last merged, until its version is repeated."""
     optimizer: ServerOptimizer = field(init=False)
     stored: dict[Key, Update] = field(default_factory=dict)
     weights_of: dict[int, WeightPolicy] = field(default_factory=dict)
@@ -116,7 +121,7 @@ class Ledger:
         """Count a version's updates, and compare it with its serial repetition."""
         if version != self.checkpoint.version + 1:
             raise ViolationError(f"version {version} follows version {self.checkpoint.version}")
-        partial = Partial()
+        partial, chains = Partial(), dict[Key, PartialSums]()
         for key in sorted(keys):
             if key in self.counted:
                 raise ViolationError(f"update {key} is counted twice, now in version {version}")
@@ -124,9 +129,14 @@ class Ledger:
                 raise ViolationError(f"update {key} of version {version} was never made")
             self.counted.add(key)
             update = self.stored[key] if self.may_restart else self.stored.pop(key)
+            if (chain := self.chains.pop(key, None)) is not None:
+                chains[chain.node, chain.seq] = chain
+                continue
             delta = codec.parse(update.payload, self.initial.vector.size)
             statistics = self.statistics.get(update.base_version, Statistics())
             partial.add(update, delta, statistics, self.recipe)
+        for (gateway, _), chain in sorted(chains.items()):
+            partial.absorb(read_partial(chain, self.initial.vector.size).as_chain(gateway))
         self.weights = self.weights_of.pop(version, self.weights)
         self.announced.pop(version, None)
         before = self.checkpoint
@@ -148,6 +158,7 @@ class Ledger:
             recipe=self.recipe,
             layers=self.layers,
             decision=self.decisions.pop(version, None),
+            shares=self.shares.pop(version, {}),
         )
         self.statistics[version] = self.fleet.learn(
             partial,

@@ -27,6 +27,7 @@ from hetertrain_cloud.forecast.schedule import DAY_SECONDS, DAYS_MAX, Schedule
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_edge.updates.forwarding import Form
+from hetertrain_edge.updates.local_versions import AFTER_SECONDS
 from hetertrain_lab.sim.network import LinkShape
 
 Share = Annotated[float, Field(ge=0, le=1)]
@@ -139,9 +140,9 @@ class Gateways(Group):
     uplink_outage_share: Share = 0.0
     """The share of time that the cloud is out of reach."""
     uplink_outage_seconds: Range = (5.0, 30.0)
-    local_after_seconds: Annotated[float, Field(ge=0)] | None = None
+    local_after_seconds: Annotated[float, Field(ge=0)] | None = AFTER_SECONDS
     """How long the cloud must be out of reach until a gateway makes versions for its cell; None:
-    it never does."""
+    it never does. Unless this is set, it does so only if the cloud merges the job's chains."""
     forward: Form = Form.EXACT
     """How partials go up."""
     inbox_bytes_max: Annotated[int, Field(ge=1)] = 1 << 30

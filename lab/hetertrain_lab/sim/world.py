@@ -136,13 +136,13 @@ class World(ABC):
         del name
         self.num_disks_lost += 1
 
-    def measure_version(self, checkpoint: Checkpoint, nodes: Iterable[str]) -> None:
-        """Take a new version, to which ``nodes`` contributed, and evaluate it if it is time."""
+    def measure_version(self, checkpoint: Checkpoint, nodes: Iterable[str], steps: int = 1) -> None:
+        """Take a new version, as ``Average.add`` does, and evaluate it if it is time."""
         self.on_version(checkpoint)
         self.made_at.setdefault(checkpoint.version, self.clock.now)
         average = self._average
         self._newest = (
-            checkpoint if average is None else average.add(checkpoint, nodes, self.clock.now)
+            checkpoint if average is None else average.add(checkpoint, nodes, self.clock.now, steps)
         )
         if self.clock.now >= self._evaluate_at and not self.scenario.has_schedule:
             self._evaluate(self._newest)
@@ -225,7 +225,8 @@ class PlainWorld(World):
             if self.is_checked:
                 keys = [(item.node, item.seq) for item in new_version.contributions]
                 self.ledger.version_made(checkpoint.version, checkpoint.digest(), keys)
-        self.measure_version(checkpoint, (each.node for each in new_version.contributions))
+        nodes = (each.node for each in new_version.contributions)
+        self.measure_version(checkpoint, nodes, new_version.num_steps)
 
     def update_stored(self, content: bytes) -> None:
         """Note an update that entered its outbox."""

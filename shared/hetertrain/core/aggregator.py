@@ -15,7 +15,7 @@ sync's version. Nobody is waited for without a deadline. The machine does no IO:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from math import inf
@@ -100,7 +100,18 @@ class NewVersion:
     senders: frozenset[str] = frozenset()
     """The vehicles and gateways that delivered the contributions to the cloud."""
     decision: Decision | None = None
-    """As in ``CutRecord``."""
+    """As in ``CutRecord``, like ``shares``."""
+    shares: Mapping[str, float] = field(default_factory=dict)
+    cells: Mapping[str, str] = field(default_factory=dict)
+    """The gateway of each node whose contribution was relayed."""
+
+    @property
+    def num_steps(self) -> int:
+        """How many server steps it stands for: one, or its chains' steps times their shares."""
+        shares = (
+            self.shares.get(self.cells.get(each.node, ""), 0.0) for each in self.contributions
+        )
+        return max(1, round(sum(shares))) if self.shares else 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +159,8 @@ class Aggregator(Collector):
     skips_syncs: bool = False
     """No synchronisation begins unless it is ordered. Nodes in turns would only sit it out, and its
     whole model would end the chain of differences by which parked nodes catch up."""
+    share_of: Callable[[str, Mapping[str, str]], float] = lambda _gateway, _cells: 1.0
+    """Returns a cell's share of the fleet, as ``Roster.share_of``; the driver sets it."""
     period: Period = field(default_factory=Period)
     recipes: Mapping[str, Recipe] = field(default_factory=dict)
     """By name, the other recipes that a replay may meet."""
@@ -163,8 +176,6 @@ class Aggregator(Collector):
     _checks_relayed: bool = True
     """It is False only during the replay of an earlier release's journal."""
     _senders: set[str] = field(default_factory=set)
-    _crowd: int = 0
-    """The most nodes that trained at once since none did."""
     _newest_at: float | None = None
     """When the newest version came out."""
     _cut_due_at: float | None = None
@@ -216,7 +227,7 @@ class Aggregator(Collector):
         if new_version is not None and new_version.contributions:
             model = new_version.model
             terms = new_version.attendance, self.recipe.name, new_version.decision
-            persist.append(CutRecord(model.version, model.sync, *terms))
+            persist.append(CutRecord(model.version, model.sync, *terms, new_version.shares))
             pulls = self.laggards(self.checkpoint.version)
         wake_at, evidence, self._evidence = self._wake_at(), tuple(self._evidence), []
         records, copied, self._copied = tuple(persist), tuple(self._copied), []
@@ -228,13 +239,11 @@ class Aggregator(Collector):
         return Receipt(node=node, seq=seq, version=self.checkpoint.version + is_open)
 
     def _take_member(self, event: NodeState | NodeGone | Flushed) -> None:
-        members, before = self.members, self.members.num_active
+        members = self.members
         members.handle(event)
         if not isinstance(event, Flushed):
             self.period.on_member(event)
-        if members.num_active:
-            self._crowd = max(members.num_active, self._crowd if before else 0)
-        elif members.sync is None:
+        if not members.num_active and members.sync is None:
             self._sync_due_at = None
 
     def gather_turns(self, is_wanted: bool, now: float) -> None:
@@ -245,7 +254,7 @@ class Aggregator(Collector):
 
     def turn_weights(self, usual: WeightPolicy) -> WeightPolicy:
         """Return the weights for nodes that take turns."""
-        crowd, fleet = self._crowd, len(self.fleet.samples)
+        crowd, fleet = self.members.crowd, len(self.fleet.samples)
         share = algorithm.turn_share(crowd, fleet, usual.fleet_share, self.recipe.schedule)
         return replace(usual, fleet_share=share)
 
@@ -329,8 +338,9 @@ class Aggregator(Collector):
             case SkipRecord(version):
                 self._skip_to(version)
                 return None
-            case CutRecord(version, sync, attendance, recipe, decision):
-                new_version = self._cut(sync, attendance, self._recipe_named(recipe), decision)
+            case CutRecord(version, sync, attendance, name, decision, shares):
+                recipe = self._recipe_named(name)
+                new_version = self._cut(sync, attendance, recipe, decision, shares)
                 assert self.checkpoint.version == version, "the journal repeats what happened"
                 self.last_sync = max(self.last_sync, sync or 0)
                 return new_version
@@ -451,7 +461,7 @@ class Aggregator(Collector):
         if content.run_id != self.gate.run_id:
             detail = f"bases {content.run_id} are not of this run, {self.gate.run_id}"
             return reject(content, Reason.RUN_ID, detail)
-        num_groups = len(self.open.groups.keys() | caps.keys())
+        num_groups = len(self.open.groups.keys() | caps.keys()) + len(self.open.moves)
         is_full = num_groups > max(OPEN_GROUPS_MAX, self.policy.max_lag + 2)
         if is_full or not self.open.has_room(slots):
             return reject(content, Reason.FULL, FULL)
@@ -614,7 +624,9 @@ class Aggregator(Collector):
         if self._sync_due_at is not None:
             self._schedule_sync(self._synced_at)
         decision = self.batch_norm.decide(self.checkpoint, self.left_out)
-        return self._cut(sync, self._attendance(), self.recipe, decision)
+        cells = self._relayed.cells() if self.open.moves else {}
+        shares = {gateway: self.share_of(gateway, cells) for gateway in sorted(self.open.moves)}
+        return self._cut(sync, self._attendance(), self.recipe, decision, shares)
 
     def _next_cut_at(self, now: float) -> float:
         """Return when the open version, which has updates, will be cut if no more come."""
@@ -645,6 +657,7 @@ class Aggregator(Collector):
         attendance: Attendance | None,
         recipe: Recipe,
         decision: Decision | None,
+        shares: Mapping[str, float],
     ) -> NewVersion:
         """Make the next version of all that is open; ``sync`` is the synchronisation that ends."""
         closed, version = self.open, self.checkpoint.version
@@ -672,6 +685,7 @@ class Aggregator(Collector):
             recipe=recipe,
             layers=self.batch_norm.layers,
             decision=decision,
+            shares=shares,
         )
         self.statistics[version + 1] = self.fleet.learn(
             closed, self.weights, usual, version, self.policy.max_lag, attendance, recipe
@@ -680,11 +694,13 @@ class Aggregator(Collector):
         self.moments.publish(version + 1, self.left_out, recipe.second_moment)
         self.open = Partial()
         self.norm_budget.renew()
+        cells = self._relayed.cells()
         self._relayed.cut(self.statistics)
         senders, self._senders = frozenset(self._senders), set()
         self._cut_due_at = None
         contributions = tuple(closed.in_order())
-        return NewVersion(self.model(sync), contributions, counted, attendance, senders, decision)
+        made = self.model(sync), contributions, counted, attendance
+        return NewVersion(*made, senders, decision, shares, cells)
 
     def _wake_at(self) -> float | None:
         if self._sync_closes_at is not None:

@@ -90,6 +90,26 @@ def turn_interval(fleet: int, rules: Schedule) -> float:
     return max(rules.turn_interval_seconds, fair_interval(fleet, rate))
 
 
+def cut_off_pause(offline_seconds: float, rules: Schedule) -> float:
+    """Return the seconds until the next round, in a cell that is mostly online but has been without
+    its cloud for ``offline_seconds``.
+
+    The time between rounds doubles, because nobody judges the cell's progress. All nodes take their
+    turns in the same round, so that the model does not lean towards the last one.
+    """
+    at = rules.outage_seconds
+    while at <= offline_seconds:
+        at = min(2 * at, at + rules.turn_interval_seconds)
+    return at - offline_seconds
+
+
+def chain_span(cell: int, fleet: int, turn_span: int) -> int:
+    """Return the span of the momentum in a chain of a ``cell`` of so many nodes. It shrinks with
+    the cell's share: the cloud averages the cells' noise, and a day has few turns in each.
+    """
+    return round(max(turn_span * cell / max(fleet, 1), sqrt(turn_span)))
+
+
 def turns_per_second(pause: float, is_together: bool, rules: Schedule) -> float:
     """Return how many turns a fleet of more than ``rules.turn_nodes`` may begin in a second.
     ``pause`` is the ``plateau_pause``, or 0 while the job improves.

@@ -5,7 +5,7 @@ what a journal keeps.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from hetertrain.core.batch_norm.layers import Decision
@@ -75,6 +75,8 @@ class CutRecord:
     """The name of the recipe that made the step."""
     decision: Decision | None = None
     """What this version changed about BatchNorm's fixed statistics, if anything."""
+    shares: Mapping[str, float] = field(default_factory=dict)
+    """For each gateway with a chain in this version, its cell's share of the fleet."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ or a refusal updates simply wait again. Sums are made when a batch goes, by the 
 then and the statistics of the base versions, which come with each version: so a gateway weighs
 exactly as the cloud would.
 
-While the cloud is out of reach, ``local`` is the model that its newest checkpoint and all that is
-collected give: the cell's own, until the cloud's next version takes its place.
+While the cloud is out of reach, a cell may train on local versions. Those updates wait for the
+cloud's return, and then go up together, as a chain (``aggregation.local_merge``).
 """
 
 from __future__ import annotations
@@ -24,11 +24,8 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-import numpy as np
-
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import Gate, Seen, accept, reject
-from hetertrain.core.aggregation.local_merge import LocalMerge
 from hetertrain.core.aggregation.newest_work import Work
 from hetertrain.core.aggregation.update import CONTRIBUTIONS_MAX, Model, Partial, slots_for
 from hetertrain.core.collector import Collector
@@ -46,7 +43,16 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.policy import Statistics
-from hetertrain.core.queue import BATCH_UPDATES_MAX, Key, Limits, Queued, UpdateQueue, bases_max
+from hetertrain.core.queue import (
+    BATCH_UPDATES_MAX,
+    CHAIN_UPDATES_MIN,
+    Key,
+    Limits,
+    LocalStep,
+    Queued,
+    UpdateQueue,
+    bases_max,
+)
 from hetertrain.core.reasons import Code, Coded
 from hetertrain.moved import renamed_arguments
 
@@ -71,6 +77,7 @@ class Batch:
     run_id: str
     sync: int | None = None
     """The synchronisation that they flush for: the cell has nothing more."""
+    is_chain: bool = False
 
     @property
     def keys(self) -> tuple[Key, ...]:
@@ -136,8 +143,10 @@ class Gateway(Collector):
     num_orphaned: int = 0
     """Accepted updates of a run that ended before the cloud had them; the driver that shows them
     sets this back."""
-    local: LocalMerge | None = None
-    """None: there is none, or what it was made of has changed."""
+    step: LocalStep = field(default_factory=LocalStep)
+    """That of the next update. The driver, which knows the schedule, sets it."""
+    is_offline: bool = False
+    """The cloud is out of reach, so a chain may still grow. The driver sets it likewise."""
     _flying: frozenset[Key] = frozenset()
     """The updates in flight whose nodes have had no receipt."""
     _norm_budget_until: float = -math.inf
@@ -208,7 +217,7 @@ class Gateway(Collector):
         num_updates = min(BATCH_UPDATES_MAX, CONTRIBUTIONS_MAX // slots)
         return Limits(bases_max(self.gate.size), self.bytes_max, num_updates)
 
-    def recollect(self, update: Update, now: float) -> bool:
+    def recollect(self, update: Update, now: float, step: LocalStep | None = None) -> bool:
         """Take back an update that was accepted before a restart; return whether there is use for
         it.
         """
@@ -217,7 +226,7 @@ class Gateway(Collector):
         self.num_orphaned += is_orphan
         if is_orphan or key in self.waiting.updates:
             return False
-        self.waiting.add(Queued.of(update))
+        self.waiting.add(Queued.of(update, step))
         self.seen.add(key)
         self.newest_work.add(Work.of(update, update.run_id))
         self._first_at = now
@@ -230,16 +239,20 @@ class Gateway(Collector):
         self.in_flight = Batch(tuple(batch), self.gate.run_id)
         self._flying = frozenset(self.in_flight.keys)
 
+    def fits(self, update: Update) -> bool:
+        """Tell whether an update that was accepted still has the model's size."""
+        sizes = codec.announced_size(update.payload), len(update.integers)
+        return sizes == (self.gate.size, self.gate.integer_size)
+
     def add_to(self, partial: Partial, update: Update) -> None:
         """Add an update that was accepted to a partial, unless the model has changed its size."""
-        sizes = codec.announced_size(update.payload), len(update.integers)
-        if sizes != (self.gate.size, self.gate.integer_size):
+        if not self.fits(update):
             self.num_orphaned += 1
             return
         delta = codec.parse(update.payload, self.gate.size)
-        partial.add(update, delta, self._statistics_at(update.base_version), self.recipe)
+        partial.add(update, delta, self.statistics_at(update.base_version), self.recipe)
 
-    def _statistics_at(self, base: int) -> Statistics:
+    def statistics_at(self, base: int) -> Statistics:
         """Return what was usual at a version; if that was lost with a damaged note, what is usual
         now, which the cloud is then told.
         """
@@ -250,22 +263,15 @@ class Gateway(Collector):
         """Note that the cell is served this version until there is another. Where it is older than
         the newest, what starts from it is no laggard's.
         """
-        if version > self.version:
-            self.version, self.local = version, None
+        self.version = max(self.version, version)
         lag = self.version - version
         self.gate = replace(self.gate, max_lag=self.policy.max_lag + lag)
         self.statistics = dict(statistics) | self.statistics
 
-    def begin_local(self) -> tuple[LocalMerge, tuple[Key, ...]]:
-        """Begin to merge for the cell alone; return that and which updates it has to be given. What
-        is accepted from now on is added here.
-        """
-        moves = np.zeros(self.gate.size, np.float64)
-        self.local = LocalMerge(
-            self.version, self.weights, self.policy.max_lag, moves, recipe=self.recipe
-        )
-        flying = () if self.in_flight is None else self.in_flight.keys
-        return self.local, (*flying, *self.waiting.updates)
+    def unsettled(self) -> tuple[Queued, ...]:
+        """Return the updates that the cloud is not known to have, the oldest first."""
+        flying = () if self.in_flight is None else self.in_flight.updates
+        return (*flying, *self.waiting.updates.values())
 
     def nodes(self) -> set[str]:
         """Return whose work it is that the cloud is not known to have."""
@@ -286,11 +292,9 @@ class Gateway(Collector):
             return delta
         if len(self.waiting) >= WAITING_MAX:
             return reject(update, Reason.FULL, "the inbox is full")
-        self.waiting.add(Queued.of(update))
+        self.waiting.add(Queued.of(update, self.step))
         self.newest_work.add(Work.of(update, update.run_id))
         self._first_at = now if self._first_at is None else self._first_at
-        if self.local is not None:
-            self.local.add(update, self.statistics)
         return accept(update)
 
     def _reuses_number(self, update: Update) -> bool:
@@ -310,7 +314,7 @@ class Gateway(Collector):
         """End the flight; return the updates that are done with. The others of a refused batch wait
         again.
         """
-        batch, self.in_flight, self.local = self.in_flight, None, None
+        batch, self.in_flight = self.in_flight, None
         self._flight_seconds = max(0.0, now - self._left_at)
         assert batch is not None, "the verdict is on a batch in flight"
         if verdict.outcome is not Outcome.REJECTED:
@@ -348,7 +352,6 @@ class Gateway(Collector):
         self.policy, self.weights = config.policy, config.weights
         self._not_before = self._norm_budget_until = -math.inf
         self.gate = replace(self.gate, max_lag=self.policy.max_lag)
-        self.local = None
         # Updates may wait for longer than the gate needs the statistics of their bases.
         needed = set(self.waiting.bases)
         if self.in_flight is not None:
@@ -361,10 +364,17 @@ class Gateway(Collector):
             self._sync_closes_at = None
         return self.laggards(self.version)
 
+    @property
+    def _must_wait(self) -> bool:
+        return self.in_flight is not None or (self.is_offline and self.waiting.num_chained > 0)
+
     def _forward(self, now: float) -> tuple[Batch | None, int | None]:
         """Send up what is due; say so when there is nothing to flush."""
-        if self.in_flight is not None or now < self._not_before:
+        if self._must_wait or now < self._not_before:
             return None, None
+        if self.waiting.num_chained >= CHAIN_UPDATES_MIN:
+            chain = self.waiting.take_chain(self.limits)
+            return self._send(Batch(chain, self.gate.run_id, is_chain=True), now), None
         if self.waiting.exceeds(self.limits):
             return self._take_batch(None, now), None
         sync = self.members.sync
@@ -379,8 +389,10 @@ class Gateway(Collector):
         return (self._take_batch(None, now) if due_at is not None and now >= due_at else None), None
 
     def _take_batch(self, sync: int | None, now: float) -> Batch:
-        self._left_at = now
-        self.in_flight = Batch(self.waiting.take(self.limits), self.gate.run_id, sync)
+        return self._send(Batch(self.waiting.take(self.limits), self.gate.run_id, sync), now)
+
+    def _send(self, batch: Batch, now: float) -> Batch:
+        self._left_at, self.in_flight = now, batch
         self._flying = frozenset(self.in_flight.keys)
         self._not_before = -math.inf
         self._first_at = now if self.waiting else None
@@ -403,8 +415,10 @@ class Gateway(Collector):
         return self._first_at if is_enough else self._first_at + seconds
 
     def _wake_at(self) -> float | None:
-        if self.in_flight is not None:
+        if self._must_wait:
             return None
+        if self.waiting.num_chained >= CHAIN_UPDATES_MIN:
+            return self._not_before
         if self._sync_closes_at is not None:
             return max(self._sync_closes_at, self._not_before)
         due_at = self._due_at()

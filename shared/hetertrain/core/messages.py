@@ -418,6 +418,10 @@ class Invitation(Message):
     terms: Digest = field(default="", metadata=SPARSE)
     """For gateways: a name for the job's run and parameters. A gateway that does not follow
     versions learns from a change that it must. Empty: it must follow while it has vehicles."""
+    local: Count = field(default=0, metadata=SPARSE)
+    """The local version on ``version`` that a node should reach too; see ``ModelContent``."""
+    merges_chains: bool = field(default=False, metadata=SPARSE)
+    """For gateways: whether the cloud takes partials with ``is_chain``."""
 
 
 @message(2)
@@ -758,6 +762,10 @@ class PartialSums(Content):
     batch_norm: tuple[tuple[Name, Count, BatchReport], ...] = field(default=(), metadata=SPARSE)
     """The node, ``seq`` and ``Update.batch_norm`` of the newest contributions, even if that is
     empty. Beyond 512 KiB, only the first byte is kept. Without entries, all count as empty."""
+    is_chain: bool = field(default=False, metadata=SPARSE)
+    """Whether the contributions built on each other through local versions. The only group then
+    names the version that those began with, and its cap gives every mass. Its sums are how far the
+    model has moved, times the contributions' mean mass, over that cap."""
 
 
 @message(19)

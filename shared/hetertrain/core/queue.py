@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import TypeVar
 
 from hetertrain.core.aggregation.update import GROUPS_MAX
@@ -22,9 +23,36 @@ when it is written, and SQLite takes 10**9 bytes in one record."""
 UPDATE_HEAD_BYTES = 512
 """An update takes no more beside its payload, its integer buffers apart."""
 
+CHAIN_UPDATES_MIN = 3
+"""Fewer updates have hardly built on each other, and count for more if they go up as they are."""
+
 K = TypeVar("K")
 Key = tuple[str, int]
 """An update: (node, seq)."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStep:
+    """How an update moves a cell's local version. It depends on who was online when the update
+    arrived, so it is stored with the update, and a restart repeats the same steps.
+    """
+
+    nodes: float = 1.0
+    """The step's divisor is the examples of so many mean nodes; a multiple of 1/16."""
+    span: int = 0
+    """The ``ServerStep.turn_span`` of its momentum, below 128; 0: the step is plain."""
+    is_chained: bool = False
+    """The cloud is to get the update as part of a chain (``aggregation.local_merge``)."""
+
+    @property
+    def number(self) -> int:
+        """All of it as one integer, for the store."""
+        return round(16 * self.nodes) << 8 | self.span << 1 | self.is_chained
+
+    @classmethod
+    def of(cls, number: int) -> LocalStep:
+        """Read a ``number``. Up to 0.7.0, the store has 0."""
+        return cls((number >> 8) / 16, number >> 1 & 127, bool(number & 1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,12 +62,13 @@ class Queued:
     key: Key
     base_version: int
     num_bytes: int
+    step: LocalStep = LocalStep()
 
     @classmethod
-    def of(cls, update: Update) -> Queued:
+    def of(cls, update: Update, step: LocalStep | None = None) -> Queued:
         """Describe an update."""
         num_bytes = len(update.payload) + UPDATE_HEAD_BYTES + 9 * len(update.integers)
-        return cls((update.node, update.seq), update.base_version, num_bytes)
+        return cls((update.node, update.seq), update.base_version, num_bytes, step or LocalStep())
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +91,7 @@ class UpdateQueue:
     bases: Counter[int] = field(default_factory=Counter)
     """How many wait that started from each version."""
     num_bytes: int = 0
+    num_chained: int = 0
 
     def __len__(self) -> int:
         return len(self.updates)
@@ -72,6 +102,7 @@ class UpdateQueue:
         self.nodes[queued.key[0]] += 1
         self.bases[queued.base_version] += 1
         self.num_bytes += queued.num_bytes
+        self.num_chained += queued.step.is_chained
 
     def exceeds(self, limits: Limits) -> bool:
         """Tell whether more waits than one batch takes."""
@@ -102,11 +133,21 @@ class UpdateQueue:
         self.remove(batch)
         return tuple(batch)
 
+    def take_chain(self, limits: Limits) -> tuple[Queued, ...]:
+        """Take out the chained updates, in the order of arrival. They go as one move, so neither
+        their bytes nor their base versions matter.
+        """
+        chained = (each for each in self.updates.values() if each.step.is_chained)
+        batch = tuple(islice(chained, min(limits.num_updates, CELL_NODES_MAX)))
+        self.remove(batch)
+        return batch
+
     def remove(self, updates: Iterable[Queued]) -> None:
         """Have some updates wait no more."""
         for each in updates:
             del self.updates[each.key]
             self.num_bytes -= each.num_bytes
+            self.num_chained -= each.step.is_chained
             _count_down(self.nodes, each.key[0])
             _count_down(self.bases, each.base_version)
 

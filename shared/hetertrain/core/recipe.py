@@ -40,7 +40,8 @@ class Schedule:
     """A turn also ends after this much training, because the trip may be short."""
     outage_seconds: float = 60.0
     """A link that is down for up to this time is in a tunnel or restarts, and its fleet still
-    counts as together. A vehicle without a link this long after its start takes a turn offline."""
+    counts as together. A vehicle without a link this long after its start takes a turn offline.
+    A cell whose gateway is without the cloud for twice as long takes turns."""
     turn_interval_seconds: float = 4 * HOUR
     """A node's next turn is due after this time, even if no other node has had one."""
     turn_nodes: int = 10

@@ -32,7 +32,8 @@ class Inbox:
 
     def append(self, contents: Sequence[bytes | memoryview], version: int = 0) -> range:
         """Add records, which an aggregator accepted into a version; return their ids. They are
-        durable when what the store does ``then`` is done.
+        durable when what the store does ``then`` is done. A gateway's ``version`` is the number of
+        the record's ``LocalStep``.
         """
         first = self._newest_id + 1
         self._newest_id += len(contents)
@@ -48,6 +49,10 @@ class Inbox:
     def all(self) -> Iterator[tuple[int, bytes]]:
         """Read all records with their ids, oldest first; at a start only."""
         return self._store.read("SELECT id, content FROM records ORDER BY id")
+
+    def versions(self) -> dict[int, int]:
+        """Read what each record was given as its version, by id; at a start only."""
+        return dict(self._store.read("SELECT id, version FROM records"))
 
     def delete(self, ids: Iterable[int]) -> None:
         """Forget some records. After a crash they may be there again."""

@@ -16,9 +16,10 @@ control database   0006         0001         0012     0017     0021     0023    
 Raise a folder's format whenever a file without a number of its own changes in a way that the
 version before would take for damage. A job's format 4 has the attendance in its journal's cuts,
 format 5 has the median steps in that attendance, and format 7 names the recipe of each cut. Format
-8, which this version writes, has decisions on BatchNorm's statistics, and each version's training
-loss. From 5 on, a folder may hold payloads of codec 3. A vehicle's folder stays at 3, so that its
-software can be rolled back. The next folder format is 9, and the next codec 4.
+8, which this version writes, has decisions on BatchNorm's statistics, each version's training loss,
+and gateways' chains. A gateway's format 9, which this version writes too, has the steps of local
+versions. From 5 on, a folder may hold payloads of codec 3. A vehicle's folder stays at 3, so that
+its software can be rolled back. The next folder format is 10, and the next codec 4.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ from hetertrain.storage.notes import seal, unseal
 
 FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-3"
 JOB_FOLDER_FORMAT = "hetertrain-state-8"
-GATEWAY_FOLDER_FORMAT = "hetertrain-state-6"
-FOLDER_FORMATS = tuple(f"hetertrain-state-{number}" for number in range(3, 9))
+GATEWAY_FOLDER_FORMAT = "hetertrain-state-9"
+FOLDER_FORMATS = tuple(f"hetertrain-state-{number}" for number in range(3, 10))
 MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"
 MODEL_FORMATS = ("hetertrain-1", OLD_MODEL_FORMAT, MODEL_FORMAT)
 OLD_INBOX, OLD_OUTBOX, OLD_CODEC = "inbox.db", "outbox.db", 2

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.aggregation.relay import contributors
+from hetertrain.core.aggregator import NewVersion, Ready
+from hetertrain.core.frames import pack
+from hetertrain.core.messages import Content, PartialSums
 from hetertrain.core.results.evaluation import summarise
 from hetertrain.errors import TaskError
 from hetertrain.transport import mqtt
@@ -64,12 +67,23 @@ class WatchedJobDriver(JobDriver):
 
     ledger: Ledger
 
+    def _report(self, ready: Ready) -> None:
+        for content in (each for each in ready.persist if isinstance(each, Content)):
+            if isinstance(content, PartialSums) and content.is_chain:
+                self.ledger.chains |= dict.fromkeys(contributors(pack(content)), content)
+            elif self.ledger.chains:  # A power cut may have taken their chain.
+                passed_over = {(each.node, each.seq) for each in ready.refused}
+                for key in set(contributors(pack(content))) - passed_over:
+                    self.ledger.chains.pop(key, None)
+        super()._report(ready)
+
     def _release_version(self, new_version: NewVersion, now: float) -> None:
         if new_version.contributions:
             version, config = new_version.model.version, new_version.model.config
             self.ledger.weights_of[version] = config.weights
             self.ledger.attendance_of[version] = new_version.attendance
             self.ledger.decisions[version] = new_version.decision
+            self.ledger.shares[version] = new_version.shares
             self.ledger.announced[version] = config.statistics[version]
         super()._release_version(new_version, now)
 

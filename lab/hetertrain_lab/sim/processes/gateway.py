@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.transport import mqtt
 from hetertrain.transport.endpoint import QUIET_KEEPALIVE_SECONDS
@@ -89,6 +91,7 @@ class GatewayProcess(Process):
             forward=gateways.forward,
             inbox_bytes_max=gateways.inbox_bytes_max,
             local_after_seconds=gateways.local_after_seconds,
+            local_bytes_max=None if "local_after_seconds" in gateways.model_fields_set else inf,
             recipe=fleet.recipe,
         )
         self.driver.recover(fleet.clock.now, self.writer)

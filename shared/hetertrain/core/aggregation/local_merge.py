@@ -1,94 +1,103 @@
 """The model that a cell's own work gives while the cloud is out of reach.
 
-Sums by base version are what the cloud needs, 8 bytes a parameter for each. A model of the cell's
-own needs only what they come to, one vector: so its memory does not grow with what waits for the
-cloud.
+The gateway takes the cloud's server step for each update, so the cell's vehicles build on each
+other. Such updates form a *chain*. Their sum means nothing without the steps between them, so the
+gateway forwards how far they have moved the model. The cloud adds the cell's share of that move,
+because all other cells have corrected the same error meanwhile.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import replace
 
 import numpy as np
-from numpy.typing import NDArray
 
 from hetertrain import codec
-from hetertrain.core.aggregation.server_step import server_step
-from hetertrain.core.aggregation.update import (
-    RUN_VALUES,
-    Checkpoint,
-    Mass,
-    Partial,
-    blocks,
-    slots_for,
-)
-from hetertrain.core.batch_norm.layers import is_fixed, merge_integers, statistics_spans
+from hetertrain.core.aggregation.fleet_step import Apart
+from hetertrain.core.aggregation.momentum import TURNS, blocks_of
+from hetertrain.core.aggregation.server_step import AVERAGE_DECAY, ServerOptimizer
+from hetertrain.core.aggregation.statistics import FleetStatistics
+from hetertrain.core.aggregation.update import Contribution, Mass, Model, Partial, cut
+from hetertrain.core.batch_norm.layers import layers_of
+from hetertrain.core.layout import VARIANCE, ParameterLayout, Vector
 from hetertrain.core.messages import Update
-from hetertrain.core.policy import Statistics, WeightPolicy
+from hetertrain.core.policy import Statistics
+from hetertrain.core.queue import LocalStep
 from hetertrain.core.recipe import RECIPE, Recipe
+from hetertrain.core.strategies import AUTO, StrategyConfig
 
-BASES_MAX = 4
-"""Sums of more base versions are brought together."""
+BYTES_PER_VALUE = 64
+"""The most memory that local versions take for each value of the model, beside a gateway's own."""
 
 
-@dataclass(slots=True)
 class LocalMerge:
-    """All work that the cloud is not known to have, on its way into a model of ``version``."""
+    """A version of the cloud, and the steps that a gateway has taken from it."""
 
-    version: int
-    weights: WeightPolicy
-    max_lag: int
-    moves: NDArray[np.float64]
-    """Σ w·delta, in examples, of the updates before ``_newest``; shape (layout.size,)."""
-    is_whole: bool = False
-    """All that there was at the beginning has been added."""
-    recipe: Recipe = RECIPE
-    _integers: NDArray[np.int64] | None = None
-    _mass: Mass = field(default_factory=Mass)
-    _newest: Partial = field(default_factory=Partial)
+    def __init__(
+        self, base: Model, layout: ParameterLayout | None = None, recipe: Recipe = RECIPE
+    ) -> None:
+        """Start from ``base``. Without the model's ``layout``, steps have no momentum."""
+        self.base, self._recipe = base, recipe
+        self.checkpoint = base.checkpoint
+        """The model after all steps. It keeps the base's number: to the cloud, an update of this
+        model is one of the base."""
+        self.usual = base.config.statistics.get(base.version, Statistics())
+        """The base's statistics, which bound the chain in the cloud."""
+        self.contributions: dict[tuple[str, int], Contribution] = {}
+        self.is_whole = False
+        """All updates that waited at the beginning have been added."""
+        self._move = np.zeros_like(base.checkpoint.vector)
+        self._fleet, self._lately = FleetStatistics(), self.usual
+        self._layers = () if layout is None else layers_of(layout.places)
+        self._optimizer, self._variances = None, None
+        if layout is not None:
+            buffers = layout.buffers()
+            # The orthogonal push of an old job has faded in the cloud, and must not return here.
+            age = {TURNS: np.array([float(base.version)])}
+            blocks = blocks_of(layout.places)
+            self._optimizer = ServerOptimizer(StrategyConfig(AUTO), buffers, age, blocks)
+            self._variances = np.flatnonzero(buffers == VARIANCE)
 
-    def add(self, update: Update, statistics: Mapping[int, Statistics]) -> None:
-        """Add an admitted update."""
-        delta = codec.parse(update.payload, self.moves.size)
-        has_room = self._newest.has_room(slots_for(delta.peak()))
-        if len(self._newest.groups | {update.base_version: None}) > BASES_MAX or not has_room:
-            self._move()
-        usual = statistics.get(update.base_version, Statistics())
-        self._newest.add(update, delta, usual, self.recipe)
+    def add(self, update: Update, step: LocalStep) -> None:
+        """Take one server step with an admitted update."""
+        before, config, recipe = self.checkpoint, self.base.config, self._recipe
+        partial, rules = Partial(), recipe.server_step
+        partial.add(update, codec.parse(update.payload, before.vector.size), self._lately, recipe)
+        heard = Mass(self._fleet.mass(self._lately.examples_cap).nodes | partial.mass.nodes)
+        made = cut(
+            replace(before, version=max(before.version, update.base_version)),
+            partial,
+            replace(config.weights, fleet_share=step.nodes / len(heard.nodes)),
+            mean_discount=1.0,
+            max_lag=config.policy.max_lag,
+            fleet_mass=heard,
+            variances=self._variances,
+            optimizer=self._optimizer if step.span else None,
+            phase=Apart(len(heard.nodes)),
+            recipe=replace(recipe, server_step=replace(rules, turn_span=step.span)),
+            layers=self._layers,
+        )
+        self.checkpoint = replace(made, version=before.version)
+        self._learn(partial)
+        # The last turn alone leans towards one node. Other cells average that out too, if any.
+        decay = AVERAGE_DECAY * rules.turn_span / (step.span or rules.turn_span)
+        change = made.vector - self.base.checkpoint.vector - self._move
+        self._move += np.float32((1 + decay) / (len(self.contributions) + decay)) * change
 
-    def _move(self) -> None:
-        partial, self._newest = self._newest, Partial()
-        for base, group in sorted(partial.groups.items()):
-            lag = min(max(self.version - base, 0), self.max_lag)
-            factor = self.weights.discount(lag) * group.examples_cap * 2.0**-codec.FRACTION_BITS
-            for start in range(0, self.moves.size, RUN_VALUES):
-                run = slice(start, start + RUN_VALUES)
-                self.moves[run] += group.sums[run] * factor
-        if partial.integers is not None:
-            known = partial.integers if self._integers is None else self._integers
-            self._integers = np.maximum(known, partial.integers)
-        for item in partial.contributions.values():
-            self._mass.count(item.node, item.mass, item.covers)
+    def _learn(self, partial: Partial) -> None:
+        """Follow the cell's statistics, because a job's first version has none to clip by."""
+        config, usual = self.base.config, self.usual
+        terms = config.weights, self._lately, len(self.contributions), config.policy.max_lag
+        self._lately = self._fleet.learn(partial, *terms, recipe=self._recipe)
+        if usual.norm_median:  # Faulty nodes may be most of a small cell.
+            self._lately = replace(
+                usual, norm_median=min(usual.norm_median, self._lately.norm_median)
+            )
+        for key, item in partial.contributions.items():
+            self.contributions[key] = replace(item, mass=min(item.examples, usual.examples_cap))
 
-    def cut(self, checkpoint: Checkpoint, tensors: Iterable[codec.Tensor] = ()) -> Checkpoint:
-        """Return the cloud's newest checkpoint with all the work in it, as a cut would merge it; a
-        fresh update counts in full.
-
-        Each node's mass counts once, so the sum of all rounds' means comes out. The number stays
-        the checkpoint's: what starts from this model is to the cloud as what starts from that one,
-        since deltas add. A gateway knows no layout, so a variance may come out negative: nodes
-        clamp it in ``ParameterLayout.unflatten``. Fixed statistics among the ``tensors`` are kept.
-
-        No server optimiser takes part: its state is in the cloud, which applies it to this work.
-        """
-        self._move()
-        pieces = blocks(self.moves.size, (1.0, self._mass), recipe=self.recipe)
-        mean = ((run, self.moves[run] / divisor) for run, divisor in pieces)
-        vector = server_step(checkpoint.vector, mean, self.weights.server_rate)
-        integers = checkpoint.integers
-        if self._integers is not None and self._integers.size:
-            integers = merge_integers(integers, self._integers)
-        for span in statistics_spans(tensors) if is_fixed(integers) else ():
-            vector[span] = checkpoint.vector[span]
-        return Checkpoint(checkpoint.version, vector, integers)
+    def sums(self) -> Vector:
+        """Return the averaged move as ``PartialSums.is_chain`` has it; shape ``(size,)``."""
+        items = self.contributions.values()
+        mean_mass = sum(item.mass for item in items) / len(items)
+        return np.nan_to_num(self._move) * np.float32(mean_mass / self.usual.examples_cap)

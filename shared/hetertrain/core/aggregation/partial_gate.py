@@ -4,7 +4,8 @@ what sums of admissible ones can be.
 It names each update with its examples. From these and the statistics of the base version follow its
 mass, and the norm and the weight that it counts with at most. By the triangle inequality the sums
 are no longer than all of these together (``sums_norm_max``). An encoded partial brings what a codec
-has left out of earlier ones too; the gateway sends no more at a time than fits.
+has left out of earlier ones too; the gateway sends no more at a time than fits. A chain has the
+same bound, so it moves the model no further than its updates would one after the other.
 
 Of a version that is *forgotten* here, only the gateway still knows what was usual then. It is
 believed as far as a fleet can have changed.
@@ -55,21 +56,27 @@ def examine_partial(
     if len(sums.integers) != gate.integer_size:
         return quarantine(sums, Reason.LAYOUT, "its integer buffers do not fit the layout")
     partial = read_partial(sums, gate.size)
-    refusal = _refuse(partial, version, statistics, recipe)
-    newest = max(partial.groups, default=None)
-    return partial if refusal is None else quarantine(sums, *refusal, newest)
+    newest = max(partial.groups, default=0)
+    by_base: defaultdict[int, list[Contribution]] = defaultdict(list)
+    for item in partial.contributions.values():
+        by_base[newest if sums.is_chain else item.base_version].append(item)
+    if (refusal := _refuse(partial, by_base, version, statistics, recipe)) is not None:
+        return quarantine(sums, *refusal, newest)
+    return partial.as_chain(sums.node) if sums.is_chain else partial
 
 
 def _refuse(
-    partial: Partial, version: int, statistics: Mapping[int, Statistics], recipe: Recipe
+    partial: Partial,
+    by_base: Mapping[int, Sequence[Contribution]],
+    version: int,
+    statistics: Mapping[int, Statistics],
+    recipe: Recipe,
 ) -> Refusal | None:
-    by_base: defaultdict[int, list[Contribution]] = defaultdict(list)
-    for item in partial.contributions.values():
-        by_base[item.base_version].append(item)
     if not by_base or by_base.keys() != partial.groups.keys():
         return Reason.PARTIAL, "groups and contributions do not match"
-    if max(by_base) > version:
-        return Reason.BASE_AHEAD, f"base version {max(by_base)} is ahead of {version}"
+    newest = max(*by_base, *(item.base_version for item in partial.contributions.values()))
+    if newest > version:
+        return Reason.BASE_AHEAD, f"base version {newest} is ahead of {version}"
     for base, group in partial.groups.items():
         items = by_base[base]
         usual = statistics.get(base) or _usual_then(group, statistics)

@@ -16,6 +16,8 @@ from hetertrain.core.strategies import AUTO, FEDAVG, State, StrategyConfig
 from hetertrain.errors import StrategyError
 
 TRIAL_SIZE = 16
+AVERAGE_DECAY = 8
+"""Model n has the weight (1 + this) / (n + this) in an average of about the last tenth."""
 MeanDelta = Iterable[tuple[slice, NDArray[np.float64]]]
 """Blocks that together cover a model."""
 

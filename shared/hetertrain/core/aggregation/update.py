@@ -140,6 +140,9 @@ class Partial:
     groups: dict[int, Group] = field(default_factory=dict)
     integers: Integers | None = None
     contributions: dict[tuple[str, int], Contribution] = field(default_factory=dict)
+    moves: dict[str, NDArray[np.float64]] = field(default_factory=dict)
+    """By gateway, how far its chain has moved the model (``local_merge``). The chain's updates are
+    among the contributions, but in no group."""
     mass: Mass = field(default_factory=Mass, init=False)
     """Of the contributions, after the cap."""
     slots: int = field(default=0, init=False, compare=False)
@@ -199,10 +202,19 @@ class Partial:
             else:
                 assert mine.examples_cap == theirs.examples_cap, "one base version has one cap"
                 mine.sums += theirs.sums
+        for gateway, move in other.moves.items():
+            self.moves[gateway] = self.moves.get(gateway, 0.0) + move
         if other.integers is not None:
             self._raise_integers(other.integers)
         self.contributions.update(other.contributions)
         self._count(other.contributions.values())
+
+    def as_chain(self, gateway: str) -> Partial:
+        """Return what a gateway's partial with ``is_chain`` stands for."""
+        (group,), items = self.groups.values(), self.contributions
+        mean_mass = sum(item.mass for item in items.values()) / len(items)
+        move = group.sums * (group.examples_cap / mean_mass * 2.0**-codec.FRACTION_BITS)
+        return Partial({}, self.integers, items, {gateway: np.asarray(move, np.float64)})
 
     def vacate(self, keys: Iterable[tuple[str, int]]) -> None:
         """Make room for other updates with these nodes and numbers.
@@ -308,6 +320,7 @@ def cut(
     recipe: Recipe = RECIPE,
     layers: Iterable[Layer] = (),
     decision: Decision | None = None,
+    shares: Mapping[str, float] | None = None,
 ) -> Checkpoint:
     """Merge ``partial`` into the next version: ``checkpoint + η · Σ w·delta / Σ mass``.
 
@@ -324,6 +337,9 @@ def cut(
     ``variances`` are the places of values that are never below zero. Nodes that lower one without
     knowing of each other would take it there, and a model that divides by its root says NaN.
     The fixed statistics of BatchNorm ``layers`` stay as they are, unless there is a ``decision``.
+
+    A gateway's chain has had its server steps already. Its move is added, times the cell's entry in
+    ``shares``.
 
     Raises:
         StrategyError: the ``optimizer`` failed, and is as it was.
@@ -357,6 +373,11 @@ def cut(
         phase=phase,
         recipe=recipe,
     )
+    for gateway, move in sorted(partial.moves.items()):
+        assert shares is not None, "each chain has a share"
+        vector += (shares[gateway] * move).astype(np.float32)
+    if partial.moves and variances is not None:
+        vector[variances] = np.maximum(vector[variances], 0.0)
     integers = checkpoint.integers
     if partial.integers is not None and partial.integers.size:
         integers = merge_integers(integers, partial.integers)

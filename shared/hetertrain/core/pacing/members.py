@@ -22,6 +22,8 @@ class Members:
     active: dict[str, int] = field(default_factory=dict)
     num_active: int = 0
     """How many training nodes are there, those behind gateways included."""
+    crowd: int = field(default=0, kw_only=True)
+    """The most nodes that have trained at once since none did."""
     older: dict[str, int] = field(default_factory=dict)
     """Those that stand for training nodes of a release without receipts, and for how many."""
     sync: int | None = None
@@ -57,7 +59,9 @@ class Members:
     def _stand_for(self, node: str, num_active: int) -> None:
         more = num_active - self.active.get(node, 0)
         self.active[node] = num_active
-        self.num_active += more
+        before, self.num_active = self.num_active, self.num_active + more
+        if self.num_active:
+            self.crowd = max(self.num_active, self.crowd if before else 0)
         if node in self.flushed:
             self.num_flushed += more
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
@@ -79,6 +79,8 @@ class Member:
     stay first in line, and take them all."""
     ahead_until: float = -inf
     """When its updates since that turn would have been due, at one for each interval of turns."""
+    cell: str = ""
+    """The gateway that relayed its newest update; empty: none did."""
 
 
 @dataclass(slots=True)
@@ -99,6 +101,13 @@ class Roster:
     def size(self) -> int:
         """How many nodes belong to the fleet."""
         return max(len(self.members), self.former_size)
+
+    def share_of(self, gateway: str, cells: Mapping[str, str]) -> float:
+        """Return the share of the fleet whose newest work came through a gateway. ``cells`` has
+        the gateways of the nodes in the open version. A roaming node counts for one cell only.
+        """
+        homes = {node: member.cell for node, member in self.members.items()} | dict(cells)
+        return sum(home == gateway for home in homes.values()) / max(self.size, len(homes), 1)
 
     def drop(self, node: str) -> None:
         """Forget a node, if it is a member."""

@@ -90,6 +90,8 @@ class Turns:
     """Those that ``exclusions`` leaves out: they rest, and are no part of the fleet."""
     _named: tuple[str, ...] = ()
     """Those of them that gateways are told of."""
+    merges_chains: bool = field(default=False, init=False)
+    """Passed on to gateways, as in ``Invitation``."""
     roster: Roster = field(default_factory=Roster, init=False)
     progress: Progress = field(default_factory=Progress, init=False)
     """Only the cloud's gets evidence."""
@@ -115,6 +117,10 @@ class Turns:
     _has_new_data: bool = False
     """Whether any node had something to learn at the last review."""
     _renewed_at: float = -inf
+    _offline_at: float = inf
+    """When a gateway lost its cloud."""
+    _is_cut_off: bool = False
+    """That is no short outage. Only the cloud can declare a plateau, so the cell takes turns."""
 
     @property
     def _rules(self) -> Schedule:
@@ -173,6 +179,11 @@ class Turns:
         if above.sent_at:
             self.epoch = above.sent_at - now
         self.on_decay(above.decayed_at, now)
+        self._changed(now)
+
+    def on_uplink(self, now: float, *, is_up: bool) -> None:
+        """Note whether a gateway has its cloud."""
+        self._offline_at = inf if is_up else min(self._offline_at, now)
         self._changed(now)
 
     def leave_out(self, exclusions: Exclusions, now: float) -> None:
@@ -298,13 +309,17 @@ class Turns:
             self._untold.pop(node, None)
             self._changed(now)
 
-    def worked(self, nodes: Iterable[str], at: float, *, is_relayed: bool = False) -> None:
+    def worked(
+        self, nodes: Iterable[str], at: float, *, is_relayed: bool = False, cell: str = ""
+    ) -> None:
         """Note whose updates were accepted, also through gateways or before a restart.
 
         A gateway can name any node, so what ``is_relayed`` postpones no turn that is given here.
+        ``cell`` is that gateway.
         """
         for node in nodes:
             member = self._member(node, at)
+            member.cell = cell
             self._meeting.on_work(at, self._rules)
             if is_relayed and member.is_direct:
                 member.relayed_at = at
@@ -389,6 +404,9 @@ class Turns:
         is_paid = self.spending.budget is None or self.spending.budget.pays_continuous
         are_enough = is_paid and algorithm.are_together(able - self.spending.num_held, size)
         is_told_so = above is not None and above.is_together
+        self._is_cut_off = now >= self._offline_at + self._rules.outage_seconds
+        if self._is_cut_off:
+            are_enough = is_told_so = False
         self._meeting.judge(
             now, self._rules, are_enough=are_enough, is_alone=size == 1, is_told_so=is_told_so
         )
@@ -430,6 +448,8 @@ class Turns:
         self._has_new_data = any(need in (Need.LEARNING, Need.NEW_DATA) for need in needs)
         self._judge(now)
         self.wake_at = self._meeting.changes_at(now)
+        if not self._is_cut_off:
+            self.wake_at = min(self.wake_at, self._offline_at + self._rules.outage_seconds)
         if self._num_relayed:
             self.wake_at = min(self.wake_at, self._headcount.due_at)
         if self.spending.num_held and self.epoch is not None:
@@ -519,6 +539,9 @@ class Turns:
         worked_at, rules = self._worked_at(guest), self._rules
         is_free = self._meeting.is_together or self._were_others_heard(guest)
         fair = 0.0 if is_free else algorithm.turn_interval(self.fleet_size, rules)
+        is_gathered = algorithm.are_together(self.present.able, self.roster.size)
+        if self._is_cut_off and is_gathered and worked_at > -inf:
+            fair = algorithm.cut_off_pause(worked_at - self._offline_at, rules)
         pause = self._pause(worked_at, has_new_data=guest.state.need != Need.SETTLED)
         # If turns before the plateau counted, no node of a large fleet would be due for days.
         if self.is_large and self._plateau_at is not None and worked_at > self._plateau_at:
@@ -573,6 +596,7 @@ class Turns:
                 able=self._headcount.told if self.is_large else 0,
                 is_together=self._meeting.is_together,
                 is_learning=self._plateau_at is None,
+                merges_chains=self.merges_chains,
                 is_settled=self.is_settled,
                 decayed_at=self.decayed_at,
                 terms=self.terms,

@@ -389,6 +389,8 @@ class Downlink:
             fleet = invitation.fleet or len(self.nodes) * (invitation.mode == Mode.REST)
             sent_at = self.turns.stamp(now)
             told = replace(invitation, run_id=run_id, version=version, fleet=fleet, sent_at=sent_at)
+            if model is not None and model.local:
+                told = replace(told, local=model.local)
             state = newest if newest and newest.node == node else self.nodes.get(node)
             is_idle_gateway = state and state.role == GATEWAY_ROLE and not state.follows
             if state is not None and invitation.mode != Mode.REST and not is_idle_gateway:

@@ -52,7 +52,7 @@ def test_a_gateway_whose_cloud_is_away_leaves_no_statuses_to_be_sent(tmp_path: P
     assert len(waiting) == 0
     driver.take("north", mqtt.Connected(), HOUR)
     before = len(waiting)
-    service._tell(HOUR)
+    driver.tick(HOUR)
     assert len(waiting) == before + 1
 
 

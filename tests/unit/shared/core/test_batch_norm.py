@@ -7,7 +7,7 @@ import pytest
 
 from hetertrain import codec
 from hetertrain.core.aggregation.local_merge import LocalMerge
-from hetertrain.core.aggregation.update import Checkpoint, Partial, cut
+from hetertrain.core.aggregation.update import Checkpoint, Model, Partial, cut
 from hetertrain.core.batch_norm.layers import FIXED, is_fixed, layers_of, settle
 from hetertrain.core.batch_norm.reports import NO_NEWS, Batches, decode_report, encode_report
 from hetertrain.core.batch_norm.watch import Watch
@@ -15,7 +15,9 @@ from hetertrain.core.events import CutRecord
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, WeightPolicy
+from hetertrain.core.queue import LocalStep
 from hetertrain_cloud.aggregator.journal import read_record, write_record
+from tests.support.builders import make_config
 
 TENSORS = {
     "norm.weight": np.ones(2, "f4"),
@@ -191,11 +193,11 @@ def test_no_update_changes_a_mark_or_fixed_statistics_in_cloud_or_gateway(model,
     counts = {"seq": 1, "base_version": 0, "examples": 1, "steps": 1}
     update = Update(node="car", layout="", integers=(counter,), payload=delta.payload, **counts)
     partial.add(update, delta.decoded, Statistics())
-    (local := LocalMerge(0, WeightPolicy(), 64, np.zeros(6))).add(update, {})
+    (local := LocalMerge(Model(model, make_config()), LAYOUT)).add(update, LocalStep())
 
     in_cloud = cut(model, partial, WeightPolicy(), mean_discount=1, max_lag=64, layers=LAYERS)
 
-    for merged in (in_cloud, local.cut(model, LAYOUT.tensors())):
+    for merged in (in_cloud, local.checkpoint):
         assert merged.integers == model.integers
         assert merged.vector[::2].tolist() == ([0, 0, 1] if model is MARKED else [0, -1, 0])
 

@@ -9,7 +9,7 @@ import pytest
 
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.relay import sums_of
-from hetertrain.core.aggregation.update import Checkpoint, Contribution, Group, Model, Partial, cut
+from hetertrain.core.aggregation.update import Contribution, Group, Model, Partial
 from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import CELL_SHARE, REFUSED_SECONDS, Batch, BatchPolicy, Gateway
@@ -20,7 +20,6 @@ from tests.support.builders import (
     LAYOUT,
     SIZE,
     make_aggregator,
-    make_checkpoint,
     make_model,
     make_update,
     seen,
@@ -209,63 +208,6 @@ def test_an_update_is_durable_before_its_verdict_and_a_repeat_is_a_duplicate() -
     again = gateway.handle(make_update("n0", 1), 1.1)
     assert (first.persist, first.verdict.outcome) == (make_update("n0", 1), Outcome.MERGED)
     assert (again.persist, again.verdict.outcome) == (None, Outcome.DUPLICATE)
-
-
-def cut_locally(gateway: Gateway, updates: list[Update]) -> Checkpoint:
-    """Make the cell's own version, from what its gateway is said to need."""
-    merge, keys = gateway.begin_local()
-    for update in updates:
-        if (update.node, update.seq) in keys:
-            merge.add(update, gateway.statistics)
-    return merge.cut(make_checkpoint())
-
-
-def test_a_local_version_is_what_the_cloud_would_cut_of_all_that_is_collected() -> None:
-    gateway, cloud = make_gateway(2), make_aggregator(replace(SAP, cut_fraction=1.0))
-    cloud.handle(seen("elsewhere", 99), 0.0)
-    updates = [
-        make_update(f"n{number}", seq, 0.1 * seq + number, examples=40 + number)
-        for number, seq in ((0, 1), (1, 1), (0, 2), (1, 2), (0, 3))
-    ]
-    for number, update in enumerate(updates):
-        gateway.handle(update, 1.0 + number)
-        cloud.handle(update, 1.0)
-    assert gateway.in_flight is not None
-    expected = cut(
-        make_checkpoint(), cloud.open, WeightPolicy(), mean_discount=1.0, max_lag=SAP.max_lag
-    )
-    local = cut_locally(gateway, updates)
-    np.testing.assert_allclose(local.vector, expected.vector, rtol=1e-6)
-    assert local.version == 0
-    # What comes after it joins it, and nothing adds up twice.
-    gateway.handle(make_update("n1", 3, 0.5, examples=41), 9.0)
-    following = gateway.local.cut(make_checkpoint())
-    assert following.digest() == gateway.local.cut(make_checkpoint()).digest()
-    assert (following.vector > local.vector).all()
-
-
-def test_a_local_version_is_the_sum_of_the_rounds_means() -> None:
-    gateway = make_gateway(2)
-    updates = [
-        make_update(node, seq, delta)
-        for seq in range(1, 11)
-        for node, delta in (("n0", 0.1), ("n1", 0.3))
-    ]
-    for update in updates:
-        gateway.handle(update, float(update.seq))
-    moved = cut_locally(gateway, updates).vector
-    rate = WeightPolicy().server_rate
-    np.testing.assert_allclose(moved, 10 * rate * 0.2, rtol=1e-5)
-
-
-def test_what_the_cloud_has_is_not_in_a_local_version() -> None:
-    gateway = make_gateway(2)
-    gateway.handle(make_update("n0", 1), 1.0)
-    assert gateway.nodes() == {"n0"}
-    gateway.begin_local()
-    gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.MERGED), 1.1)
-    assert not gateway.nodes()
-    assert gateway.local is None
 
 
 def test_a_days_updates_go_up_in_batches_that_fit_a_frame_and_none_is_forgotten(

@@ -8,12 +8,12 @@ import torch
 from torch import nn
 
 from hetertrain.core.aggregation.local_merge import LocalMerge
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.layout import ParameterLayout, Vector
 from hetertrain.core.node.local_model import LocalModel
-from hetertrain.core.policy import WeightPolicy
+from hetertrain.core.queue import LocalStep
 from hetertrain.task import read_tensors, write_tensors
-from tests.support.builders import make_update
+from tests.support.builders import make_config, make_update
 
 LAYOUT = ParameterLayout.of({"running_mean": np.zeros(1), "running_var": np.ones(1)}, ())
 NO_INTEGERS = np.empty(0, np.int64)
@@ -30,10 +30,10 @@ def loaded(vector: Vector) -> nn.BatchNorm1d:
 
 
 def merged(vector: Vector, *deltas: Vector) -> Vector:
-    merge = LocalMerge(0, WeightPolicy(), 5, np.zeros(LAYOUT.size))
+    merge = LocalMerge(Model(Checkpoint(0, vector, NO_INTEGERS), make_config()))
     for index, delta in enumerate(deltas):
-        merge.add(make_update(f"n{index}", 1, delta), {})
-    return merge.cut(Checkpoint(0, vector, NO_INTEGERS)).vector
+        merge.add(make_update(f"n{index}", 1, delta), LocalStep(len(deltas)))
+    return merge.checkpoint.vector
 
 
 def test_a_node_clamps_the_negative_variance_of_a_gateway_local_model() -> None:

@@ -1,0 +1,164 @@
+"""A gateway's steps without the cloud, and how the cloud merges the chain that they give."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from hetertrain import codec
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.local_merge import LocalMerge
+from hetertrain.core.aggregation.momentum import blocks_of
+from hetertrain.core.aggregation.relay import sums_of
+from hetertrain.core.aggregation.update import Group, Partial
+from hetertrain.core.events import Tick
+from hetertrain.core.gateway import Gateway
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.messages import Outcome, Reason, Verdict
+from hetertrain.core.pacing.roster import Member, Roster
+from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
+from hetertrain.core.queue import LocalStep
+from hetertrain.core.strategies import AUTO, StrategyConfig
+from hetertrain_cloud.aggregator.journal import read_record, write_record
+from tests.support.builders import LAYOUT, SIZE, make_aggregator, make_model, make_update
+
+MATRIX = ParameterLayout.of({"weight": np.zeros((2, SIZE // 2), np.float32)}, ["weight"])
+TURN = LocalStep(1, 16, is_chained=True)
+USUAL = Statistics(400, 1.0)
+
+
+def turns(count, cell="a"):
+    rng = np.random.default_rng(0)
+    deltas = rng.normal(0.1, 0.1, (count, SIZE)).astype(np.float32)
+    return [make_update(f"{cell}{index}", 1, delta) for index, delta in enumerate(deltas)]
+
+
+def chain_of(updates, gateway="a", move=0.3, usual=USUAL):
+    """Return a chain that claims to have moved every value this far."""
+    merge = LocalMerge(make_model(statistics={0: usual}))
+    for update in updates:
+        merge.add(update, TURN)
+    payload = codec.encode(np.full(SIZE, move * 100 / usual.examples_cap, "f4"), None).payload
+    partial = Partial({0: Group(usual.examples_cap, np.empty(0, "i8"))}, None, merge.contributions)
+    return replace(sums_of(gateway, 1, None, partial, payloads=[payload]), is_chain=True)
+
+
+def cloud_of(fleet):
+    cloud = make_aggregator()
+    cloud.statistics[0] = USUAL
+    cloud.share_of = Roster({node: Member(0.0) for node in fleet}).share_of
+    return cloud
+
+
+def test_a_gateway_takes_the_same_steps_as_the_cloud_with_their_momentum():
+    start, cloud = make_model(value=1.0), make_aggregator(weights=WeightPolicy(fleet_share=0.0))
+    cloud.checkpoint, cloud.is_apart = start.checkpoint, True
+    cloud.optimizer.adopt(StrategyConfig(AUTO))
+    cloud.optimizer.blocks = blocks_of(MATRIX.places)
+    local, plain = LocalMerge(start, MATRIX), LocalMerge(start)
+
+    for update in turns(6):
+        cloud.handle(replace(update, base_version=cloud.checkpoint.version), 0.0)
+        local.add(update, TURN)
+        plain.add(update, TURN)
+
+    assert (cloud.checkpoint.version, local.checkpoint.version) == (6, 0)
+    np.testing.assert_allclose(local.checkpoint.vector, cloud.checkpoint.vector, rtol=1e-6)
+    assert local.checkpoint.vector.mean() > plain.checkpoint.vector.mean() + 0.05
+
+
+def test_continuous_updates_move_a_local_version_by_each_rounds_mean():
+    merge = LocalMerge(make_model(), MATRIX)
+    for seq in range(10):
+        merge.add(make_update("n0", seq, 0.2), LocalStep(2))
+        merge.add(make_update("n1", seq, 0.3), LocalStep(2))
+
+    np.testing.assert_allclose(merge.checkpoint.vector, 10 * 0.25, rtol=1e-5)
+
+
+@pytest.mark.parametrize("usual", [Statistics(), USUAL], ids=["first version", "later"])
+def test_a_broken_sensor_is_clipped_in_a_chain(usual):
+    merge = LocalMerge(make_model(statistics={0: usual}))
+    for update in turns(4):
+        merge.add(update, TURN)
+    before = merge.checkpoint.vector
+
+    merge.add(make_update("broken", 1, 900.0), TURN)
+
+    assert 0 < np.linalg.norm(merge.checkpoint.vector - before) <= 3.001
+
+
+def test_cells_that_have_made_the_same_correction_make_it_once_together():
+    cells = {name: turns(4, name) for name in "abc"}
+    cloud = cloud_of(update.node for updates in cells.values() for update in updates)
+
+    made = [cloud.handle(chain_of(cells[name], name), 0.0).new_version for name in cells]
+
+    assert [each.shares for each in made] == [{name: 1 / 3} for name in cells]
+    np.testing.assert_allclose(cloud.checkpoint.vector, 0.3, rtol=1e-5)
+
+
+def test_a_journal_repeats_a_chain_without_knowing_the_fleet():
+    cloud, again = cloud_of(f"n{index}" for index in range(6)), cloud_of(())
+
+    for record in cloud.handle(chain_of(turns(4)), 0.0).persist:
+        again.replay(read_record(bytes(write_record(record)), 0))
+
+    np.testing.assert_allclose(cloud.checkpoint.vector, 0.3 * 4 / 10, rtol=1e-5)
+    assert again.checkpoint.digest() == cloud.checkpoint.digest()
+
+
+def test_a_roaming_vehicle_counts_for_the_cell_of_its_newest_work():
+    roster = Roster({node: Member(0.0, cell="a") for node in "wxyz"})
+
+    assert roster.share_of("b", {"w": "b"}) == 1 / 4
+    assert roster.share_of("a", {"w": "b"}) == 3 / 4
+
+
+@pytest.mark.parametrize(("steps", "outcome"), [(3.9, Outcome.MERGED), (4.1, Outcome.QUARANTINED)])
+def test_a_chain_moves_the_model_no_further_than_its_clipped_updates_could(steps, outcome):
+    move = steps * USUAL.norm_limit / SIZE**0.5
+
+    assert cloud_of(()).handle(chain_of(turns(4), move=move), 0.0).verdict.outcome is outcome
+
+
+def test_a_chain_with_an_update_that_was_merged_before_is_sent_back():
+    cloud, updates = cloud_of(()), turns(4)
+    cloud.handle(updates[1], 0.0)
+
+    verdict = cloud.handle(chain_of(updates), 0.0).verdict
+
+    assert (verdict.reason, verdict.known) == (Reason.KNOWN, (("a1", 1),))
+
+
+def offline_gateway(updates):
+    sap = SYNC_PRESETS["sap"]
+    gate, known = Gate(LAYOUT, SIZE, 0, sap.max_lag), {0: USUAL}
+    gateway = Gateway(gate=gate, policy=sap, weights=WeightPolicy(), version=0, statistics=known)
+    gateway.is_offline, gateway.step = True, TURN
+    steps = [gateway.handle(update, 1.0) for update in updates]
+    assert {(each.forward, each.wake_at) for each in steps} == {(None, None)}
+    gateway.is_offline = False
+    return gateway
+
+
+def test_a_chain_waits_for_the_cloud_and_goes_again_without_what_that_has():
+    gateway = offline_gateway(turns(5))
+    first = gateway.handle(Tick(), 9.0).forward
+    refusal = Verdict(node="a", seq=1, outcome=Outcome.REJECTED, known=(("a1", 1),))
+
+    second = gateway.handle(refusal, 10.0).forward
+
+    assert (first.is_chain, len(first.updates)) == (True, 5)
+    assert (second.is_chain, [node for node, _ in second.keys]) == (True, ["a0", "a2", "a3", "a4"])
+
+
+def test_the_two_updates_of_a_short_outage_go_up_as_they_are():
+    batch = offline_gateway(turns(2)).handle(Tick(), 9.0).forward
+
+    assert (batch.is_chain, len(batch.updates)) == (False, 2)
+
+
+@pytest.mark.parametrize("step", [TURN, LocalStep(2.5), LocalStep(10_000, 4, is_chained=True)])
+def test_a_step_is_stored_whole(step):
+    assert LocalStep.of(step.number) == step
