@@ -115,10 +115,10 @@ class EdgeSettings(BrokerSettings):
         description="disk space for updates that the cloud has not acknowledged; when it is full, "
         "vehicles keep their updates",
     )
-    local_versions: bool | None = Field(
-        None,
-        description="aggregate local versions for the cell while the cloud is unreachable; unset: "
-        "if they fit into half of the memory, and the cloud merges the job's chains",
+    local_versions: bool = Field(
+        True,
+        description="aggregate local versions for the cell while the cloud is unreachable; unless "
+        "you set this, only if they fit into half of the memory and the cloud merges chains",
     )
     local_after_seconds: float = Field(
         AFTER_SECONDS,
@@ -236,6 +236,11 @@ class EdgeSettings(BrokerSettings):
     rhythm: ClassVar[Any] = batch_policy  # Its name up to 0.3.0.
 
     @property
+    def local_bytes_max(self) -> float | None:
+        """The memory that local versions may take; None: the operator has asked for them."""
+        return None if "local_versions" in self.model_fields_set else memory_bytes() / 2
+
+    @property
     def has_own_broker(self) -> bool:
         """Whether the cell has another broker than the cloud."""
         north = (self.broker_host, self.broker_port)
@@ -335,10 +340,8 @@ class EdgeService:
             batch_policy=settings.batch_policy,
             inbox_bytes_max=settings.inbox_mib_max << 20,
             works_offline=settings.has_own_broker,
-            local_after_seconds=(
-                None if settings.local_versions is False else settings.local_after_seconds
-            ),
-            local_bytes_max=None if settings.local_versions else memory_bytes() / 2,
+            local_after_seconds=settings.local_after_seconds if settings.local_versions else None,
+            local_bytes_max=settings.local_bytes_max,
         )
         self._files.sync_beside(self._driver.store)
         self._report: CellReport | None = None
