@@ -559,7 +559,7 @@ class GatewayDriver:
                 self._write_partial(passage, machine, now)
             return True
 
-        self._stores.backlog.load(batch.keys, take, now)
+        self._stores.backlog.load(batch.keys, take, now, machine.gate.size * batch.is_chain)
 
     def _write_partial(self, passage: Passage, machine: Gateway, now: float) -> None:
         if passage.is_empty:  # All of it was damaged on the disk.

@@ -66,6 +66,20 @@ def test_a_cells_work_reaches_the_cloud_as_the_model_that_it_has_trained_through
     assert (served(fleet).version, served(fleet).local) == (cloud.version, 0)
 
 
+def test_a_large_models_chain_is_repeated_a_part_at_a_time(depot, monkeypatch):
+    fleet = depot()
+    counted = len(fleet.ledger.counted)
+    drive_all(fleet)
+    monkeypatch.setattr("hetertrain_edge.updates.backlog.STEPPED_VALUES", 2 * fleet.layout.size)
+    forwarding, parts = fleet.gateways[0].driver._stores.forwarding, []
+    add = forwarding.add
+    monkeypatch.setattr(forwarding, "add", lambda *a: (parts.append(len(a[1])), add(*a)))
+
+    run(fleet, OUTAGE_SECONDS)
+
+    assert (parts, len(fleet.ledger.counted)) == ([2, 2, 2], counted + 6)
+
+
 def test_a_second_turn_begins_on_the_newest_local_version(depot, monkeypatch):
     fleet, began_on = depot(), []
     drive_all(fleet)

@@ -573,8 +573,8 @@ class JobDriver:
         if new_version.contributions:
             self._add_version(new_version, now)
             for node in (each.node for each in new_version.contributions):
-                is_relayed, cell = node not in new_version.senders, new_version.cells.get(node, "")
-                self.turns.worked((node,), now, is_relayed=is_relayed, cell=cell)
+                via = [gateway for gateway, nodes in new_version.cells.items() if node in nodes]
+                self.turns.worked((node,), now, is_relayed=node not in new_version.senders, via=via)
             self._note_fleet(now)
             self._note_batch_norm()
         if new_version.decision is not None:

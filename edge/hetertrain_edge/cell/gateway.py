@@ -47,6 +47,14 @@ class GatewaySettings(EdgeSettings):
 
     is_as_told: bool = True
     """Whether the cell reaches the cloud's broker at the advertised address."""
+    num_jobs: int = 1
+    """How many jobs run at this gateway's start. Their gateways share the machine's memory."""
+
+    @property
+    def local_bytes_max(self) -> float | None:
+        """This job's part of the memory that local versions may take."""
+        whole = super().local_bytes_max
+        return None if whole is None else whole / max(1, self.num_jobs)
 
     def follows_broker(self, known: KnownBrokers) -> bool:  # noqa: ARG002
         """Tell whether the cell's operator has left the address to the cloud."""

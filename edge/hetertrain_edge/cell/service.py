@@ -180,7 +180,8 @@ class CellService:
         assert told is not None, "gateways run once the shard has checked in"
         name = gateway_name(settings.node, job)
         is_as_told = settings.broker_host is None and settings.broker_port is None
-        return settings.credential(name) | {
+        local = settings.model_dump(include={"local_versions"}, exclude_unset=True)
+        return (settings.credential(name) | local) | {
             "node": name,
             "job": job,
             "state_directory": settings.gateways_directory,
@@ -190,6 +191,7 @@ class CellService:
             "broker_port": settings.broker_port or told.broker_port,
             "broker_websocket_path": told.broker_websocket_path if is_as_told else None,
             "is_as_told": is_as_told,
+            "num_jobs": sum(each.is_running for each in told.jobs if each.name != topics.NO_JOB),
             "south_host": local_host(settings.listen_host),
             "south_port": settings.listen_port,
             # In a data centre, a slow moment is load, and no reason for coarser models.

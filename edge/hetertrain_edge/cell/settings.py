@@ -77,6 +77,9 @@ class CellSettings(Settings):
         description="how long gateways collect updates before forwarding them, as for hetertrain "
         "gateway",
     )
+    local_versions: bool = Field(
+        True, description="whether gateways aggregate local versions, as for hetertrain gateway"
+    )
     inbox_mib_max: int = Field(
         1024,
         ge=1,

@@ -33,6 +33,8 @@ SPARE_BYTES = 16 << 20
 small model."""
 LOADED_BYTES = 4 << 20
 """Of updates at a time: a few tenths of a second's work, and then all else has its turn."""
+STEPPED_VALUES = 1 << 22
+"""Server steps over so many values take about as long."""
 RECENT_BYTES_MAX = 16 << 20
 """Of updates that stay in memory too, so that the next partial need not wait for the disk to have
 them, and then once more for itself."""
@@ -125,13 +127,19 @@ class Backlog:
         self.inbox.delete([number for number, _ in gone])
 
     def load(
-        self, keys: Iterable[Key], take: Callable[[Loaded, bool, float], bool], now: float
+        self,
+        keys: Iterable[Key],
+        take: Callable[[Loaded, bool, float], bool],
+        now: float,
+        stepped_values: int = 0,
     ) -> None:
         """Read updates, ``LOADED_BYTES`` at a time. ``take`` gets each part, hears whether that is
-        the last, and says whether it wants the next.
+        the last, and says whether it wants the next. If it takes a server step for each update,
+        ``stepped_values`` is the model's size, which then limits a part too.
         """
         keys = tuple(keys)
-        if all(key in self._recent for key in keys):
+        most = max(1, STEPPED_VALUES // stepped_values) if stepped_values else len(keys)
+        if len(keys) <= most and all(key in self._recent for key in keys):
             take([self._recent[key] for key in keys], True, now)
             return
         ids = tuple(self._records[key][0] for key in keys)
@@ -140,7 +148,7 @@ class Backlog:
             part: list[bytes] = []
 
             def read(database: sqlite3.Connection) -> None:
-                part[:] = _read_part(database, ids[start:])
+                part[:] = _read_part(database, ids[start : start + most])
 
             self.store.write(read)
             self.store.soon(lambda now: hand_over(part, start + len(part), now), now)

@@ -85,6 +85,8 @@ class CellVersions:
         noted = int(self._backlog.store.noted("local") or 0)
         # At least as many as there were.
         self._local.number = noted + LOCAL_NOTED if noted else 0
+        if noted:
+            self._backlog.store.note("local", str(self._local.number))
         self._local.worked(machine.nodes(), now)
         if self._local.number and not self._local.obstacle(machine.gate.size):
             self.make_local(machine, now)
@@ -164,7 +166,7 @@ class CellVersions:
                 self._serve_local(merge, number, now)
             return True
 
-        self._backlog.load(steps, on_loaded, now)
+        self._backlog.load(steps, on_loaded, now, machine.gate.size)
 
     def _serve_local(self, merge: LocalMerge, number: int, now: float) -> None:
         model, made = self.newest, merge.checkpoint

@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from math import inf
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -102,16 +103,17 @@ class NewVersion:
     decision: Decision | None = None
     """As in ``CutRecord``, like ``shares``."""
     shares: Mapping[str, float] = field(default_factory=dict)
-    cells: Mapping[str, str] = field(default_factory=dict)
-    """The gateway of each node whose contribution was relayed."""
+    cells: Mapping[str, Collection[str]] = field(default_factory=dict)
+    """By gateway, the nodes whose contributions it has relayed."""
 
     @property
     def num_steps(self) -> int:
         """How many server steps it stands for: one, or its chains' steps times their shares."""
-        shares = (
-            self.shares.get(self.cells.get(each.node, ""), 0.0) for each in self.contributions
+        steps = sum(
+            share * sum(each.node in self.cells.get(gateway, ()) for each in self.contributions)
+            for gateway, share in self.shares.items()
         )
-        return max(1, round(sum(shares))) if self.shares else 1
+        return max(1, round(steps))
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,8 +161,8 @@ class Aggregator(Collector):
     skips_syncs: bool = False
     """No synchronisation begins unless it is ordered. Nodes in turns would only sit it out, and its
     whole model would end the chain of differences by which parked nodes catch up."""
-    share_of: Callable[[str, Mapping[str, str]], float] = lambda _gateway, _cells: 1.0
-    """Returns a cell's share of the fleet, as ``Roster.share_of``; the driver sets it."""
+    share_of: Callable[[str, Mapping[str, Collection[str]]], float] = lambda *_: 1.0
+    """Returns a cell's share of the fleet's nodes, as ``Roster.share_of``; the driver sets it."""
     period: Period = field(default_factory=Period)
     recipes: Mapping[str, Recipe] = field(default_factory=dict)
     """By name, the other recipes that a replay may meet."""
@@ -624,9 +626,16 @@ class Aggregator(Collector):
         if self._sync_due_at is not None:
             self._schedule_sync(self._synced_at)
         decision = self.batch_norm.decide(self.checkpoint, self.left_out)
-        cells = self._relayed.cells() if self.open.moves else {}
-        shares = {gateway: self.share_of(gateway, cells) for gateway in sorted(self.open.moves)}
+        shares = {gateway: self._chain_share(gateway) for gateway in sorted(self.open.moves)}
         return self._cut(sync, self._attendance(), self.recipe, decision, shares)
+
+    def _chain_share(self, gateway: str) -> float:
+        """Return a cell's share of the fleet's examples, as far as the recent updates show it."""
+        cells, cap = self._relayed.cells(), self.statistics[self.checkpoint.version].examples_cap
+        masses = {node: mass for node, (mass, _) in self.fleet.mass(cap).nodes.items()}
+        masses |= {item.node: min(item.examples, cap) for item in self.open.in_order()}
+        own = fmean(masses[node] for node in sorted(cells[gateway]))
+        return min(1.0, self.share_of(gateway, cells) * own / fmean(masses.values()))
 
     def _next_cut_at(self, now: float) -> float:
         """Return when the open version, which has updates, will be cut if no more come."""

@@ -47,9 +47,9 @@ class Relayed:
         present = self._open.get(gateway, set())
         return len(present) + len(set(nodes) - present) <= CELL_NODES_MAX
 
-    def cells(self) -> dict[str, str]:
-        """Return the gateway of each node that has relayed work in the open version."""
-        return {node: gateway for gateway, nodes in sorted(self._open.items()) for node in nodes}
+    def cells(self) -> dict[str, set[str]]:
+        """Return each gateway's nodes in the open version."""
+        return dict(self._open)
 
     def doubts(self, sender: str, node: str, seq: int) -> bool:
         """Tell whether a gateway other than ``sender`` may have invented a number."""

@@ -374,8 +374,8 @@ def cut(
         recipe=recipe,
     )
     for gateway, move in sorted(partial.moves.items()):
-        assert shares is not None, "each chain has a share"
-        vector += (shares[gateway] * move).astype(np.float32)
+        # A share is missing only if the journal's mark of an earlier cut was damaged.
+        vector += ((shares or {}).get(gateway, 0.0) * move).astype(np.float32)
     if partial.moves and variances is not None:
         vector[variances] = np.maximum(vector[variances], 0.0)
     integers = checkpoint.integers

@@ -79,8 +79,13 @@ class Member:
     stay first in line, and take them all."""
     ahead_until: float = -inf
     """When its updates since that turn would have been due, at one for each interval of turns."""
-    cell: str = ""
-    """The gateway that relayed its newest update; empty: none did."""
+    cells: tuple[tuple[str, float], ...] = ()
+    """The gateways that have lately relayed its work, each with the last time."""
+
+    def note_cells(self, gateways: Collection[str], at: float, seconds: float) -> None:
+        """Note the gateways of its newest work, and forget those that it left ``seconds`` ago."""
+        kept = {gateway: last for gateway, last in self.cells if last > at - seconds}
+        self.cells = tuple((kept | dict.fromkeys(gateways, at)).items())
 
 
 @dataclass(slots=True)
@@ -102,12 +107,16 @@ class Roster:
         """How many nodes belong to the fleet."""
         return max(len(self.members), self.former_size)
 
-    def share_of(self, gateway: str, cells: Mapping[str, str]) -> float:
-        """Return the share of the fleet whose newest work came through a gateway. ``cells`` has
-        the gateways of the nodes in the open version. A roaming node counts for one cell only.
+    def share_of(self, gateway: str, cells: Mapping[str, Collection[str]]) -> float:
+        """Return the share of the fleet that works through a gateway; ``cells`` has each gateway's
+        nodes in the open version. A roaming node is divided among its cells.
         """
-        homes = {node: member.cell for node, member in self.members.items()} | dict(cells)
-        return sum(home == gateway for home in homes.values()) / max(self.size, len(homes), 1)
+        homes = {node: {each for each, _ in member.cells} for node, member in self.members.items()}
+        for each, nodes in cells.items():
+            for node in nodes:
+                homes.setdefault(node, set()).add(each)
+        own = sum(1 / len(each) for each in homes.values() if gateway in each)
+        return own / max(self.size, len(homes), 1)
 
     def drop(self, node: str) -> None:
         """Forget a node, if it is a member."""

@@ -18,7 +18,7 @@ No replay depends on this state: what it changes of the weights goes through the
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import astuple, dataclass, field, replace
 from math import ceil, inf
 
@@ -310,16 +310,22 @@ class Turns:
             self._changed(now)
 
     def worked(
-        self, nodes: Iterable[str], at: float, *, is_relayed: bool = False, cell: str = ""
+        self,
+        nodes: Iterable[str],
+        at: float,
+        *,
+        is_relayed: bool = False,
+        via: Collection[str] = (),
     ) -> None:
         """Note whose updates were accepted, also through gateways or before a restart.
 
         A gateway can name any node, so what ``is_relayed`` postpones no turn that is given here.
-        ``cell`` is that gateway.
+        ``via`` names such gateways.
         """
         for node in nodes:
             member = self._member(node, at)
-            member.cell = cell
+            if via or member.cells:
+                member.note_cells(via, at, self._rules.fleet_seconds)
             self._meeting.on_work(at, self._rules)
             if is_relayed and member.is_direct:
                 member.relayed_at = at

@@ -19,7 +19,7 @@ from hetertrain.core.pacing.roster import Member, Roster
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain.core.queue import LocalStep
 from hetertrain.core.strategies import AUTO, StrategyConfig
-from hetertrain_cloud.aggregator.journal import read_record, write_record
+from hetertrain_cloud.aggregator.journal import read_record, repeat, write_record
 from tests.support.builders import LAYOUT, SIZE, make_aggregator, make_model, make_update
 
 MATRIX = ParameterLayout.of({"weight": np.zeros((2, SIZE // 2), np.float32)}, ["weight"])
@@ -94,7 +94,7 @@ def test_cells_that_have_made_the_same_correction_make_it_once_together():
 
     made = [cloud.handle(chain_of(cells[name], name), 0.0).new_version for name in cells]
 
-    assert [each.shares for each in made] == [{name: 1 / 3} for name in cells]
+    assert [each.shares for each in made] == [{name: pytest.approx(1 / 3)} for name in cells]
     np.testing.assert_allclose(cloud.checkpoint.vector, 0.3, rtol=1e-5)
 
 
@@ -108,11 +108,33 @@ def test_a_journal_repeats_a_chain_without_knowing_the_fleet():
     assert again.checkpoint.digest() == cloud.checkpoint.digest()
 
 
-def test_a_roaming_vehicle_counts_for_the_cell_of_its_newest_work():
-    roster = Roster({node: Member(0.0, cell="a") for node in "wxyz"})
+def test_a_roaming_vehicle_is_divided_among_the_cells_of_its_last_week():
+    roster = Roster({node: Member(0.0, cells=(("a", 0.0),)) for node in "wxyz"})
+    roster.members["w"].note_cells("b", 1.0, 7.0)
+    assert [roster.share_of(each, {"b": "x"}) for each in "ab"] == [3 / 4, 1 / 4]
 
-    assert roster.share_of("b", {"w": "b"}) == 1 / 4
-    assert roster.share_of("a", {"w": "b"}) == 3 / 4
+    roster.members["w"].note_cells("b", 8.0, 7.0)
+    assert [roster.share_of(each, {}) for each in "ab"] == [3 / 4, 1 / 4]
+
+
+def test_a_cell_counts_by_its_examples():
+    cloud = cloud_of(["a0", "a1", "a2", "b0", "b1", "b2"])
+    for update in turns(3, "b"):
+        cloud.handle(update, 0.0)
+
+    made = cloud.handle(chain_of([replace(each, examples=1) for each in turns(3)], move=0.0), 0.0)
+
+    assert made.new_version.shares == {"a": pytest.approx(3 / 303)}
+
+
+def test_a_damaged_mark_after_a_chain_does_not_end_a_replay():
+    cloud, damaged = cloud_of(()), []
+    chain, mark = map(write_record, cloud.handle(chain_of(turns(4)), 0.0).persist)
+    later = map(write_record, cloud.handle(make_update("n", 1), 0.0).persist)
+
+    made = list(repeat(cloud_of(()), [chain, mark[:-1] + b"!", *later], damaged.append))
+
+    assert (len(made), len(damaged)) == (1, 1)
 
 
 @pytest.mark.parametrize(("steps", "outcome"), [(3.9, Outcome.MERGED), (4.1, Outcome.QUARANTINED)])
