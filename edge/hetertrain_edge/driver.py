@@ -152,6 +152,7 @@ class GatewayDriver:
         self._started_at = 0.0
         self._machine_wakes_at = 0.0
         self._updates_by_lag: Counter[int] = Counter()
+        self._works_offline, self._explained = works_offline, ("", False)
         self._reporting = Reporting()
         self._following = Following(self._north, self.cell, works_offline=works_offline)
 
@@ -327,6 +328,21 @@ class GatewayDriver:
         if self._may_forward_reports:
             self.private.tick(now)
         self._stores.newest.tick(now)
+        self._explain_offline_work()
+
+    def _explain_offline_work(self) -> None:
+        """Log how the cell works without the cloud. During an outage, nobody else can hear it."""
+        machine, why = self.machine, ""
+        if machine is None or machine.policy.name == PRIVATE:
+            return
+        if self._works_offline and (self.turns.above is not None or self.turns.is_cut_off):
+            why = self._local.obstacle(machine.gate.size)
+        (why_before, was_cut_off), self._explained = self._explained, (why, self.turns.is_cut_off)
+        if why and why != why_before:
+            effect = "offline, vehicles cannot build on each other's work"
+            self._log.warning("no_local_versions", reason=why, effect=effect)
+        if self.turns.is_cut_off and not was_cut_off and self.turns.steps:
+            self._log.info("offline_turns_began")
 
     def _commit(self, now: float) -> None:
         try:
@@ -638,9 +654,6 @@ class GatewayDriver:
             return self.private.waiting_for(now) or self.machine.waiting_for()
         number = self._versions.local_number
         own = f"; local version {number} on {self.machine.version}" if number else ""
-        why = self._local.obstacle(self.machine.gate.size)
-        if why and self.machine.policy.name != PRIVATE:
-            own = f"; its vehicles cannot build on each other's work, because {why}"
         return Waiting("cloud", away + own)
 
     def _report(self, now: float) -> None:

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from hetertrain.core.recipe import DAY, HOUR
+from hetertrain.logging import silent_logger
 from hetertrain_lab.bench.scale.offline import Buses, Cars, simulate
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
@@ -34,6 +35,15 @@ def depot():
 
     with memory_directory() as directory:
         yield fleet
+
+
+@pytest.fixture
+def logged(monkeypatch):
+    """The warnings of the simulated processes."""
+    lines, log = [], silent_logger()
+    monkeypatch.setattr(log, "warning", lambda event, **more: lines.append({"event": event} | more))
+    monkeypatch.setattr("hetertrain_lab.sim.world.silent_logger", lambda: log)
+    return lines
 
 
 def served(fleet):
@@ -106,21 +116,22 @@ def test_a_second_turn_begins_on_the_newest_local_version(depot, monkeypatch):
         ({"strategy": "fedadam"}, "has no chains"),
     ],
 )
-def test_a_gateway_says_why_its_vehicles_cannot_build_on_each_other(depot, changes, reason):
+def test_a_gateway_says_why_its_vehicles_cannot_build_on_each_other(depot, logged, changes, reason):
     fleet = depot(**changes)
     trip(fleet, fleet.vehicles[0], 30)
 
     assert not served(fleet).local
-    assert reason in fleet.gateways[0].driver.status(fleet.clock.now).waiting_for
+    (said,) = [each for each in logged if each["event"] == "no_local_versions"]
+    assert reason in said["reason"]
 
 
-def test_a_gateway_without_the_memory_makes_no_local_versions(depot):
+def test_a_gateway_without_the_memory_makes_no_local_versions(depot, logged):
     fleet = depot()
     fleet.gateways[0].driver._local.bytes_max = 100
     trip(fleet, fleet.vehicles[0], 30)
 
     assert not served(fleet).local
-    assert "MiB of memory" in fleet.gateways[0].driver.status(fleet.clock.now).waiting_for
+    assert "MiB of memory" in [each for each in logged if "reason" in each][-1]["reason"]
 
 
 def test_buses_take_turns_in_rounds_while_their_depot_is_offline_and_resume_after():

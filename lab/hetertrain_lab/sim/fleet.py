@@ -314,6 +314,8 @@ class Fleet(World, Generic[C, V]):
         """End all troubles; then all that was accepted must be counted, and training go on."""
         calm_at = self.clock.now
         self.is_calm = self.broker.is_calm = True
+        for gateway in self.gateways:
+            gateway.calm_down()
         spare = len(self.vehicles) if self.garage is None else self.garage.vehicles_max
         for index, vehicle in enumerate(self.vehicles):
             if isinstance(vehicle, Ignition) and (vehicle.is_up or index < spare):

@@ -108,12 +108,15 @@ class NewVersion:
 
     @property
     def num_steps(self) -> int:
-        """How many server steps it stands for: one, or its chains' steps times their shares."""
+        """How many server steps it stands for: one, or its chains' steps times their shares. If the
+        rest of the fleet has made as many versions meanwhile, those stand for that time already.
+        """
         steps = sum(
             share * sum(each.node in self.cells.get(gateway, ()) for each in self.contributions)
             for gateway, share in self.shares.items()
         )
-        return max(1, round(steps))
+        lag = self.model.version - 1 - max((c.base_version for c in self.contributions), default=0)
+        return round(steps) if steps > max(1, lag) else 1
 
 
 @dataclass(frozen=True, slots=True)

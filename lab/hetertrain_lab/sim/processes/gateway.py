@@ -37,7 +37,7 @@ class GatewayProcess(Process):
 
     def reachable(self) -> list[VirtualLink]:
         """Return the links that can be connected: without the cloud just the cell's."""
-        return self.links[1:] if self._uplink_outages else self.links
+        return self.links[1:] if self._uplink_outages and not self.fleet.is_calm else self.links
 
     def begin_troubles(self) -> None:
         """Plan the first crash and the first outages."""
@@ -68,6 +68,11 @@ class GatewayProcess(Process):
             self.connect()
 
         self.fleet.clock.at(self.fleet.clock.now + seconds, end)
+
+    def calm_down(self) -> None:
+        """End an outage of the uplink, which could outlast the fleet's calm."""
+        if self._uplink_outages:
+            self.connect()
 
     def build(self) -> None:
         """Recover the gateway from its directory."""

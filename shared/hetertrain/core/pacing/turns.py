@@ -119,7 +119,7 @@ class Turns:
     _renewed_at: float = -inf
     _offline_at: float = inf
     """When a gateway lost its cloud."""
-    _is_cut_off: bool = False
+    is_cut_off: bool = field(default=False, init=False)
     """That is no short outage. Only the cloud can declare a plateau, so the cell takes turns."""
 
     @property
@@ -410,8 +410,8 @@ class Turns:
         is_paid = self.spending.budget is None or self.spending.budget.pays_continuous
         are_enough = is_paid and algorithm.are_together(able - self.spending.num_held, size)
         is_told_so = above is not None and above.is_together
-        self._is_cut_off = now >= self._offline_at + self._rules.outage_seconds
-        if self._is_cut_off:
+        self.is_cut_off = now >= self._offline_at + self._rules.outage_seconds
+        if self.is_cut_off:
             are_enough = is_told_so = False
         self._meeting.judge(
             now, self._rules, are_enough=are_enough, is_alone=size == 1, is_told_so=is_told_so
@@ -454,7 +454,7 @@ class Turns:
         self._has_new_data = any(need in (Need.LEARNING, Need.NEW_DATA) for need in needs)
         self._judge(now)
         self.wake_at = self._meeting.changes_at(now)
-        if not self._is_cut_off:
+        if not self.is_cut_off:
             self.wake_at = min(self.wake_at, self._offline_at + self._rules.outage_seconds)
         if self._num_relayed:
             self.wake_at = min(self.wake_at, self._headcount.due_at)
@@ -546,7 +546,7 @@ class Turns:
         is_free = self._meeting.is_together or self._were_others_heard(guest)
         fair = 0.0 if is_free else algorithm.turn_interval(self.fleet_size, rules)
         is_gathered = algorithm.are_together(self.present.able, self.roster.size)
-        if self._is_cut_off and is_gathered and worked_at > -inf:
+        if self.is_cut_off and is_gathered and worked_at > -inf:
             fair = algorithm.cut_off_pause(worked_at - self._offline_at, rules)
         pause = self._pause(worked_at, has_new_data=guest.state.need != Need.SETTLED)
         # If turns before the plateau counted, no node of a large fleet would be due for days.

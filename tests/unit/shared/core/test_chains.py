@@ -98,6 +98,16 @@ def test_cells_that_have_made_the_same_correction_make_it_once_together():
     np.testing.assert_allclose(cloud.checkpoint.vector, 0.3, rtol=1e-5)
 
 
+def test_a_chain_counts_as_its_steps_in_the_average_unless_others_have_made_as_many():
+    cloud = cloud_of(())
+    alone = cloud.handle(chain_of(turns(6)), 0.0).new_version
+    for seq in range(6):
+        cloud.handle(make_update("direct", seq, base_version=cloud.checkpoint.version), 0.0)
+    beside = cloud.handle(chain_of(turns(6, "b"), "b"), 0.0).new_version
+
+    assert (alone.num_steps, beside.num_steps) == (6, 1)
+
+
 def test_a_journal_repeats_a_chain_without_knowing_the_fleet():
     cloud, again = cloud_of(f"n{index}" for index in range(6)), cloud_of(())
 
