@@ -183,9 +183,10 @@ class EvaluationServer:
         if self._is_new:
             self._is_new = False
             for state in self.nodes.values():
+                is_quiet = state.role == GATEWAY_ROLE and state.peer.fetches_candidates
                 if self._is_resampled and state.peer.fetches_candidates:
                     self._tell(state, now, may_repeat=False)
-                elif state.doing == STANDBY or state.role == GATEWAY_ROLE:
+                elif state.doing == STANDBY or is_quiet:
                     self._tell(state, now)
         while self._asking and self._serve_at < now + SERVE_SECONDS:
             num_bytes = self._serve(self._asking.pop(next(iter(self._asking))))
