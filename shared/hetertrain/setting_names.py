@@ -39,7 +39,7 @@ _KEYS = {
     "broker": "port",
     "cell": """node control_url claim_file state_directory advertised_host advertised_port
         listen_host listen_port probe_port broker_host broker_port drain_seconds forward
-        inbox_mib_max""",
+        inbox_mib_max depot forward_seconds local_versions""",
     "cloud": f"""{_CONNECTION} listen_host listen_port hosts tls_directory trusted_proxies
         role leader_lease_seconds bootstrap_token_file key_holders_file
         store_url store_endpoint store_region store_ca_file store_access_key_file
@@ -56,7 +56,8 @@ _KEYS = {
     "key_holder": """state_directory listen_host listen_port max_epsilon privacy_delta batch_min
         cloud_token_file witness_file""",
     "vehicle": f"""{_JOB} {_RULES} fleet_key allow_weak_sandbox allow_older_landlock node cell cells
-        cell_patience_seconds tier follow_link limit_link labels seed step_seconds_min trainer_nice
+        cell_patience_seconds depot tier follow_link limit_link labels seed step_seconds_min
+        trainer_nice
         trainer_device trainer_threads trainer_load_seconds trainer_patience_seconds signals
         signals_ca_file signals_token_file follow_job_rules share_position share_log takes_turns
         signals_dbc_file share_verdicts statistics_files statistics_dbc statistics_signals
