@@ -93,7 +93,7 @@ def _gauge_cells(registry: CollectorRegistry, plane: ControlPlane) -> None:
     def gauge(name: str, text: str, *labels: str) -> Gauge:
         return Gauge(f"hetertrain_cell_{name}", text, ["cell", *labels], registry=registry)
 
-    up = gauge("up", "1 if the shard has checked in within 30 seconds or is a connected depot")
+    up = gauge("up", "1 if the shard has checked in within 30 seconds, else 0; absent for a depot")
     state = gauge("state", "1 for the shard's current state", "state")
     sessions = gauge("sessions", "Vehicles connected to the shard's gateways")
     updates = gauge("backlog_updates", "Acknowledged updates that the shard has not forwarded")
@@ -102,7 +102,8 @@ def _gauge_cells(registry: CollectorRegistry, plane: ControlPlane) -> None:
         rows = transaction.scalars(select(Cell))
         found = [cells.describe(cell, plane.now(), plane.live) for cell in rows]
     for cell in found:
-        up.labels(cell.name).set(cell.is_up)
+        if not cell.is_depot:  # Its outages are normal, and alerting rules fire on a 0.
+            up.labels(cell.name).set(cell.is_up)
         state.labels(cell.name, cell.state).set(1)
         sessions.labels(cell.name).set(cell.sessions)
         updates.labels(cell.name).set(cell.backlog_updates)

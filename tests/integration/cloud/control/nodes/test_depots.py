@@ -72,6 +72,13 @@ def test_a_depot_is_neither_listed_nor_lost_and_is_missed_only_after_a_week(lead
     assert (shown["is_up"], shown["backlog_updates"]) == (True, 3)
 
 
+def test_an_offline_depot_gives_prometheus_no_shard_that_is_down(leader):
+    metrics = leader.admin.get("/metrics").text
+
+    assert 'hetertrain_cell_sessions{cell="depot"}' in metrics
+    assert 'hetertrain_cell_up{cell="depot"}' not in metrics
+
+
 def test_a_depot_has_fresh_certificates_even_for_a_job_that_never_ran(leader):
     def certificates():
         jobs = leader.check_in("depot", is_depot=True).json()["jobs"]
