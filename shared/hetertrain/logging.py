@@ -70,8 +70,9 @@ def configure(level: str = "info", *, json: bool = False) -> None:
         wrapper_class=structlog.make_filtering_bound_logger(
             standard_logging.getLevelNamesMapping()[level.upper()]
         ),
-        # Looked up at each use: whoever replaces standard error gets the log.
-        logger_factory=lambda *_: structlog.PrintLogger(cast(TextIO, _Unfailing(sys.stderr))),
+        # Looked up at each use: whoever replaces standard error gets the log. PrintLogger would
+        # write a line and its end apart, so another thread's line could come between them.
+        logger_factory=lambda *_: structlog.WriteLogger(cast(TextIO, _Unfailing(sys.stderr))),
     )
 
 
