@@ -13,7 +13,14 @@ from hetertrain.errors import PrivacyError
 from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN, epsilon_of, mu_of
 from hetertrain.privacy.correlation import BATCHES_MAX
 from hetertrain.privacy.evaluation import SECONDS, SECONDS_MAX, SECONDS_MIN
-from hetertrain.privacy.learning import PrivateStep, Schedule, default_server_rate, plan_schedule
+from hetertrain.privacy.learning import (
+    USED_SHARE,
+    VERSIONS,
+    PrivateStep,
+    Schedule,
+    default_server_rate,
+    plan_schedule,
+)
 from hetertrain.privacy.plan import (
     BATCH_MAX,
     BATCH_MIN,
@@ -24,9 +31,19 @@ from hetertrain.privacy.plan import (
     Terms,
     make_terms,
 )
+from hetertrain.text import many
 
-STEPS = 1
+STEPS = 32
 """Local steps of a report, unless the job sets ``pace_steps``."""
+DEFAULTS = 2
+"""The edition of the defaults that a new job gets."""
+NOISY_REPORTS, MASKED_REPORTS, VERSIONS_WANTED = (5, 10), (10, 30), 60
+"""The range of a vehicle's reports with and without noise. Each costs traffic and time, so a fleet
+gets more than the least only to make ``VERSIONS_WANTED`` versions."""
+FIRST_STEPS, FIRST_REPORTS, FIRST_CORRELATED_VERSIONS, FIRST_DISTANCE_MAX = 1, 10, 160, 54.0
+"""The defaults of edition 1, which stored jobs keep."""
+LEARNING_VERSIONS_MIN, LEARNING_STEPS_MIN = 20, 60
+"""A job with fewer versions, or fewer consecutive steps in all, gets a warning."""
 VEHICLES_MAX = 1 << 18
 EVALUATION_SHARE = 0.01
 """Of a new job's μ². It adds 0.5 % to the noise of training."""
@@ -55,15 +72,18 @@ class PrivacyOptions(BaseModel):
         description="how many vehicles will take part, which sets the batch size; unset: those "
         "that are eligible when the job is created",
     )
-    reports: int = Field(
-        10, ge=1, le=REPORTS_MAX, description="maximum number of reports from each vehicle"
+    reports: int | None = Field(
+        None,
+        ge=1,
+        le=REPORTS_MAX,
+        description="maximum number of reports from each vehicle; unset: 5, and up to 10 in a "
+        "small fleet. Without epsilon: 10, and up to 30",
     )
     versions: int | None = Field(
         None,
         ge=1,
         le=BATCHES_MAX,
-        description="versions that share the budget; unset: 80, or 160 with correlated noise. A "
-        "small fleet gets fewer",
+        description=f"versions that share the budget; unset: {VERSIONS}. A small fleet gets fewer",
     )
     batch_min: int = Field(
         BATCH_MIN, ge=2, le=BATCH_MAX, description="minimum number of vehicles in a version"
@@ -77,10 +97,10 @@ class PrivacyOptions(BaseModel):
         le=1e3,
         description="learning rate of the SGD that replaces the task's optimiser",
     )
-    noise: Literal["independent", "correlated"] = Field(
-        "independent",
+    noise: Literal["independent", "correlated"] | None = Field(
+        None,
         description="correlated noise (BLT) partly cancels over versions, but a vehicle must sit "
-        "out some versions after each report",
+        "out some versions after each report; unset: correlated",
     )
     allow_untrained: bool = Field(
         False,
@@ -100,22 +120,69 @@ class PrivacyOptions(BaseModel):
         le=SECONDS_MAX,
         description="the fixed time in which a vehicle loads the task and its data, and evaluates",
     )
+    defaults: int | None = Field(
+        None,
+        ge=1,
+        le=DEFAULTS,
+        description="the edition of the defaults, which a job keeps through upgrades; unset: "
+        f"{DEFAULTS} for a new job, and 1 for a job from before version 0.8.0",
+    )
 
     @model_validator(mode="after")
     def _check_noise(self) -> Self:
-        if self.epsilon is None and (self.noise != "independent" or self.delta != DELTA):
+        if self.epsilon is None and (self.noise == "correlated" or self.delta != DELTA):
             raise ValueError("noise and delta need epsilon")
         return self
 
     def for_new_job(self) -> Self:
-        """Return the options with the usual ``evaluation_share``, unless they have one. Stored jobs
-        without one have no reserve, and neither has an ε so small that the noise would overflow.
+        """Return the options with the newest defaults and the usual ``evaluation_share``, where
+        they are unset. An ε so small that the evaluation's noise would overflow gets no reserve.
         """
-        if self.evaluation_share is not None:
-            return self
-        usual = self.model_copy(update={"evaluation_share": EVALUATION_SHARE})
-        fits = self.epsilon is None or usual.evaluation_mu > 2 / NOISE_MAX
-        return usual if fits else self.model_copy(update={"evaluation_share": 0.0})
+        options = self
+        if self.evaluation_share is None:
+            options = self.model_copy(update={"evaluation_share": EVALUATION_SHARE})
+            if self.epsilon is not None and options.evaluation_mu <= 2 / NOISE_MAX:
+                options = self.model_copy(update={"evaluation_share": 0.0})
+        return options.with_defaults(DEFAULTS)
+
+    def with_defaults(self, edition: int | None) -> Self:
+        """Fill in ``defaults``, ``reports`` and ``noise``, where they are unset.
+
+        Set ``vehicles`` first, because the reports depend on it. An ``edition`` of None is that of
+        a job which was stored without one, and means 1.
+        """
+        options = self.model_copy(update={"defaults": self.defaults or edition})
+        noise = self.noise or ("correlated" if options._prefers_correlation() else "independent")
+        return options.model_copy(update={"reports": options.num_reports, "noise": noise})
+
+    def _prefers_correlation(self) -> bool:
+        if self.epsilon is None or self.has_first_defaults:
+            return False
+        correlated = self.model_copy(update={"noise": "correlated"})
+        try:
+            correlated.terms_for("job", size=SIZE_MAX, digest="0" * 32)
+        except PrivacyError:  # At a tiny ε, it overflows sooner than independent noise.
+            return False
+        return True
+
+    @property
+    def has_first_defaults(self) -> bool:
+        """Whether the job has the defaults of edition 1, whose local steps are not bounded."""
+        return self.defaults in (None, 1)
+
+    @property
+    def steps(self) -> int:
+        """The local steps of a report, unless the job sets ``pace_steps``."""
+        return FIRST_STEPS if self.has_first_defaults else STEPS
+
+    @property
+    def num_reports(self) -> int:
+        """The most reports of each vehicle: ``reports``, or its default."""
+        if self.reports or self.has_first_defaults:
+            return self.reports or FIRST_REPORTS
+        least, most = MASKED_REPORTS if self.epsilon is None else NOISY_REPORTS
+        total = (self.versions or VERSIONS_WANTED) * self.batch_min / USED_SHARE
+        return min(max(math.ceil(total / max(self.vehicles or 0, self.batch_min)), least), most)
 
     @property
     def evaluation_mu(self) -> float:
@@ -139,12 +206,14 @@ class PrivacyOptions(BaseModel):
 
     def schedule(self) -> Schedule:
         """Return batch size and number of versions; without ``vehicles``, of the least fleet."""
+        is_correlated = self.noise == "correlated"
+        usual = FIRST_CORRELATED_VERSIONS if is_correlated and self.has_first_defaults else VERSIONS
         return plan_schedule(
             max(self.vehicles or 0, self.batch_min),
-            self.reports,
-            versions=self.versions,
+            self.num_reports,
+            versions=self.versions or usual,
             batch_min=self.batch_min,
-            blt=self.noise == "correlated",
+            blt=is_correlated,
         )
 
     def terms(self, job: str, layout: ParameterLayout, instance: str = "") -> Terms:
@@ -170,7 +239,7 @@ class PrivacyOptions(BaseModel):
             size=size,
             clip=self.clip,
             epsilon=self.training_epsilon,
-            reports=self.reports,
+            reports=self.num_reports,
             delta=self.delta,
             batch_min=self.batch_min,
             batches=schedule.versions,
@@ -181,9 +250,32 @@ class PrivacyOptions(BaseModel):
     def step(self, terms: Terms, layout: ParameterLayout, server_rate: float | None) -> PrivateStep:
         """Return the aggregation step; without a ``server_rate``, with one that suits the noise."""
         schedule = self.schedule()
+        distance_max = FIRST_DISTANCE_MAX if self.has_first_defaults else None
         return PrivateStep(
             terms=terms,
             versions=schedule.versions,
-            server_rate=server_rate or default_server_rate(terms, schedule),
+            server_rate=server_rate or default_server_rate(terms, schedule, distance_max),
             untrained=layout.untrained(),
         )
+
+
+def length_warnings(
+    privacy: PrivacyOptions, pace_steps: int | None, max_versions: int | None = None
+) -> list[str]:
+    """Warn of a job with too few versions or local steps to learn, and name the option to raise."""
+    planned, steps = privacy.schedule().versions, pace_steps or privacy.steps
+    versions = min(planned, max_versions or planned)
+    if versions >= LEARNING_VERSIONS_MIN and versions * steps >= LEARNING_STEPS_MIN:
+        return []
+    if versions >= LEARNING_VERSIONS_MIN:
+        remedy = "Raise pace_steps"
+    elif versions < planned:
+        remedy = "Raise max_versions"
+    elif planned == privacy.versions:
+        remedy = "Raise privacy.versions"
+    else:
+        remedy = "Add vehicles, or raise privacy.reports"
+    return [
+        f"the job is probably too short to learn: it makes {many(versions, 'version')} of "
+        f"{many(steps, 'local step')}. {remedy}"
+    ]

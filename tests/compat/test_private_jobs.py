@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from hetertrain_cloud.aggregator.private.journal import read_journal, replay_private
+from hetertrain_lab.demo.console_demo import is_open
 from tests.support.compat.old_fleet import TASK, OldFleet, query
 from tests.support.compat.old_nodes import (
     TODAY,
@@ -15,6 +18,7 @@ from tests.support.compat.old_nodes import (
 )
 from tests.support.compat.releases import extract
 from tests.support.compat.stored_job import JOB, layout
+from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
@@ -98,3 +102,35 @@ def test_a_running_private_job_of_2f97f46_ends_within_its_plan_after_an_upgrade(
     replayed = replay_private(folder, layout())
     assert (replayed.is_clean, replayed.first_version, replayed.last_version) == (True, 0, 6)
     assert fleet.history().refusals(10) == []
+
+
+def test_an_agent_and_a_key_holder_of_2f97f46_serve_a_new_jobs_defaults(tmp_path):
+    """Two of the ten planned vehicles take part, so the key holder also opens blank batches."""
+    holders, port, release = tmp_path / "holders.toml", reserve_port(), extract("2f97f46")
+    holders.write_text(
+        f'[old]\nurl = "https://127.0.0.1:{port}"\ntoken_file = "old/key-holder/cloud.token"\n'
+    )
+    fleet, folder = OldFleet(tmp_path), ("--state-directory", str(tmp_path / "old"))
+    privacy = {"epsilon": 4, "vehicles": 10, "batch_min": 2, "key_holder": "old"}
+    privacy["allow_untrained"] = True
+    try:
+        fleet.start_as(release)
+        cars = {car: ("--config", str(fleet.enrol(car))) for car in ("car-1", "car-2")}
+        work = ("--job", "fleet", "--task", TASK)
+        fleet.spawn("old", "key-holder", *folder, "--listen-port", str(port), "--batch-min", "2")
+        wait_until(lambda: re.search("[0-9a-f]{64}", fleet.logs("old")), "the fingerprint")
+        fleet.spawn("car-1", "vehicle", *cars["car-1"], *work)
+        fleet.end("cloud")
+        fleet.environment["HETERTRAIN_CLOUD_KEY_HOLDERS_FILE"] = str(holders)
+        fleet.upgrade(events=("access_reconciled",))
+        wait_until(lambda: is_open(int(fleet.url.rpartition(":")[2])), "the API")
+        fleet.create_job(task=TASK, privacy=privacy, deadline_days=0.003)
+        fleet.spawn("car-2", "vehicle", *cars["car-2"], *work)
+        wait_until(lambda: fleet.logs("cloud").count('"updates": 2') > 1, "two full batches")
+        (plan,) = fleet.json("key-holder", "ledger", *folder)["plans"]
+    finally:
+        fleet.stop()
+
+    assert plan["noise"] == "correlated"
+    assert "blank_batch_opened" in fleet.logs("cloud")
+    assert "train_failed" not in fleet.logs("car-1") + fleet.logs("car-2")

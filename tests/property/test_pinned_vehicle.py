@@ -19,8 +19,19 @@ from hetertrain.privacy.reports import Report
 from hetertrain.privacy.statistics import Column
 from hetertrain.wire import topics
 from hetertrain.wire.questions import Question, ReplyTaken
+from hetertrain_cloud.privacy_options import STEPS, PrivacyOptions
 from hetertrain_vehicle.statistics.questions import Answered
-from tests.support.nodes.virtual_agent import HOLDER, JOB, NODE, SIZE, Data, Run, plan
+from tests.support.nodes.virtual_agent import (
+    HOLDER,
+    JOB,
+    LAYOUT,
+    NODE,
+    SIZE,
+    Data,
+    Run,
+    model_frames,
+    plan,
+)
 
 LATITUDE, SPEED = "Vehicle.CurrentLocation.Latitude", "Vehicle.Speed"
 CHARGE = "Vehicle.Powertrain.TractionBattery.StateOfCharge.Current"
@@ -43,9 +54,13 @@ def some_data(chance: random.Random) -> Data:
     )
 
 
-def give_orders(run: Run, chance: random.Random) -> None:
+def default_plan():
+    options = PrivacyOptions(epsilon=4, vehicles=300).for_new_job()
+    return HOLDER.make_plan(options.terms_for(JOB, size=SIZE, digest=LAYOUT, instance="defaults"))
+
+
+def give_orders(run: Run, chance: random.Random, signed) -> None:
     """Invite, probe, pause and rule at random times, and at last take the job away."""
-    signed = plan()
     for number, second in enumerate(sorted(chance.sample(range(1, int(SECONDS)), 50)), 1):
         at, kind = second + chance.random(), chance.random()
         if kind < 0.55:
@@ -71,7 +86,9 @@ def test_two_vehicles_with_different_data_have_the_same_transcript(tmp_path, see
     sound = Data(signals=((SPEED, 50.0), (LATITUDE, 50.0), (CHARGE, 50.0)))
     for index, data in enumerate([sound, some_data(chance), some_data(chance)]):
         run = Run(tmp_path / str(index), data, turn_seconds, **owner)
-        give_orders(run, random.Random(seed))
+        if seed % 2:
+            run._model = model_frames(turn_seconds, steps=STEPS)
+        give_orders(run, random.Random(seed), default_plan() if seed % 2 else plan())
         runs.append(run.live(SECONDS + 1))
 
     assert runs[0].sent(Begin), "the orders lead to reports"

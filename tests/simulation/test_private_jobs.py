@@ -575,7 +575,7 @@ def test_a_pinned_vehicle_refuses_another_key_holder_plan_job_or_model(tmp_path,
     world.link.is_deaf = True
     (car,) = world.online(1)
     signed_plan = Signed.decode(plan.encoded)
-    quiet = plan.terms.model_copy(update={"noise_multiplier": 0.0})
+    quiet = plan.terms.model_copy(update={"noise_multiplier": 0.0, "correlation": None})
     body = PlanBody.decode(signed_plan.body).model_copy(update={"terms": quiet})
     scope = plan.terms.scope.model_copy(update={"subject": "other"})
     other = keys.make_plan(plan.terms.model_copy(update={"scope": scope}))

@@ -1,20 +1,28 @@
 """How a private job learns, what a trial says of it, and what a dishonest cloud recovers."""
 
+import json
+import math
+import tomllib
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 from pydantic import ValidationError
 
+from hetertrain import try_task
+from hetertrain.core.private import PrivateCommand
 from hetertrain.errors import PrivacyError, SettingsError
 from hetertrain.key_holder.noise import secure_noise
 from hetertrain.task import Node, Task
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab import driving
-from hetertrain_lab.bench.learning import reconstruction
+from hetertrain_lab.bench.learning import private_costs, reconstruction
 from hetertrain_lab.trial import TrialSettings, run_trial
+from hetertrain_vehicle.training import trainer_loop
+from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.private_step import private_delta
 from hetertrain_vehicle.training.trainer import Trainer
 
@@ -70,6 +78,44 @@ def test_a_delta_is_a_step_of_sgd_and_leaves_buffers_alone():
     assert not small[is_buffer].any()
     assert small.any()
     np.testing.assert_allclose(large, 2 * small, atol=1e-6)
+
+
+class WithClosure(Line):
+    def local_step(self, model, optimizer, batches, _step):
+        def closure():
+            (loss := self.loss(model, next(batches))).backward()
+            return loss
+
+        return optimizer.step(closure)
+
+
+@pytest.mark.parametrize("task", [Line, WithClosure])
+def test_bounded_steps_learn_targets_in_large_units_on_which_sgd_diverges(task):
+    trainer = Trainer(task(), Node(id="car", labels={"scale": "40"}))
+    start, turn = trainer.vector(), {"steps": 32, "learning_rate": 0.05}
+    assert not private_delta(trainer, *start, **turn)[0].any()
+    delta, _ = private_delta(trainer, *start, **turn, step_bound=0.1)
+    assert start[0][0] + delta[0] == pytest.approx(2, abs=0.11)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "share", "steps"), [(0.5, None, 32), (2, None, 15), (2, 0.25, 4), (30, None, 1)]
+)
+def test_a_slow_or_throttled_trainer_has_its_delta_in_time(monkeypatch, seconds, share, steps):
+    trainer, worked, rested = trainer_of(), [], []
+    trainer.on_step = lambda *_: worked.append(seconds)
+    clock = SimpleNamespace(
+        monotonic=lambda: sum(worked + rested), process_time=lambda: sum(worked)
+    )
+    monkeypatch.setattr(trainer_loop, "time", clock)
+    order = PrivateCommand(
+        steps=32, is_fresh=True, learning_rate=0.05, step_bound=0.001, due_at=36.0
+    )
+    delta, limit = trainer.vector()[0], CpuLimit(share, 0.0, 0.0)
+    report = trainer_loop.train_privately(trainer, order, delta, limit, rested.append)
+    assert report.steps == steps
+    assert clock.monotonic() < 36
+    assert np.linalg.norm(delta) == pytest.approx(0.001 * steps, rel=0.01)
 
 
 def test_failed_training_gives_a_delta_of_zeros():
@@ -142,7 +188,7 @@ def trial(tmp_path, num_vehicles=25, **changes):
 
 @pytest.mark.slow
 def test_try_shows_what_noise_costs_a_small_fleet(tmp_path):
-    results = trial(tmp_path, privacy={"epsilon": "0.1", "reports": "15"})
+    results = trial(tmp_path, steps=4, privacy={"epsilon": "0.1", "reports": "15"})
     assert results["direction"] == "min"
     assert results["without_noise"] < results["untrained"] / 20
     assert results["fleet"] > 5 * results["without_noise"]
@@ -153,7 +199,36 @@ def test_try_shows_what_noise_costs_a_small_fleet(tmp_path):
     page = (tmp_path / "report.html").read_text()
     assert "reports = 15" in page
     assert "each from 20 of the 25 vehicles" in page
-    assert "<td>clip</td>" in page
+    assert "plain job" in page
+
+
+@pytest.mark.slow
+def test_try_takes_masks_alone_and_prints_the_best_options_beside_a_plain_job():
+    given = {"vehicles": 25, "privacy": {"reports": 6}, "skip_export": True}
+    results = try_task(Line, secure_aggregation=True, **given).details
+    best = min(results["tried"], key=lambda run: run["fleet"])
+    job = JobOptions(**tomllib.loads(results["job_file"]))
+    privacy = job.privacy.for_new_job()
+    assert {run["steps"] for run in results["tried"]} == {1, 32}
+    assert (job.pace_steps or privacy.steps, job.server_rate) == (
+        best["steps"],
+        best["server_rate"],
+    )
+    assert privacy.model_dump() == results["privacy"]
+    assert results["fleet"] == best["fleet"] < results["untrained"] / 10
+    assert results["plain"] < results["untrained"]
+    assert results["plain_days"] == math.ceil(results["days"])
+    assert json.loads(json.dumps(results, allow_nan=False))["epsilon"] is None
+
+
+@pytest.mark.slow
+def test_the_days_and_megabytes_of_try_are_those_of_the_simulator(monkeypatch):
+    case, found = private_costs.Case("charging", 30, None), []
+    for limit in (30, 0):
+        monkeypatch.setattr(private_costs, "SIMULATED_MAX", limit)
+        found.append(private_costs.run_one(case, "", "private", 1))
+    for figure in ("days", "megabytes"):
+        assert found[1][figure] == pytest.approx(found[0][figure], rel=0.2)
 
 
 @pytest.mark.parametrize(
@@ -161,7 +236,7 @@ def test_try_shows_what_noise_costs_a_small_fleet(tmp_path):
     [
         ({"num_vehicles": 8}, "needs 20 vehicles, not 8"),
         ({"days": 3}, "takes no days"),
-        ({"privacy": {"reports": 3}}, "needs --epsilon"),
+        ({"privacy": {"noise": "correlated"}}, "need epsilon"),
         ({"privacy": {"epsilon": float("nan")}}, "epsilon"),
         ({"privacy": {"epsilon": 4, "reprots": 3}}, "reprots"),
         ({"privacy": {"epsilon": 4, "vehicles": 30}}, "use --vehicles"),

@@ -12,12 +12,13 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, Self
 
 from pydantic import Field
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import pack
+from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import SettingsError, StoreError
 from hetertrain.link.upstream import Link
 from hetertrain.logging import get_logger
@@ -39,6 +40,7 @@ from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.options import JobOptions, TaskReference
+from hetertrain_cloud.privacy_options import DEFAULTS
 from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE, CheckpointStore
 from hetertrain_cloud.store.exclusions_file import ExclusionsReader
 
@@ -107,6 +109,20 @@ class AggregatorSettings(JobOptions, BrokerSettings):
         """Where the best model stands after a stop, or the newest if none was measured."""
         return self.directory / "final.safetensors"
 
+    def with_privacy_defaults(self, layout: ParameterLayout) -> Self:
+        """Complete a standalone job's ``privacy``, with the defaults that its folder began with.
+
+        Raises:
+            StoreError: the folder has checkpoints, but no intact one of this ``layout``.
+        """
+        if self.privacy is None:
+            return self
+        edition = None
+        if "defaults" not in self.privacy.model_fields_set:  # A control plane gives every key.
+            stored = CheckpointStore(self.directory / "checkpoints", layout).load()
+            edition = stored.snapshot.get("privacy", {}).get("defaults") if stored else DEFAULTS
+        return self.model_copy(update={"privacy": self.privacy.with_defaults(edition)})
+
     def first_model(self, on_result: Callable[[Evaluated], None]) -> InitialModel:
         """Return what the job begins with.
 
@@ -161,6 +177,7 @@ class AggregatorService:
         if frozen is not None:
             self._layout = replace(self._layout, frozen=frozenset(frozen))
         prepare_job(settings.directory, self._layout)
+        self._settings = settings = settings.with_privacy_defaults(self._layout)
         if self._evaluator is not None and settings.evaluate_on_nodes:
             has_data = self._evaluator.evaluate(first_model.initial).result.metrics
             self._evaluator = self._evaluator if has_data else None

@@ -60,17 +60,22 @@ class JobVersions:
         *,
         run_id: str,
         keep_journal: bool,
+        keep_every: int = 0,
         code: Code,
         wall_seconds: Callable[[], float],
         log: Logger,
     ) -> None:
-        """The arguments are those of ``JobDriver``. The ``downlink``'s traffic counts go on."""
+        """The arguments are those of ``JobDriver``, and ``keep_every`` is that of
+        ``CheckpointStore``. The ``downlink``'s traffic counts continue.
+        """
         self.directory, self._layout, self._downlink = directory, description.layout, downlink
         self._run_id, self._package = run_id, code.package
         self._wall_seconds, self._log = wall_seconds, log
         self.store, self.history = history.open_store(directory), history.JobHistory(directory)
         self.files = ModelFiles(directory, description, log)
-        self.checkpoints = CheckpointStore(directory / "checkpoints", self._layout, keep_journal)
+        self.checkpoints = CheckpointStore(
+            directory / "checkpoints", self._layout, keep_journal, keep_every
+        )
         newest = next(iter(self.history.page(None, 1)), {})
         traffic = newest.get("traffic") or {}
         traffic.pop(history.LOSS_KEY, None)

@@ -71,6 +71,8 @@ class CheckpointStore:
     layout: ParameterLayout
     keep_first: bool = False
     """Keep the oldest one too."""
+    keep_every: int = 0
+    """Versions whose number is a multiple of this are never deleted; 0: all are thinned out."""
 
     def save(
         self,
@@ -155,7 +157,8 @@ class CheckpointStore:
         has_one: set[int] = set()
         for version in kept_versions(self.directory / OLDER):
             age_range = (newest - version).bit_length() // 2
-            if age_range in has_one:
+            is_milestone = self.keep_every and version % self.keep_every == 0
+            if age_range in has_one and not is_milestone:
                 checkpoint_path(self.directory / OLDER, version).unlink(missing_ok=True)
             has_one.add(age_range)
 

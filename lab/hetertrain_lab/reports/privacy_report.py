@@ -13,9 +13,12 @@ from typing import Any
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Summary
 from hetertrain.privacy.reports import WORD
-from hetertrain_cloud.privacy_options import STEPS, PrivacyOptions
+from hetertrain.text import many
+from hetertrain_cloud.forecast.costs import rounded
+from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.page import (
     BLUE,
+    GREEN,
     GREY,
     ORANGE,
     Rows,
@@ -36,26 +39,38 @@ from hetertrain_lab.reports.report import (
 from hetertrain_lab.sim.step_log import TrainingCurves
 
 LOST_SHARE = 0.2
-"""Of the gain over the untrained model; noise that costs more is worth a warning."""
+"""Of the gain over the untrained model; privacy that costs more is worth a warning."""
 NOTES = (
-    "Both jobs clip and mask the same number of reports. The one with noise may get a lower clip, "
-    "which means less noise but a slower start. A plain job is not limited in reports: run try "
-    "without --epsilon to see it.",
-    "Each result is that of the last version, at the best server rate tried. The held-out data "
-    "also selects that rate. Tuning is not charged to ε, so use data that need no protection.",
-    "Vehicles are invited at random, and 30 % of the reports are one version stale.",
+    "A job without noise clips and masks as many reports as one with noise. The plain job trains "
+    "with the task's own optimiser, for the same days or until its simulation's limit of steps.",
+    "A private result is that of the last version, with the best options tried, and the plain one "
+    "that of the best version. The held-out data also selects them. Tuning is not charged to ε, so "
+    "use data that need no protection.",
+    "Vehicles have all their data from the start, and drive 40 minutes a day in two trips. "
+    "Megabytes are projected for both directions, without the task's package. Only a sample of a "
+    "large batch trains, under the noise of the whole batch.",
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PrivateRun:
-    """One private job."""
+class Outcome:
+    """What one job has reached, and what it has cost."""
 
     label: str
-    server_rate: float
-    clip: float
     summary: Summary
-    """Of the last version."""
+    days: float
+    megabytes: float
+    """A mean vehicle's traffic in these days, in both directions."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivateRun(Outcome):
+    """One private job, whose ``summary`` is that of its last version."""
+
+    options: PrivacyOptions
+    steps: int
+    """The local steps of a report."""
+    server_rate: float
     curve: Mapping[int, float]
     """The headline metric by version."""
     versions: int
@@ -65,8 +80,6 @@ class PrivateRun:
     """Of the deltas before clipping."""
     num_failed: int
     """Reports that were zeros, because the loss was not finite."""
-    tried: Mapping[float, float | None] = field(default_factory=dict)
-    """The headline metric by server rate."""
     model: Checkpoint | None = None
     """The last version."""
     training: TrainingCurves = field(default_factory=TrainingCurves)
@@ -74,32 +87,58 @@ class PrivateRun:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrivacyReport:
-    """A private job with and without noise."""
+    """A private job beside the same job without noise, and beside a plain job."""
 
     title: str
-    options: PrivacyOptions
-    steps: int
     headline: Headline
     noisy: PrivateRun
+    """The best run of the job that was asked for. Without ε, it is also ``without``."""
     without: PrivateRun
+    plain: Outcome | None
+    """None: the warnings say why there is none."""
+    tried: tuple[PrivateRun, ...]
+    """The runs from which ``noisy`` was chosen."""
     untrained: Summary
     has_cloud_data: bool
     size: int
     """Values in a report."""
     warnings: tuple[str, ...]
 
+    @property
+    def options(self) -> PrivacyOptions:
+        """The privacy options of the best run."""
+        return self.noisy.options
+
+    @property
+    def runs(self) -> tuple[PrivateRun, ...]:
+        """The private runs that are shown."""
+        return (self.noisy,) if self.without is self.noisy else (self.noisy, self.without)
+
+    @property
+    def outcomes(self) -> tuple[Outcome, ...]:
+        """All jobs that are shown."""
+        return self.runs if self.plain is None else (*self.runs, self.plain)
+
+    def value(self, outcome: Outcome | None) -> float | None:
+        """Return a job's headline metric, if it has one."""
+        return None if outcome is None else outcome.summary.metrics.get(self.headline.name)
+
     def values(self, metric: str) -> dict[str, float | None]:
-        """Return a metric with noise, without noise and before training."""
-        found = {run.label: run.summary for run in (self.noisy, self.without)}
+        """Return a metric of each job and of the untrained model, by label."""
+        found = {each.label: each.summary for each in self.outcomes}
         found["untrained"] = self.untrained
         return {label: summary.metrics.get(metric) for label, summary in found.items()}
 
     @property
     def job_file(self) -> str:
-        """The lines of a job's file that give the run with noise."""
-        table = self.options.model_dump(exclude_defaults=True)
+        """The lines of a job's file that give the best run."""
+        usual = PrivacyOptions(epsilon=self.options.epsilon, vehicles=self.options.vehicles)
+        implied = usual.for_new_job().model_dump(exclude={"epsilon", "vehicles", "reports"})
+        table = {k: v for k, v in self.options.model_dump().items() if v != implied.get(k)}
+        if self.options.has_first_defaults:
+            table["noise"] = self.options.noise
         lines = [f"server_rate = {self.noisy.server_rate:g}"]
-        lines += [f"pace_steps = {self.steps}"] * (self.steps != STEPS)
+        lines += [f"pace_steps = {self.noisy.steps}"] * (self.noisy.steps != self.options.steps)
         lines += ["", "[privacy]", *(f"{k} = {json.dumps(v)}" for k, v in table.items())]
         return "\n".join(lines)
 
@@ -114,37 +153,55 @@ class PrivacyReport:
         found = [*self.warnings, *evaluation_warnings(self.headline, self.noisy.summary, {})]
         if self.noisy.num_failed:
             found.append(f"{self.noisy.num_failed} reports were zeros: the loss was not finite")
-        noisy, without, untrained = (
+        values = map(self.value, (self.noisy, self.without, self.plain))
+        noisy, without, plain, untrained = (
             None if value is None else self.headline.score(value)
-            for value in self.values(self.headline.name).values()
+            for value in (*values, self.untrained.metrics.get(self.headline.name))
         )
+
+        def loses_much(score: float, better: float) -> bool:
+            return untrained is not None and better - score > LOST_SHARE * (better - untrained)
+
         if without is None or (untrained is not None and without <= untrained):
             found.append("nothing is learnt even without noise: change --privacy learning_rate")
-        elif noisy is None or (
-            untrained is not None and without - noisy > LOST_SHARE * (without - untrained)
-        ):
+        elif noisy is None or loses_much(noisy, without):
             found.append(
                 f"noise costs more than {LOST_SHARE:.0%} of the gain: use more vehicles, a higher "
                 "ε, or fewer shared weights"
+            )
+        elif plain is not None and loses_much(noisy, plain):
+            found.append(
+                f"privacy costs more than {LOST_SHARE:.0%} of a plain job's gain: try more "
+                "--privacy reports and versions, or another --privacy learning_rate"
             )
         return found
 
     def results(self) -> dict[str, object]:
         """Return the figures for programs."""
         name = self.headline.name
-        fleet, without, untrained = self.values(name).values()
         return {
             "metric": name,
             "direction": self.headline.direction,
-            "fleet": fleet,
-            "without_noise": without,
-            "untrained": untrained,
+            "fleet": self.value(self.noisy),
+            "without_noise": self.value(self.without),
+            "plain": self.value(self.plain),
+            "untrained": self.untrained.metrics.get(name),
+            "days": self.noisy.days,
+            "megabytes": self.noisy.megabytes,
+            "plain_days": self.plain and self.plain.days,
+            "plain_megabytes": self.plain and self.plain.megabytes,
             "basis": self.noisy.summary.basis(name),
-            "epsilon": self.noisy.epsilon,
+            "epsilon": self.options.epsilon and self.noisy.epsilon,
             "privacy": self.options.model_dump(),
             "server_rate": self.noisy.server_rate,
             "server_rate_without_noise": self.without.server_rate,
-            "steps": self.steps,
+            "steps": self.noisy.steps,
+            "tried": [
+                {"steps": run.steps, "versions": run.versions, "clip": run.options.clip}
+                | {"server_rate": run.server_rate, "fleet": self.value(run)}
+                for run in self.tried
+            ],
+            "job_file": self.job_file,
             "vehicles": self.options.vehicles,
             "batch": self.options.schedule().batch,
             "versions": self.noisy.versions,
@@ -155,14 +212,16 @@ class PrivacyReport:
 
 def privacy_overview(report: PrivacyReport) -> Overview:
     """Return the results for a terminal or a notebook."""
-    note = f"{report.traffic}\n\nFor the job's file:\n\n{report.job_file}\n"
+    note = f"For the job's file:\n\n{report.job_file}\n"
     return Overview(
-        [Part(_outcome(report), (note,))], report.all_warnings(), partial(_plots, report)
+        [Part(_outcome(report), (report.traffic,)), Part(_tried(report), (note,))],
+        report.all_warnings(),
+        partial(_plots, report),
     )
 
 
 def _plots(report: PrivacyReport) -> dict[str, bytes]:
-    training = {run.label: run.training for run in (report.noisy, report.without)}
+    training = {run.label: run.training for run in report.runs}
     return {
         "metric": draw(partial(_draw, report=report), (8.6, 3.9)),
         "training": draw_training(training, ("versions", 1.0)),
@@ -177,11 +236,6 @@ def write_privacy_report(report: PrivacyReport, directory: Path) -> Path:
         f"<div><b>{format_number(value)}</b>{escape(f'{name}, {label}')}</div>"
         for label, value in report.values(name).items()
     )
-    tried = [
-        (run.label, f"{rate:g}", format_number(value))
-        for run in (report.noisy, report.without)
-        for rate, value in run.tried.items()
-    ]
     notes = "".join(f"<p>{escape(note)}</p>" for note in (*NOTES, f"Traffic: {report.traffic}."))
     parts = [
         f"<h1>{escape(report.title)}</h1><p>Heter-Train: the cost of privacy</p>",
@@ -189,7 +243,7 @@ def write_privacy_report(report: PrivacyReport, directory: Path) -> Path:
         *(f"<section>{escape(text)}</section>" for text in report.all_warnings()),
         *(f"<section>{image(png, f'{key} by version')}</section>" for key, png in plots.items()),
         section(_outcome(report)),
-        section(("Server rates tried", ("", "server rate", name), tried)),
+        section(_tried(report)),
         f"<section><h2>For the job's file</h2><pre>{escape(report.job_file)}</pre></section>",
         f"<section><h2>How to read this</h2>{notes}</section>",
     ]
@@ -201,25 +255,44 @@ def write_privacy_report(report: PrivacyReport, directory: Path) -> Path:
 
 
 def _outcome(report: PrivacyReport) -> Rows:
-    headline, runs = report.headline, (report.noisy, report.without)
+    headline, jobs = report.headline, report.outcomes
     names = dict.fromkeys([headline.name, *report.without.summary.figures])
     rows = [(name, *map(format_number, report.values(name).values())) for name in names]
-    summaries = (*(run.summary for run in runs), report.untrained)
+    summaries = (*(job.summary for job in jobs), report.untrained)
     rows.append(("basis", *(each.basis(headline.name) for each in summaries)))
-    rows.append(("server rate", *(f"{run.server_rate:g}" for run in runs), ""))
-    rows.append(("clip", *(f"{run.clip:g}" for run in runs), ""))
+    rows.append(("days", *(rounded(job.days) for job in jobs), ""))
+    rows.append(("MB per vehicle", *(rounded(job.megabytes) for job in jobs), ""))
     options = report.options
     batch = f"{options.schedule().batch:,} of the {options.vehicles:,} vehicles"
-    title = f"After {report.noisy.versions} versions, each from {batch} (δ = {options.delta:g})"
+    title = f"After {many(report.noisy.versions, 'version')}, each from {batch}"
+    title += "" if options.epsilon is None else f" (δ = {options.delta:g})"
     where = "cloud's data" if report.has_cloud_data else "held out"
     return title, (where, *report.values(headline.name)), rows
 
 
+def _tried(report: PrivacyReport) -> Rows:
+    rows = [
+        (
+            *(f"{each:g}" for each in (run.steps, run.versions, run.options.clip, run.server_rate)),
+            format_number(report.value(run)),
+            "best" * (run is report.noisy),
+        )
+        for run in sorted(
+            report.tried, key=lambda run: (run.steps, run.options.clip, run.server_rate)
+        )
+    ]
+    header = ("local steps", "versions", "clip", "server rate", report.headline.name, "")
+    return "Options tried", header, rows
+
+
 def _draw(axes: Any, report: PrivacyReport) -> None:
     name, shown = report.headline.name, list[float]()
-    for run, colour in ((report.noisy, BLUE), (report.without, ORANGE)):
+    for run, colour in zip(report.runs, (BLUE, ORANGE), strict=False):
         shown += run.curve.values()
         axes.plot(list(run.curve), list(run.curve.values()), "o-", color=colour, label=run.label)
+    if (plain := report.value(report.plain)) is not None:
+        shown.append(plain)
+        axes.axhline(plain, color=GREEN, linestyle=":", label="plain job")
     if (untrained := report.untrained.metrics.get(name)) is not None:
         shown.append(untrained)
         axes.axhline(untrained, color=GREY, linestyle="--", label="untrained")

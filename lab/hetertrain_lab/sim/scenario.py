@@ -345,7 +345,8 @@ class Scenario(_Part):
             options["evaluate_on_nodes"] = self.sync["evaluate_on_nodes"]
         if self.privacy is not None:
             count = self.privacy.vehicles or sum(group.count for group in self.vehicles)
-            options["privacy"] = self.privacy.for_new_job().model_dump() | {"vehicles": count}
+            sized = self.privacy.model_copy(update={"vehicles": count})
+            options["privacy"] = sized.for_new_job().model_dump()
         # As with a job's max_versions: a fleet that rests might never get there.
         elif self.pacing == "auto" and self.steps is not None:
             options["pacing"] = "fixed"

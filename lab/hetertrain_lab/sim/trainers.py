@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -315,8 +315,10 @@ class Lesson:
             return SYNTHETIC_EXAMPLES
         return self._fleet.examples(self._trainer(index))
 
-    def results(self, checkpoint: Checkpoint) -> list[Result]:
-        """Evaluate a version in the cloud or on every vehicle; empty: there is no task."""
+    def results(self, checkpoint: Checkpoint, only: Collection[str] = ()) -> list[Result]:
+        """Evaluate a version in the cloud, or on the vehicles: all, or ``only`` those with these
+        ids. The list is empty if there is no task.
+        """
         if self._fleet is None:
             return []
         if not self._learning.measures_on_nodes:
@@ -324,7 +326,7 @@ class Lesson:
         return [
             self._on_vehicle(checkpoint, index)
             for index, node in enumerate(self._nodes[: self._learning.sample])
-            if node.id not in self._learning.left_out
+            if node.id not in self._learning.left_out and (not only or node.id in only)
         ]
 
     def measure(self, checkpoint: Checkpoint) -> dict[str, float]:

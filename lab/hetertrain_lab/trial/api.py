@@ -43,6 +43,7 @@ def try_task(
     explain: bool = False,
     equal_hardware: bool = False,
     epsilon: float | None = None,
+    secure_aggregation: bool = False,
     privacy: Mapping[str, Any] | None = None,
     seed: int = 1,
     skip_export: bool = False,
@@ -74,8 +75,9 @@ def try_task(
         compare: the values of one parameter or job option, or ``{"vehicles": [30, 300]}``.
         explain: find out why the fleet is behind the pooled model.
         equal_hardware: give all vehicles the same step time and link.
-        epsilon: compare a private job with and without the noise for this budget.
-        privacy: other keys of a job's ``[privacy]``.
+        epsilon: compare a private job that has this budget with a plain job.
+        secure_aggregation: compare a private job with a plain job, also without ``epsilon``.
+        privacy: other keys of a job's ``[privacy]``. Any key makes the job private.
         seed: the seed of the simulation.
         skip_export: do not check the model's export.
         output: a folder for the report and the model. By default, no file is kept.
@@ -122,7 +124,9 @@ def try_task(
             compare_values=values,
             explains=explain,
             equal_hardware=equal_hardware,
-            privacy=dict(privacy or {}) | ({} if epsilon is None else {"epsilon": epsilon}),
+            privacy=({"epsilon": None} if secure_aggregation else {})
+            | dict(privacy or {})
+            | ({} if epsilon is None else {"epsilon": epsilon}),
             seed=whole_number("seed", seed, 0) or 0,
             exports=not skip_export,
             directory=Path(scratch, "output") if output is None else Path(output).expanduser(),

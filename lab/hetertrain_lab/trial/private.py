@@ -1,12 +1,13 @@
 """``hetertrain try --epsilon``: what would privacy cost this model, with a fleet of this size?
 
-The same private job runs with and without noise. Each side gets the best of several server rates.
+The private job runs with long turns and with single steps, each at several server rates. The best
+run is shown beside the same job without noise, and beside a plain job.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -16,22 +17,26 @@ from pydantic import ValidationError
 from hetertrain.cli.progress import track
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Result, Summary, choose_headline, summarise
-from hetertrain.errors import SettingsError, TaskError
+from hetertrain.errors import SettingsError, TaskError, TrainError
 from hetertrain.key_holder.noise import simulated_noise
 from hetertrain.privacy.accounting import DELTA
 from hetertrain.privacy.records import explain
 from hetertrain.task import Node
 from hetertrain.task.private import examine
-from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain.text import many
+from hetertrain_cloud.privacy_options import PrivacyOptions, length_warnings
 from hetertrain_lab.reports.privacy_report import PrivacyReport, PrivateRun
 from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
 from hetertrain_lab.sim.private_fleet import JOB, PrivateFleet
 from hetertrain_lab.sim.step_log import StepLog
+from hetertrain_lab.trial.plain_job import run_plain_job, unpooled
+from hetertrain_lab.trial.probe import Probe
 from hetertrain_vehicle.training.trainer import Trainer
 
 RATE_FACTOR, RATES_MAX = 2.0, 5
 """The search for a server rate: its step, and how many it tries at most."""
-SERVER_RATE_MAX = 100.0
+SERVER_RATE_MAX, CLIP_MAX = 100.0, 1e6
+SINGLE_STEP_VERSIONS = 160
 EVALUATIONS = 10
 EVALUATING_VEHICLES_MAX = 100
 MEMORY_BYTES_MAX = 8 << 30
@@ -54,8 +59,6 @@ def read_privacy(given: Mapping[str, Any], vehicles: int) -> PrivacyOptions:
         options = PrivacyOptions(**given, vehicles=vehicles).for_new_job()
     except ValidationError as error:
         raise SettingsError(f"privacy: {explain(error)}") from error
-    if options.epsilon is None:
-        raise SettingsError("--privacy needs --epsilon; try also runs without noise")
     if vehicles < options.batch_min:
         raise SettingsError(
             f"a version of a private job needs {options.batch_min} vehicles, not {vehicles}: give "
@@ -71,9 +74,11 @@ class PrivateTrial:
     task: FleetTask
     nodes: Sequence[Node]
     """Those with data of their own; the other vehicles of the fleet repeat them."""
-    steps: int
+    steps: int | None
+    """The local steps of a report; None: the default is compared with single steps."""
     seed: int
     _trainers: list[Trainer] = field(init=False, default_factory=list)
+    _runs: list[PrivateRun] = field(init=False, default_factory=list)
     _has_cloud_data: bool = field(init=False)
     _headline: Headline = field(init=False)
 
@@ -92,35 +97,52 @@ class PrivateTrial:
             raise TaskError("evaluate gives no metric, on the cloud's data or on a vehicle's")
         self._headline = headline
 
-    def compare(self, options: PrivacyOptions, title: str) -> PrivacyReport:
-        """Tune and run the job with and without noise.
+    def compare(self, options: PrivacyOptions, probe: Probe) -> PrivacyReport:
+        """Tune the private job, and run it without noise and as a plain job too.
 
         Raises:
             PrivacyError: the model is too large.
             TaskError: the task fails on a vehicle, or has nothing to train.
         """
         options.terms(JOB, self.task.layout)  # Refuse before anything is trained.
-        obstacles = self._obstacles(options)
-        versions = options.schedule().versions
-        plain = {"epsilon": None, "delta": DELTA, "noise": "independent", "versions": versions}
-        without = self._tuned("without noise", options.model_copy(update=plain))
-        if "clip" not in options.model_fields_set and 0 < without.median_norm < options.clip:
-            # Noise grows with the clip, so one that most deltas do not reach wastes the budget.
-            clip = max(float(f"{without.median_norm:.1g}"), 1e-6)
-            options = options.model_copy(update={"clip": clip})
-        noisy = self._tuned(f"ε = {options.epsilon:g}", options)
+        warnings, vehicles = self._obstacles(options), options.vehicles or 0
+        best = without = self.tune(options)
+        if options.epsilon is not None:
+            quiet = _without_noise(best.options)
+            self._run(quiet, best.steps, best.server_rate)
+            runs = (r for r in self._runs if r.options.epsilon is None and r.steps == best.steps)
+            without = max(runs, key=self._rank)
+        judges = {each.node.id for each in self._judges()}
+        try:
+            plain = run_plain_job(probe, vehicles, best.days, self._headline, judges)
+        except (TaskError, TrainError) as error:
+            plain = None
+            warnings.append(f"the plain job has no result: {error}")
         return PrivacyReport(
-            title=title,
-            options=options,
-            steps=self.steps,
+            title=f"{probe.settings.title}: {vehicles:,} vehicles",
             headline=self._headline,
-            noisy=noisy,
+            noisy=best,
             without=without,
+            plain=plain,
+            tried=tuple(run for run in self._runs if run.options.epsilon == options.epsilon),
             untrained=self._evaluate(self.task.initial),
             has_cloud_data=self._has_cloud_data,
             size=self.task.layout.size,
-            warnings=(*obstacles, *self._warnings(options)),
+            warnings=(*warnings, *length_warnings(options, best.steps), *self._warnings(options)),
         )
+
+    def tune(self, options: PrivacyOptions) -> PrivateRun:
+        """Return the best run over local steps and server rates.
+
+        Long turns learn more from each report, unless vehicles overfit their own data in them.
+
+        Raises:
+            TaskError: the task fails on a vehicle.
+        """
+        runs = self._single_steps(options) if self.steps in (None, 1) else []
+        if (steps := self.steps or options.steps) > 1:
+            runs.append(self._tune_rate(self._tune_clip(options, steps), steps))
+        return max(runs, key=self._rank)
 
     def _obstacles(self, options: PrivacyOptions) -> list[str]:
         """Say what ``job create`` would refuse. The trial goes on, and shows the harm.
@@ -136,46 +158,74 @@ class PrivateTrial:
         refusal = "" if options.allow_untrained else ". job create refuses such a model"
         return [text + refusal for text in obstacles]
 
-    def _tuned(self, label: str, options: PrivacyOptions) -> PrivateRun:
-        """Climb from the default server rate, while the best is the lowest or highest so far."""
-        layout, runs = self.task.layout, dict[float, PrivateRun]()
-        first = options.step(options.terms(JOB, layout), layout, None).server_rate
-        best = rate = min(first, SERVER_RATE_MAX)
-        with track(f"Tuning and training: {label}", RATES_MAX) as tell:
-            while len(runs) < RATES_MAX:
-                runs[rate] = self._run(label, options, rate, lambda done: tell(len(runs) + done))
-                best = max(runs, key=lambda each: (self._score(runs[each].summary), -each))
-                if best == min(runs):
-                    rate = float(f"{best / RATE_FACTOR:.3g}")
-                elif best == max(runs) < SERVER_RATE_MAX:
-                    rate = min(float(f"{best * RATE_FACTOR:.3g}"), SERVER_RATE_MAX)
-                else:
-                    break
-            tell(RATES_MAX)
-        name = self._headline.name
-        tried = {each: run.summary.metrics.get(name) for each, run in sorted(runs.items())}
-        return replace(runs[best], tried=tried)
+    def _single_steps(self, options: PrivacyOptions) -> list[PrivateRun]:
+        """Tune a job of single steps, with the same reports in more versions if the fleet allows.
 
-    def _run(
-        self, label: str, options: PrivacyOptions, rate: float, on_progress: Callable[[float], None]
-    ) -> PrivateRun:
+        Clipping every gradient biases their mean, so the median norm is tried as the clip too.
+        """
+        longer = options.model_copy(update={"versions": options.versions or SINGLE_STEP_VERSIONS})
+        if longer.schedule().versions > options.schedule().versions:
+            options = longer
+        best = self._tune_rate(self._tune_clip(options, 1), 1)
+        clip = min(float(f"{best.median_norm:.1g}"), CLIP_MAX)
+        if "clip" in options.model_fields_set or not clip > best.options.clip:
+            return [best]
+        rate = float(f"{best.server_rate * best.options.clip / clip:.3g}")
+        return [best, self._run(options.model_copy(update={"clip": clip}), 1, rate)]
+
+    def _tune_clip(self, options: PrivacyOptions, steps: int) -> PrivacyOptions:
+        """Lower a default clip that most deltas do not reach, because noise grows with it."""
+        if options.epsilon is None:
+            return options
+        norm = self._run(_without_noise(options), steps).median_norm
+        if "clip" in options.model_fields_set or not 0 < norm < options.clip:
+            return options
+        return options.model_copy(update={"clip": max(float(f"{norm:.1g}"), 1e-6)})
+
+    def _tune_rate(self, options: PrivacyOptions, steps: int) -> PrivateRun:
+        """Climb from the default server rate, while the best is the lowest or highest so far."""
+        runs, rate = list[PrivateRun](), None
+        while len(runs) < RATES_MAX:
+            runs.append(self._run(options, steps, rate))
+            best, rates = max(runs, key=self._rank), [run.server_rate for run in runs]
+            if best.server_rate == min(rates):
+                rate = float(f"{best.server_rate / RATE_FACTOR:.3g}")
+            elif best.server_rate == max(rates) < SERVER_RATE_MAX:
+                rate = float(f"{best.server_rate * RATE_FACTOR:.3g}")
+            else:
+                break
+        return best
+
+    def _run(self, options: PrivacyOptions, steps: int, rate: float | None = None) -> PrivateRun:
+        """Run one job under a progress bar, at this server rate or the default one."""
+        layout = self.task.layout
+        rate = options.step(options.terms(JOB, layout), layout, rate).server_rate
+        rate = min(rate, SERVER_RATE_MAX)
+        for run in self._runs:
+            if (run.options, run.steps, run.server_rate) == (options, steps, rate):
+                return run
         if self.task.task.local:  # Personal tensors would remember the run before.
             self._trainers = [self.task.trainer(node) for node in self.nodes]
         noise = simulated_noise(self.seed)
-        fleet = PrivateFleet(self.task, self._trainers, options, noise, self.seed, rate, self.steps)
+        fleet = PrivateFleet(self.task, self._trainers, options, noise, self.seed, rate, steps)
+        label = "without noise" if options.epsilon is None else f"ε = {options.epsilon:g}"
         every, name = math.ceil(options.schedule().versions / EVALUATIONS), self._headline.name
         last, summaries = self.task.initial, {}
         log = self.task.log = StepLog()
-        for last in fleet.run(on_progress):
-            log.place(last.version - 1, last.version)
-            if last.version % every == 0:
-                summaries[last.version] = self._evaluate(last)
+        with track(f"Training: {label}, {many(steps, 'step')}, rate {rate:g}", 1.0) as on_progress:
+            for last in fleet.run(on_progress):
+                log.place(last.version - 1, last.version)
+                if last.version % every == 0:
+                    summaries[last.version] = self._evaluate(last)
         if last.version not in summaries:
             summaries[last.version] = self._evaluate(last)
-        return PrivateRun(
+        run = PrivateRun(
             label=label,
             server_rate=rate,
-            clip=options.clip,
+            options=options,
+            steps=steps,
+            days=fleet.days,
+            megabytes=fleet.megabytes,
             summary=summaries[last.version],
             curve={v: each.metrics[name] for v, each in summaries.items() if name in each.metrics},
             versions=last.version,
@@ -185,25 +235,28 @@ class PrivateTrial:
             model=last,
             training=log.curves(),
         )
+        self._runs.append(run)
+        return run
+
+    def _judges(self) -> list[Trainer]:
+        """Return the vehicles that evaluate; empty: the cloud does."""
+        order = np.random.default_rng(self.seed).permutation(len(self._trainers))
+        chosen = () if self._has_cloud_data else order[:EVALUATING_VEHICLES_MAX]
+        return [self._trainers[index] for index in chosen]
 
     def _results(self, checkpoint: Checkpoint) -> list[Result]:
         if self._has_cloud_data:
             return [self.task.in_cloud(checkpoint)]
-        order = np.random.default_rng(self.seed).permutation(len(self._trainers))
-        chosen = order[:EVALUATING_VEHICLES_MAX]
-        found = [self.task.on_vehicle(checkpoint, self._trainers[i]) for i in chosen]
-        # A private job's vehicles send no statistics, so nothing is pooled.
-        return [replace(r, metrics={n: float(v) for n, v in r.metrics.items()}) for r in found]
+        return unpooled([self.task.on_vehicle(checkpoint, each) for each in self._judges()])
 
     def _evaluate(self, checkpoint: Checkpoint) -> Summary:
         return summarise(self._results(checkpoint), self._headline.name)
 
-    def _score(self, summary: Summary) -> tuple[int, float]:
-        """Rank a model; one that fails on a node ranks below one that does not."""
-        figure = summary.figures.get(self._headline.name)
-        return (
-            (0, -math.inf) if figure is None else (figure.nodes, self._headline.score(figure.mean))
-        )
+    def _rank(self, run: PrivateRun) -> tuple[int, float, float]:
+        """Rank a run. A model that fails on a node ranks lower, and the lower rate wins a tie."""
+        if (figure := run.summary.figures.get(self._headline.name)) is None:
+            return 0, -math.inf, -run.server_rate
+        return figure.nodes, self._headline.score(figure.mean), -run.server_rate
 
     def _warnings(self, options: PrivacyOptions) -> list[str]:
         found = []
@@ -219,3 +272,9 @@ class PrivateTrial:
                 "in the cloud, and give evaluate(model, None) data there"
             )
         return found
+
+
+def _without_noise(options: PrivacyOptions) -> PrivacyOptions:
+    """Return the options of a job with the same reports and versions, and masks alone."""
+    plain = {"epsilon": None, "delta": DELTA, "noise": "independent"}
+    return options.model_copy(update=plain | {"versions": options.schedule().versions})

@@ -27,7 +27,7 @@ class TrialResult:
     """All metrics of ``model`` on the vehicles' held-out data, by name."""
     baselines: Mapping[str, float | None]
     """The headline metric of ``pooled``, ``alone_own`` and ``alone_mean``, or with privacy of
-    ``without_noise`` and ``untrained``. A baseline that was interrupted is None."""
+    ``plain``, ``without_noise`` and ``untrained``. A baseline that was interrupted is None."""
     curves: Mapping[str, Sequence[tuple[float, float]]] = field(repr=False)
     """Pairs of simulated seconds and a value: for each metric, ``training_loss`` and
     ``learning_rate``. With privacy, they count versions, and cover only the headline metric."""

@@ -21,7 +21,6 @@ from hetertrain.cli.progress import track, working
 from hetertrain.text import printable
 from hetertrain.transport.mosquitto import raise_open_files_limit
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
-from hetertrain_cloud.privacy_options import STEPS as PRIVATE_STEPS
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.demo.references import Reference, References
 from hetertrain_lab.demo.run import listen_for_interrupts
@@ -168,9 +167,8 @@ def _run_private(
 ) -> TrialResult:
     settings = probe.settings
     with working("Loading the vehicles"):
-        steps = settings.steps or PRIVATE_STEPS
-        trial = PrivateTrial(probe.new_task(), probe.nodes, steps, settings.seed)
-    cost = trial.compare(privacy, f"{settings.title}: {privacy.vehicles:,} vehicles")
+        trial = PrivateTrial(probe.new_task(), probe.nodes, settings.steps, settings.seed)
+    cost = trial.compare(privacy, probe)
     cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *skipped(), *cost.warnings))))
     run, name = cost.noisy, cost.headline.name
     assert run.model is not None, "the trial has set it"
@@ -184,7 +182,7 @@ def _run_private(
         vehicles=details["vehicles"],
         metric=name,
         metrics=run.summary.metrics,
-        baselines={key: details[key] for key in ("without_noise", "untrained")},
+        baselines={key: details[key] for key in ("plain", "without_noise", "untrained")},
         curves=curves,
         model=model,
         warnings=tuple(cost.all_warnings()),

@@ -152,8 +152,8 @@ def check_settings(settings: TrialSettings) -> None:
         raise SettingsError("use --days or --steps: over days, the job decides how much is trained")
     if settings.privacy and (settings.days is not None or any(settings.schedule.values())):
         raise SettingsError(
-            "--epsilon takes no days or trips: it assumes that all vehicles report equally "
-            "often. A fleet in which some rarely drive takes longer, and learns less of them"
+            "a private trial takes no days or trips: it assumes that all vehicles make two trips a "
+            "day. A fleet in which some rarely drive takes longer, and learns less of them"
         )
     if (seconds := settings.step_seconds) is not None:
         if not STEP_SECONDS_MIN <= seconds <= STEP_SECONDS_MAX:
@@ -163,8 +163,8 @@ def check_settings(settings: TrialSettings) -> None:
             )
         if settings.privacy:
             raise SettingsError(
-                "--epsilon takes no --step-seconds: a private report has --steps steps, however "
-                "long they take"
+                "a private trial takes no --step-seconds: give the steps that fit into a vehicle's "
+                "turn with --steps"
             )
     if settings.compare or settings.compare_values:
         _check_comparison(settings)
@@ -179,7 +179,7 @@ def _check_plain_only(settings: TrialSettings) -> None:
         "--explain": settings.explains,
     }
     if settings.privacy and (flag := next((name for name in given if given[name]), "")):
-        raise SettingsError(f"--epsilon takes no {flag}, which is for a job without privacy")
+        raise SettingsError(f"a private trial takes no {flag}, which is for a plain job")
     if settings.explains and settings.days is not None:
         raise SettingsError("--explain takes no --days: its controls need all data from the start")
 
@@ -188,8 +188,8 @@ def _check_comparison(settings: TrialSettings) -> None:
     name, count = settings.compare, len(settings.compare_values)
     if settings.privacy:
         raise SettingsError(
-            "--epsilon takes no --compare: it already compares server rates, with and without "
-            "noise. Run it once for each value, with --set"
+            "a private trial takes no --compare: it already compares server rates and local "
+            "steps. Run it once for each value, with --set"
         )
     if not 2 <= count <= VALUES_MAX:
         raise SettingsError(f"--compare {name} needs 2 to {VALUES_MAX} values, not {count}")

@@ -125,10 +125,10 @@ def run_turns(
 class TurnLoop:
     """One model, on which vehicles take turns. Each sample vehicle stands for several."""
 
-    def __init__(self, probe: Probe, folder: Path) -> None:
-        """``folder`` takes the data that arrives."""
+    def __init__(self, probe: Probe, folder: Path, *, has_all_data: bool = False) -> None:
+        """``folder`` takes the data that arrives, unless the fleet ``has_all_data`` at once."""
         learning, count = probe.learning, len(probe.nodes) + len(probe.left_out)
-        self._arrives = learning.data_directory is not None
+        self._arrives = learning.data_directory is not None and not has_all_data
         learning = learning.model_copy(update={"arrives": self._arrives})
         self._probe, self.lesson = probe, Lesson(learning, count, probe.settings.seed, folder)
         ids = [node.id for node in learning.nodes(count, 0)]

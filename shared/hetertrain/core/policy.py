@@ -77,7 +77,8 @@ class SyncPolicy:
     pace_seconds: _Seconds | None = 1.0
     """A node publishes at the latest this long after its last update, if its link is free."""
     pace_steps: _Count | None = None
-    """A node publishes after so many local steps."""
+    """A node publishes after so many local steps. In a private job, these are the bounded steps of
+    a report."""
     hold_after_update: bool = False
     """A node waits for the next version after each update (synchronous schemes)."""
     hold_at_sync: bool = True

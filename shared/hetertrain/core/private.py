@@ -86,7 +86,7 @@ class Call(Message):
     places: Count = 0
     """How many reports the node may have under way: a vehicle one, a gateway those of its cell."""
     steps: Annotated[int, Field(ge=0, le=STEPS_MAX)] = 0
-    """The steps of SGD for a report."""
+    """The steps of SGD for a report, unless the version's policy has ``pace_steps``."""
     learning_rate: Number = 0.0
     run_id: Digest = ""
     """The run of ``version``."""
@@ -130,9 +130,14 @@ class ReportBundle(Content):
 
 @message(85)
 class PrivateCommand(TrainCommand):
-    """To a trainer: make all ``steps`` with plain SGD, and leave the delta instead of the model."""
+    """To a trainer: make ``steps`` with plain SGD, and leave the delta instead of the model."""
 
     learning_rate: float
+    step_bound: float | None = None
+    """The greatest Euclidean norm of one step; None: steps are not bounded."""
+    due_at: float | None = None
+    """The time of the machine's monotonic clock by which the delta is needed. A slow trainer makes
+    fewer steps, but at least one. None: it makes all of them."""
 
 
 def turn_seconds(stated: float, steps: int) -> float:

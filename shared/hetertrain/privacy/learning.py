@@ -17,11 +17,13 @@ from hetertrain.privacy.plan import BATCH_MAX, BATCH_MIN, Terms
 
 USED_SHARE = 0.8
 """Of the fleet's reports. The rest is slack for vehicles that are parked or have left."""
-VERSIONS, CORRELATED_VERSIONS = 80, 160
-DISTANCE_MAX = 54.0
-"""How far the weights may move in a job, in Euclidean norm, if noise is negligible."""
+VERSIONS = 80
+DISTANCE_MAX, VERSION_DISTANCE_MAX = 100.0, 1.25
+"""How far the weights may move in a job and in a mean version, in Euclidean norm, if noise is
+negligible. Longer steps oscillate."""
 _DISTANCE, _AT_NOISE, _EXPONENT = 24.0, 0.0042, 0.65
 """A power law through the best distances of the driving task, by the noise of the job's mean."""
+GRADIENT_NORM_MAX = 2.0
 _ENDING_SHARE = 0.3
 _CORRELATED_GAIN = 3.0
 """Correlated noise allows the distance of so many times less independent noise."""
@@ -39,11 +41,10 @@ class Schedule:
 
 
 def plan_schedule(
-    vehicles: int, reports: int, *, versions: int | None, batch_min: int = BATCH_MIN, blt: bool
+    vehicles: int, reports: int, *, versions: int, batch_min: int = BATCH_MIN, blt: bool
 ) -> Schedule:
     """Divide the reports of a fleet; a small one gets fewer ``versions`` than it asks for."""
     total = int(USED_SHARE * reports * vehicles)
-    versions = versions or (CORRELATED_VERSIONS if blt else VERSIONS)
     batch = max(batch_min, min(total // versions, int(USED_SHARE * vehicles), BATCH_MAX))
     versions = max(1, min(versions, total // batch))
     # Half of the mean gap, so that half of the fleet may be invited at any time.
@@ -51,15 +52,30 @@ def plan_schedule(
     return Schedule(batch=batch, versions=versions, gap=gap)
 
 
-def default_server_rate(terms: Terms, schedule: Schedule) -> float:
-    """Return a first server rate that suits the noise; ``hetertrain try`` finds a better one."""
-    distance = DISTANCE_MAX
+def default_server_rate(
+    terms: Terms, schedule: Schedule, distance_max: float | None = None
+) -> float:
+    """Return a first server rate that suits the noise; ``hetertrain try`` finds a better one.
+
+    The rate grows with the fleet, until the weights can move by ``distance_max`` in the whole job.
+    By default, that limit follows from the number of versions.
+    """
+    distance = distance_max or min(DISTANCE_MAX, VERSION_DISTANCE_MAX * schedule.versions)
     if terms.noise_multiplier:
         noise = math.sqrt(terms.reports / schedule.versions) / terms.mu() / schedule.batch
         if terms.correlation is not None:
             noise /= _CORRELATED_GAIN
         distance = min(distance, _DISTANCE * (_AT_NOISE / noise) ** _EXPONENT)
     return float(f"{2 * distance / (schedule.versions * terms.clip):.3g}")
+
+
+def step_bound(learning_rate: float, clip: float) -> float:
+    """Return the greatest Euclidean norm of one local step of a long turn.
+
+    Without a bound, SGD diverges on targets in large units. The bound is never below ``clip``,
+    because that would only shrink a report beside its noise.
+    """
+    return max(GRADIENT_NORM_MAX * learning_rate, clip)
 
 
 def early_end_factor(number: int, versions: int, share_left: float) -> float:

@@ -69,6 +69,15 @@ def make_report(plan: Plan, node: str, number: int, values: ArrayLike) -> Report
     return Report(plan=plan.digest, envelope=envelope, masked=masked.tobytes())
 
 
+def blank_batch(plan: Plan) -> list[Report]:
+    """Return the smallest batch of zeros, under new names that begin with ``blank-``.
+
+    Its sum is the batch's noise alone. Anybody can seal such reports, and ε already allows for it.
+    """
+    prefix, zeros = f"blank-{secrets.token_hex(8)}", np.zeros(plan.terms.size)
+    return [make_report(plan, f"{prefix}-{n}", 1, zeros) for n in range(plan.terms.batch_min)]
+
+
 def open_envelope(plan: Plan, envelope: Envelope, key: X25519PrivateKey) -> bytes:
     """Return the seed in an envelope; empty: it was not sealed for this plan, node and number."""
     from cryptography.exceptions import InvalidTag

@@ -59,7 +59,7 @@ def test_vehicles_report_and_say_the_same_whatever_their_data_do_to_the_trainer(
     layout = layout_of(Telling(), Telling().model(None))
     scope = Scope(purpose="training", subject=JOB, digest=layout.digest)
     plan = HOLDER.make_plan(make_terms(scope, size=4, clip=1, epsilon=4, reports=1, batch_min=2))
-    said: dict[str, list[tuple]] = {name: [] for name in ("sound", "endless", "wider")}
+    said: dict[str, list[tuple]] = {name: [] for name in ("sound", "slow", "endless", "wider")}
     reported: set[str] = set()
 
     def answer(cloud: Client, _data, received) -> None:
@@ -72,7 +72,7 @@ def test_vehicles_report_and_say_the_same_whatever_their_data_do_to_the_trainer(
         if gist not in said[message.node][-1:]:
             said[message.node].append(gist)
         if message.follows:
-            frames = model_frames(2.0, layout.digest)
+            frames = model_frames(2.0, layout.digest, steps=32)
         elif not message.call or message.ready:
             terms = {"plan": plan.encoded, "batch": 1, "steps": 1, "run_id": RUN}
             places = len(message.ready)
@@ -94,6 +94,7 @@ def test_vehicles_report_and_say_the_same_whatever_their_data_do_to_the_trainer(
             command += ["--broker-host", broker.host, "--broker-port", str(broker.port)]
             command += ["--task", f"{__name__}:Telling", "--state-directory", str(tmp_path)]
             command += ["--key-holder-fingerprint", HOLDER.fingerprint]
+            command += ["--step-seconds-min", "0.2"] * (name == "slow")
             log = stack.enter_context((tmp_path / f"{name}.log").open("wb"))
             agent = Forked(command, cwd=ROOT, stdout=log, stderr=log)
             stack.callback(agent.wait, WAIT_SECONDS)
@@ -102,6 +103,6 @@ def test_vehicles_report_and_say_the_same_whatever_their_data_do_to_the_trainer(
         wait_until(lambda: all(each[-1][0] == "flushing" for each in said.values()), "heartbeats")
         seen = {name: list(gists) for name, gists in said.items()}
 
-    assert seen["sound"] == seen["endless"] == seen["wider"]
+    assert seen["sound"] == seen["slow"] == seen["endless"] == seen["wider"]
     assert "trainer_late" in (tmp_path / "endless.log").read_text()
     assert "unsafe_default" in (tmp_path / "sound.log").read_text()

@@ -38,13 +38,13 @@ class OldFleet(Production):
         with mock.patch.dict(os.environ, release.environment()):
             self.start()
 
-    def upgrade(self) -> None:
+    def upgrade(self, events=("access_reconciled", "aggregator_recovered")) -> None:
         """Start today's cloud in place of the ended one, and wait until its job goes on."""
         paths = filter(None, (os.environ.get("PYTHONPATH"), str(TASK_FILE.parent)))
         self.environment["PYTHONPATH"] = os.pathsep.join(paths)
         (self.directory / "cloud.log").unlink()
         self.spawn("cloud", "cloud", "--log-json")
-        for event in ("access_reconciled", "aggregator_recovered"):
+        for event in events:
             wait_until(lambda event=event: event in self.logs("cloud"), event)
 
     def set_up(self, release: Release, **options: object) -> None:

@@ -51,9 +51,12 @@ def plan(epsilon: float | None = 4.0, instance: str = ""):
     )
 
 
-def model_frames(seconds: float = 1.0, layout: str = LAYOUT, size: int = SIZE) -> list[bytes]:
+def model_frames(
+    seconds: float = 1.0, layout: str = LAYOUT, size: int = SIZE, steps: int | None = None
+) -> list[bytes]:
     """Return the transfer of a version whose turns take ``seconds``."""
     policy = SyncPolicy(name=PRIVATE, sync_seconds=None, is_dense=True, budget_seconds=seconds)
+    policy = replace(policy, pace_steps=steps)
     config = JobConfig(
         layout=layout, run_id=RUN, policy=policy, weights=WeightPolicy(), statistics={}
     )

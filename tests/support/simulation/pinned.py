@@ -114,9 +114,14 @@ SCENARIOS = {
     },
     "fedavg": {"seconds": 10, "policy": "fedavg", "vehicles": [cars(2), cars(1, 0.1)]},
     "ssp": {"seconds": 5, "policy": "ssp", "vehicles": [cars(2), cars(1, 0.3)]},
-    "a private job": {
+    "a private job with long turns": {
         "seconds": 300,
         "privacy": {"epsilon": 8, "reports": 3, "batch_min": 4},
+        "vehicles": [cars(12, 0.2)],
+    },
+    "a private job": {
+        "seconds": 300,
+        "privacy": {"epsilon": 8, "reports": 3, "batch_min": 4, "defaults": 1},
         "vehicles": [cars(12, 0.2)],
         "gateways": {"count": 1},
         "cloud": {"crash_seconds": 20},

@@ -12,6 +12,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Trained
 from hetertrain.transport import mqtt
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.privacy_options import DEFAULTS, PrivacyOptions
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.privacy_record import privacy_of
 from hetertrain_lab.sim.network import KILL_SECONDS, LinkShape, VirtualLink
@@ -148,6 +149,7 @@ class World:
             {"name": "test", "vehicles": [], "privacy": {"evaluation_share": 0} | privacy}
         )
         self.fleet = fleet = SimulatedPrivateFleet(scenario, 1, directory)
+        privacy = PrivacyOptions(**privacy).with_defaults(DEFAULTS)
         fleet.options = JobOptions(privacy=privacy, **{"server_rate": 1.0} | (options or {}))
         fleet.layout, fleet.initial = LAYOUT, Checkpoint(0, *LAYOUT.flatten(TENSORS))
         fleet.key_holder = Trustee(fleet, fleet.ledger)

@@ -18,8 +18,9 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from hetertrain.core.aggregation.update import Model
-from hetertrain.core.private import Call
+from hetertrain.core.private import STEPS_MAX, Call
 from hetertrain.errors import PrivacyError
+from hetertrain.privacy.learning import step_bound
 from hetertrain.privacy.plan import Plan, Scope, read_plan
 from hetertrain.privacy.reports import Envelope
 from hetertrain.privacy.spread import due_batch
@@ -65,6 +66,18 @@ class Train:
 
     model: Model
     call: Call
+    clip: float
+
+    @property
+    def steps(self) -> int:
+        """The local steps of the turn, if the trainer is fast enough."""
+        return min(self.model.config.policy.pace_steps or self.call.steps, STEPS_MAX)
+
+    @property
+    def step_bound(self) -> float | None:
+        """The greatest norm of one step; None: the job asks for no bound."""
+        is_bounded = self.model.config.policy.pace_steps is not None
+        return step_bound(self.call.learning_rate, self.clip) if is_bounded else None
 
 
 @dataclass(slots=True)
@@ -182,7 +195,7 @@ class Reporter:
         gap = 1 if plan.terms.correlation is None else plan.terms.correlation.gap
         self._turn = LastTurn(plan.digest, call.run_id, model.version, call.batch + gap)
         self.stage = Stage.TRAINING
-        return Train(model, call)
+        return Train(model, call, plan.terms.clip)
 
     def trained(self) -> bool:
         """The trainer is done, or has failed; return whether to mask and charge its delta."""

@@ -14,7 +14,7 @@ from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.layout import Vector
 from hetertrain.core.node.local_model import Memory, array
 from hetertrain.core.node.trainer_slot import Activity, Presence, TrainerSlot
-from hetertrain.core.private import PrivateCommand, turn_seconds
+from hetertrain.core.private import TURN_SECONDS_MAX, PrivateCommand, turn_seconds
 from hetertrain.logging import Logger
 from hetertrain_vehicle.interface import TrainerPort
 from hetertrain_vehicle.private.reporter import Train
@@ -67,7 +67,7 @@ class Turns:
 
     def begin(self, order: Train, now: float) -> None:
         """Begin a turn; the trainer gets its order as soon as it is free."""
-        seconds = turn_seconds(order.model.config.policy.budget_seconds, order.call.steps)
+        seconds = turn_seconds(order.model.config.policy.budget_seconds, order.steps)
         due_at = now + seconds - min(MASKING_SECONDS, MASKING_SHARE * seconds)
         times = (due_at, now + seconds) if self.is_fixed else (inf, now)
         self._turn = _Turn(order, now, *times)
@@ -86,7 +86,7 @@ class Turns:
         if not (now >= turn.due_at if self.is_fixed else is_done):
             return None
         if not is_done:
-            advice = "it has not loaded its data and trained within the job's pace_seconds"
+            advice = "it has not loaded its data and ended a step within the job's pace_seconds"
             self._log.error("trainer_late", reason=advice, sent="a report of zeros")
         self.cancel(now)
         zeros = np.zeros(turn.order.model.checkpoint.vector.size, np.float32)
@@ -137,7 +137,9 @@ class Turns:
         turn.is_ordered = True
         self.slot.begin(Activity.TRAINING)
         command = PrivateCommand(
-            steps=call.steps,
+            steps=turn.order.steps,
+            step_bound=turn.order.step_bound,
+            due_at=min(turn.due_at, turn.began_at + TURN_SECONDS_MAX),
             learning_rate=call.learning_rate,
             is_fresh=True,
             parameters=model.config.policy.parameters,

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Protocol
 
 import numpy as np
+import torch
 
 from hetertrain.core.layout import Integers, ParameterLayout, Vector
 from hetertrain.errors import TrainError
+
+RESERVE_SHARE, RESERVE_STEPS = 0.1, 2
+"""No step begins unless this share of a turn's time, and so many of its longest steps, are left."""
 
 
 class Trainable(Protocol):
     """What a private step needs of a ``Trainer``."""
 
     layout: ParameterLayout
+    model: torch.nn.Module
 
     def load(self, vector: Vector, integers: Integers) -> None:
         """Continue from another model."""
@@ -36,7 +43,9 @@ def private_delta(
     *,
     steps: int,
     learning_rate: float,
+    step_bound: float | None = None,
     before_step: Callable[[], None] = lambda: None,
+    has_time: Callable[[], bool] = lambda: True,
     step: Callable[[], float] | None = None,
 ) -> tuple[Vector, Exception | None]:
     """Train from ``base``; return the unclipped delta, of shape ``(size,)``, and what failed.
@@ -48,17 +57,24 @@ def private_delta(
     A loss that is not finite ends no turn early: the cloud could choose weights that overflow on a
     certain record, and time the report. ``step`` replaces the trainer's, to skip bad batches. The
     whole delta is clipped afterwards, so a skipped batch does not change the sensitivity.
+
+    Each step is shortened to the Euclidean norm ``step_bound``, if there is one. ``has_time`` is
+    called after each step, and ends the turn early, with the delta so far, if it returns False.
     """
     failure: Exception | None = None
     try:
         trainer.load(base, integers)
         trainer.use_sgd(learning_rate)
+        weights = [each for each in trainer.model.parameters() if each.requires_grad]
         for _ in range(steps):
             before_step()
             try:
-                (step or trainer.step)()
+                with nullcontext() if step_bound is None else _bounded(weights, step_bound):
+                    (step or trainer.step)()
             except TrainError as error:
                 failure = failure or error
+            if not has_time():
+                break
         delta = trainer.vector()[0] - base
     except Exception as error:  # the user's code may raise anything
         return np.zeros_like(base), failure or error
@@ -66,3 +82,33 @@ def private_delta(
         return np.zeros_like(base), failure
     delta[trainer.layout.untrained()] = 0
     return delta, None
+
+
+class TurnClock:
+    """Decides whether another step fits into a turn. Times are seconds of a monotonic clock."""
+
+    def __init__(self, now: float, due_at: float | None) -> None:
+        """``due_at`` is when the delta is needed; None: at no particular time."""
+        self._ends_at = None if due_at is None else due_at - RESERVE_SHARE * (due_at - now)
+        self._last_at, self._longest, self.num_steps = now, 0.0, 0
+
+    def stepped(self, now: float, rest_seconds: float = 0.0) -> bool:
+        """Count a step that has just ended; tell whether another fits, after a rest."""
+        self._longest, self._last_at = max(self._longest, now - self._last_at), now + rest_seconds
+        self.num_steps += 1
+        needed = rest_seconds + RESERVE_STEPS * self._longest
+        return self._ends_at is None or now + needed <= self._ends_at
+
+
+@contextmanager
+def _bounded(weights: Sequence[torch.Tensor], bound: float) -> Iterator[None]:
+    """Shorten the block's change of ``weights`` to the norm ``bound``. Clipping the gradients
+    instead would miss a task's closures and its own optimisers.
+    """
+    pairs = [(each, each.detach().clone()) for each in weights]
+    yield
+    with torch.no_grad():
+        norm = math.hypot(*(float(torch.dist(new, old)) for new, old in pairs))
+        if norm > bound:
+            for new, old in pairs:
+                new.sub_(old).mul_(bound / norm).add_(old)

@@ -52,7 +52,7 @@ from hetertrain_vehicle.training.allocator import keep_freed_memory
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.data_watch import SCAN_SECONDS, DataWatch
 from hetertrain_vehicle.training.orders import train_order
-from hetertrain_vehicle.training.private_step import private_delta
+from hetertrain_vehicle.training.private_step import TurnClock, private_delta
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
 from hetertrain_vehicle.training.trainer_state import TrainerState
 
@@ -208,15 +208,22 @@ def train_privately(
         if poll(cpu_limit.rest_seconds(time.monotonic(), time.process_time())):
             raise stop
 
+    def has_time() -> bool:
+        now = time.monotonic()
+        return clock.stepped(now, cpu_limit.rest_seconds(now, time.process_time()))
+
     trainer.follow(command)
     started, cpu_started = time.monotonic(), time.process_time()
+    clock = TurnClock(started, command.due_at)
     vector[:], failure = private_delta(
         trainer,
         vector,
         np.asarray(command.integers, np.int64),
         steps=command.steps,
         learning_rate=command.learning_rate,
+        step_bound=command.step_bound,
         before_step=rest,
+        has_time=has_time,
         step=lambda: trainer.step_skipping(is_private=True),
     )
     seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
@@ -224,7 +231,9 @@ def train_privately(
         return Trained(steps=0, seconds=seconds, cpu_seconds=cpu_seconds, failure=INTERRUPTED)
     if failure is not None:
         get_logger().error("train_failed", reason=repr(failure)[:500], sent="a report of zeros")
-    return Trained(steps=command.steps, seconds=seconds, cpu_seconds=cpu_seconds)
+    elif clock.num_steps < command.steps:
+        get_logger().info("turn_shortened", steps=clock.num_steps, of=command.steps)
+    return Trained(steps=clock.num_steps, seconds=seconds, cpu_seconds=cpu_seconds)
 
 
 def _report_failure(

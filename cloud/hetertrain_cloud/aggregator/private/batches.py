@@ -11,6 +11,10 @@ ledger decides: this one may be behind it, after a restore or damage.
 
 Reports are spread over the job (``privacy.spread``) by the batch's *position*: its number plus a
 lead, which grows when the vehicles that are due do not fill it.
+
+The gap of correlated noise is counted in batches, and cannot be relaxed. If too few vehicles take
+part, all of them would sit out for ever. *Blank* batches, which have no vehicle's report, then
+advance the count.
 """
 
 from __future__ import annotations
@@ -152,6 +156,25 @@ class Batches:
         self.lead += (step := max(needed, int(is_overdue)))
         return step > 0
 
+    def blanks_needed(self, *, is_behind: bool, is_idle: bool) -> int:
+        """Return how many blank batches to open in place of one that is overdue.
+
+        Only batches that would otherwise stay unused are given up, so that a fleet which is merely
+        parked loses none. The last batch is never blank, because it may be a short one.
+
+        Args:
+            is_behind: the job is too slow to use all its batches by its deadline.
+            is_idle: no report has arrived for ``OVERDUE_SECONDS``.
+        """
+        accounts = [each for node, each in self._accounts.items() if node not in self.excluded]
+        unused = [self.plan.terms.reports - each.count + each.waiting for each in accounts]
+        free_at = [each.earliest for each, count in zip(accounts, unused, strict=True) if count]
+        if self.plan.terms.correlation is None or len(free_at) < self.size:
+            return 0
+        spare = self.total - self.opened - sum(unused) // self.size if is_idle else 0
+        useful = min(max(free_at), self.total) - self.opened - 1
+        return max(0, min(useful, max(spare, int(is_behind))))
+
     def _out(self) -> list[str]:
         """Return the vehicles that have reported, and are not invited to the next batch."""
         position = self.position
@@ -272,14 +295,14 @@ class Batches:
         banned = sum(node in self.excluded for node in out)
         why = f"{spent - banned} have sent all {self.plan.terms.reports} reports"
         if resting := len(out) - spent - held:
-            why += f" and {resting} must sit this batch out"
+            why += f" and {resting} must sit this batch out, unless blank batches end their wait"
         if held:
             why += f"; {held} save their reports for later batches, unless this one is overdue"
         if (absent := planned - len(self._accounts)) > 0:
             why += f"; {absent} of the {planned} planned vehicles have never reported"
         why = f"of {len(fleet)} vehicles, {why}"
         stop = "lower deadline_days, or stop the job and use its versions"
-        if len(fleet) - len(out) + held < self.size:
+        if len(fleet) - spent < self.size:
             return Waiting("reports_spent", f"{text}; {why}: add vehicles, {stop}")
         if is_overdue:
             text += f", and no report has arrived for {idle_seconds // 3600:.0f} hours"

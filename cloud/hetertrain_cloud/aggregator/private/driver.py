@@ -35,6 +35,7 @@ from hetertrain.link.cell import Event as CellEvent
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.privacy.learning import early_end_factor, is_clipped_sum
+from hetertrain.privacy.masking import blank_batch
 from hetertrain.privacy.plan import Plan, read_plan
 from hetertrain.privacy.reports import Refusal
 from hetertrain.storage.inbox import Inbox
@@ -47,7 +48,13 @@ from hetertrain.wire.private import frames_in, read_report
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.driver import WAITING_BYTES_MAX
-from hetertrain_cloud.aggregator.private.batches import NEVER, Batches, Held, tag_of
+from hetertrain_cloud.aggregator.private.batches import (
+    NEVER,
+    OVERDUE_SECONDS,
+    Batches,
+    Held,
+    tag_of,
+)
 from hetertrain_cloud.aggregator.private.journal import (
     ChosenBatch,
     ClosedBatch,
@@ -69,13 +76,15 @@ from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.key_holders import NamedKeyHolder
-from hetertrain_cloud.privacy_options import STEPS
+from hetertrain_cloud.privacy_options import FIRST_STEPS
 from hetertrain_cloud.store.code_record import Code
 from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, note_privacy, plan_of
 
 INSTANCE_NOTE = "privacy instance"
 BATCH_BYTES_MAX = 2 << 30
 """A batch's reports are in memory until it is opened."""
+KEEP_EVERY = 10
+"""Versions are evaluated only after the job, so these are kept, or all if there are few."""
 DIAGNOSIS_SECONDS = 2.0
 """Saying what a batch waits for walks over the fleet."""
 
@@ -124,12 +133,14 @@ class PrivateJobDriver:
                 f"a batch of {self._batch_size} reports would exceed {BATCH_BYTES_MAX >> 30} "
                 "GiB: share fewer values, or lower privacy.vehicles"
             )
+        num_versions = min(self._privacy.schedule().versions, options.max_versions or NEVER)
         self.versions = versions = JobVersions(
             directory,
             ModelDescription(layout, evaluation.frozen),
             downlink,
             run_id=run_id,
             keep_journal=options.keep_journal,
+            keep_every=KEEP_EVERY if num_versions >= 2 * KEEP_EVERY else 1,
             code=Code(code_number, package=package),
             wall_seconds=wall_seconds,
             log=log,
@@ -151,6 +162,8 @@ class PrivateJobDriver:
         """None: there is no plan yet."""
         self._chosen_record, self._relaxed = 0, -1
         """The id of the chosen batch's record; after which batch the spread was last relaxed."""
+        self._blanks = 0
+        """How many blank batches are still to be opened."""
         self._sums: dict[int, int] = {}
         """The versions of the journal's sums, by the ids of their records."""
         self._is_confirmed = self._is_finished = self._is_cutting = False
@@ -390,7 +403,13 @@ class PrivateJobDriver:
         """Invite vehicles before their time, where a batch cannot fill or is overdue."""
         if is_overdue := now >= self.timetable.overdue_at:
             self.timetable.begin_batch(now)
-        if is_overdue or self._relaxed != batches.opened:  # It walks over the fleet.
+            self._blanks = batches.blanks_needed(
+                is_behind=self.timetable.is_behind(batches.opened + 1, now),
+                is_idle=now - self._progress_at >= OVERDUE_SECONDS,
+            )
+        if self._blanks:
+            self._open_blank(batches)
+        elif is_overdue or self._relaxed != batches.opened:  # It walks over the fleet.
             self._relaxed = batches.opened
             if batches.relax(is_overdue=is_overdue):
                 self.store.note(LEAD_NOTE, str(batches.lead))
@@ -405,7 +424,8 @@ class PrivateJobDriver:
             plan=batches.plan.encoded,
             batch=0 if batches.is_over else batches.position,
             places=batches.lacking if is_open and now < self.timetable.closes_at else 0,
-            steps=self._options.pace_steps or STEPS,
+            # Agents that can bound their steps and stop early follow the version's policy instead.
+            steps=self._options.pace_steps or FIRST_STEPS,
             learning_rate=self._privacy.learning_rate,
             run_id=self.model.config.run_id,
             version=self.model.version,
@@ -417,7 +437,7 @@ class PrivateJobDriver:
         if not self._chosen_record:
             (self._chosen_record,) = self._inbox.append([pack(ChosenBatch(keys=batches.chosen))])
         reports = [batches.waiting[key].report for key in batches.chosen]
-        self._is_cutting = True
+        self._is_cutting, self._blanks = True, 0
 
         def ask(_now: float) -> None:
             self._opener.ask(
@@ -426,6 +446,21 @@ class PrivateJobDriver:
             )
 
         self.store.then(ask, now)
+
+    def _open_blank(self, batches: Batches) -> None:
+        """Open a batch without vehicles. It makes a version, since its noise cancels that of the
+        others. It is not journalled before, because a crash would lose nothing but that noise.
+        """
+        reports, self._is_cutting, self._blanks = blank_batch(batches.plan), True, self._blanks - 1
+
+        def take(opened: Opened, now: float) -> None:
+            self._take_opened(replace(opened, reports=(), refusals=()), now)
+            self._progress = batches.opened, len(batches.waiting)  # No report has arrived.
+            self._log.info("blank_batch_opened", batch=batches.opened)
+
+        self._opener.ask(
+            lambda port: open_batch(port, batches.plan, reports, seen=batches.opened), take
+        )
 
     def _take_opened(self, opened: Opened, now: float) -> None:
         """Journal what became of the chosen batch, in one transaction with its version."""

@@ -20,14 +20,16 @@ from hetertrain_cloud.aggregator.private.journal import Journal, repeat
 from hetertrain_cloud.aggregator.private.spoilers import Spoilers
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_cloud.privacy_options import FIRST_REPORTS, PrivacyOptions
 
 SPENT_NOTE, LEAD_NOTE, RUN_NOTE = "privacy spent", "privacy lead", "run"
 
 
 def snapshot(privacy: PrivacyOptions, run_id: str) -> dict[str, Any]:
     """Return what a checkpoint has beside its model."""
-    return {"privacy": privacy.model_dump(mode="json", exclude_defaults=True), "run_id": run_id}
+    given = privacy.model_dump(mode="json", exclude_defaults=True).items()
+    implied = (("reports", FIRST_REPORTS), ("noise", "independent"), ("defaults", 1))
+    return {"privacy": dict(each for each in given if each not in implied), "run_id": run_id}
 
 
 def recover_model(
@@ -109,6 +111,8 @@ def _config(run_id: str, layout: ParameterLayout, options: JobOptions) -> JobCon
     )
     if options.pace_seconds is not None:  # See ``turn_seconds``.
         policy = replace(policy, budget_seconds=options.pace_seconds)
+    if options.privacy is not None and not options.privacy.has_first_defaults:
+        policy = replace(policy, pace_steps=options.pace_steps or options.privacy.steps)
     return JobConfig(
         layout=layout.digest, run_id=run_id, policy=policy, weights=WeightPolicy(), statistics={}
     )

@@ -19,7 +19,7 @@ from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.fleet import Census
 from hetertrain_cloud.key_holders import OWN, KeyHolders
 from hetertrain_cloud.options import DEADLINE_DAYS
-from hetertrain_cloud.privacy_options import VEHICLES_MAX, PrivacyOptions
+from hetertrain_cloud.privacy_options import VEHICLES_MAX, PrivacyOptions, length_warnings
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 
 SIGNAL_MIN = 400.0
@@ -33,8 +33,8 @@ POISONING = (
 
 
 def completed(transaction: Session, name: str, wanted: JobSpecification) -> JobSpecification:
-    """Return a specification with the size of its fleet and its reserve for evaluation, which a job
-    keeps from its creation.
+    """Return a specification with the size of its fleet, its defaults and its reserve for
+    evaluation, which a job keeps from its creation.
 
     Raises:
         ProblemError: 422, the terms are impossible.
@@ -46,16 +46,15 @@ def completed(transaction: Session, name: str, wanted: JobSpecification) -> JobS
         text = f"a private job has {RULES_MAX - 1} needs at most"
         raise ProblemError(422, "privacy_invalid", text)
     known = privacy_of(transaction.get(Job, name))
-    if known is None:
-        privacy = privacy.for_new_job()
-    elif privacy.evaluation_share is None:
-        privacy = privacy.model_copy(update={"evaluation_share": known.evaluation_share})
-    if 0 < privacy.evaluation_mu < 1.01 / NOISE_MAX:
-        text = "the evaluation's noise would overflow 32 bits: raise epsilon or evaluation_share"
-        raise ProblemError(422, "privacy_invalid", text)
     if privacy.vehicles is None:
         vehicles = known.vehicles if known else _count_vehicles(transaction, wanted.eligible_labels)
         privacy = privacy.model_copy(update={"vehicles": vehicles})
+    if known is not None and privacy.evaluation_share is None:
+        privacy = privacy.model_copy(update={"evaluation_share": known.evaluation_share})
+    privacy = privacy.for_new_job() if known is None else privacy.with_defaults(known.defaults)
+    if 0 < privacy.evaluation_mu < 1.01 / NOISE_MAX:
+        text = "the evaluation's noise would overflow 32 bits: raise epsilon or evaluation_share"
+        raise ProblemError(422, "privacy_invalid", text)
     try:
         privacy.terms_for(name, size=1, digest="0" * 32)
     except PrivacyError as error:
@@ -91,7 +90,7 @@ def end_plan(key_holders: KeyHolders, privacy: PrivacyOptions, plan: bytes) -> N
 def privacy_of(job: Job | None) -> PrivacyOptions | None:
     """Return a job's privacy options; None: it is plain, or there is none."""
     stored = None if job is None else job.specification.get("privacy")
-    return None if stored is None else PrivacyOptions(**stored)
+    return None if stored is None else PrivacyOptions(**stored).with_defaults(None)
 
 
 def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> list[str]:
@@ -101,6 +100,7 @@ def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> li
         return []
     vehicles = max(privacy.vehicles or 0, privacy.batch_min)
     found = _schedule_warnings(privacy, num_eligible, job.specification.get("deadline_days"))
+    found += length_warnings(privacy, *map(job.specification.get, ("pace_steps", "max_versions")))
     if privacy.epsilon is None:
         found.append("without epsilon, a dishonest cloud can still read single updates")
     elif vehicles < (least := _vehicles_needed(privacy.epsilon, privacy)):
@@ -136,7 +136,7 @@ def _schedule_warnings(privacy: PrivacyOptions, num_eligible: int, days: float |
             f"{planned}, in batches of {schedule.batch:,}; the {num_eligible:,} eligible ones can "
             "make only one short batch, at its deadline: set privacy.vehicles to their number"
         )
-    elif (most := num_eligible * privacy.reports // schedule.batch) < schedule.versions:
+    elif (most := num_eligible * privacy.num_reports // schedule.batch) < schedule.versions:
         found.append(
             f"{planned}; the reports of the {num_eligible:,} eligible ones will run out before its "
             f"last version, after {most} of {schedule.versions}, and it will wait for its deadline"

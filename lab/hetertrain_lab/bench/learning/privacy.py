@@ -1,8 +1,9 @@
 """What does privacy cost, and does it hold?
 
-1,000 vehicles train the driving task with a private job's default settings, each on its own few
-windows. Figures are R² of the last version on the cloud's held-out trips, as means over seeds that
-no tuning has seen. Training draws seeded Gaussian noise; the attack and the timing use OpenDP's.
+``private_costs`` measures a new job's defaults on real data. Here, 1,000 vehicles train the driving
+task with them at several ε, each on its own few windows. Figures are R² of the last version on the
+cloud's held-out trips, as means over seeds that no tuning has seen. Training draws seeded Gaussian
+noise; the attack and the timing use OpenDP's.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from hetertrain.privacy.plan import LEVELS
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.bench.harness import Bench, Results, median
 from hetertrain_lab.bench.learning import reconstruction
+from hetertrain_lab.bench.learning.private_costs import measure_costs
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.sim.private_fleet import PrivateFleet
 from hetertrain_lab.sim.scenario import Learning
@@ -26,7 +28,7 @@ from hetertrain_lab.sim.scenario import Learning
 TASK = "hetertrain_lab.driving:DrivingTask"
 NUM_VEHICLES, SMALL_FLEET = 1000, 100
 EPSILONS = (2, 4, 8)
-SEEDS = (1, 2, 3)
+SEEDS = (41, 42, 43)
 NOISE_VALUES = 1 << 15
 
 Kind = Literal["independent", "correlated"]
@@ -46,11 +48,13 @@ class Outcome:
 
 
 def run(bench: Bench) -> Results:
-    """Train at each ε with both kinds of noise, and try to reconstruct rows."""
+    """Train on real data, and at each ε with both kinds of noise; try to reconstruct rows."""
+    seeds = bench.choose_seeds(SEEDS)
+    costs = measure_costs(bench.part(0, 0.7), seeds)
     kinds: tuple[Kind, ...] = ("independent", "correlated")
     jobs: list[Job] = [(NUM_VEHICLES, each, kind) for kind in kinds for each in EPSILONS]
     jobs += [(NUM_VEHICLES, None, "independent"), (SMALL_FLEET, 4, "independent")]
-    runs = bench.run_cases(run_one, [(job,) for job in jobs], bench.choose_seeds(SEEDS))
+    runs = bench.part(0.7, 1).run_cases(run_one, [(job,) for job in jobs], seeds)
     found = {job: [outcome for _, outcome in runs[(job,)]] for job in jobs}
     r2 = {job: fmean(each.r2 for each in outcomes) for job, outcomes in found.items()}
     timed = found[NUM_VEHICLES, 4, "independent"]
@@ -60,6 +64,7 @@ def run(bench: Bench) -> Results:
         "masks and noise, ε = 8": (private := reconstruction.against_reports(8, secure_noise)),
     }
     return {
+        **costs,
         **{f"r2_epsilon_{e}": r2[NUM_VEHICLES, e, "independent"] for e in EPSILONS},
         **{f"r2_correlated_epsilon_{e}": r2[NUM_VEHICLES, e, "correlated"] for e in EPSILONS},
         "rows_recovered": private.rows,
@@ -105,8 +110,8 @@ def run_one(job: Job, seed: int) -> tuple[Job, Outcome]:
         r2=metrics["r2"],
         worst_class=min(value for name, value in metrics.items() if name.startswith("r2_")),
         epsilon=fleet.epsilon,
-        masking_ms=1e3 * fleet.masking_seconds / len(fleet.norms),
-        opening_ms=1e3 * fleet.opening_seconds / len(fleet.norms),
+        masking_ms=1e3 * fleet.masking_seconds / fleet.num_reports,
+        opening_ms=1e3 * fleet.opening_seconds / fleet.num_reports,
     )
 
 

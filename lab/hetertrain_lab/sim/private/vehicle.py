@@ -25,19 +25,25 @@ from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
 from hetertrain_vehicle.private.driver import PrivateDriver
 from hetertrain_vehicle.private.uplink import PrivateUplink
 from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
-from hetertrain_vehicle.training.private_step import private_delta
+from hetertrain_vehicle.training.private_step import TurnClock, private_delta
 from hetertrain_vehicle.training.trainer import Trainer
 
 PINNED = "its owner has pinned a key holder"
 
 
 class PrivateTrainer(SimulatedTrainer):
-    """Makes all steps of an order, and leaves the delta instead of the model."""
+    """Makes the steps that fit into a turn, and leaves the delta instead of the model."""
 
     __slots__ = ()
 
     def interrupt(self) -> None:
-        """Go on: a private order is never cut short."""
+        """Go on: only its own time limit cuts a private order short."""
+
+    def _finish_after(self, steps: int) -> None:
+        assert isinstance(self._command, PrivateCommand), "the driver is private"
+        turn = TurnClock(self._began_at, self._command.due_at)
+        last = (n for n in range(1, steps) if not turn.stepped(self._began_at + n * self._each))
+        super()._finish_after(next(last, steps))
 
     def _train(self, learner: Learner, command: TrainCommand, vector: Vector) -> Trained:
         assert isinstance(command, PrivateCommand), "the driver is private"
@@ -49,7 +55,12 @@ class PrivateTrainer(SimulatedTrainer):
         learner.follow(command)
         integers = np.asarray(command.integers, np.int64)
         vector[:], failure = private_delta(
-            learner, vector, integers, steps=command.steps, learning_rate=command.learning_rate
+            learner,
+            vector,
+            integers,
+            steps=command.steps,
+            learning_rate=command.learning_rate,
+            step_bound=command.step_bound,
         )
         # A real vehicle sends zeros. So does this one if the loss overflows, which noise can cause.
         if failure is not None and not isinstance(failure, TrainError):

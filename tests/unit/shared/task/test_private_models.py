@@ -1,6 +1,7 @@
 """What a private job trains of a model, and which models it cannot train."""
 
 import re
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -124,7 +125,8 @@ def test_malformed_findings_in_a_model_file_are_refused():
 
 
 def warnings_of_trial(task):
-    return PrivateTrial(fleet_task(task), [SAMPLE], 1, 0).compare(OPTIONS, "").warnings
+    with patch("hetertrain_lab.trial.private.run_plain_job"):
+        return PrivateTrial(fleet_task(task), [SAMPLE], 1, 0).compare(OPTIONS, Mock()).warnings
 
 
 def test_try_names_the_obstacles_of_job_create_and_no_harmless_buffer():

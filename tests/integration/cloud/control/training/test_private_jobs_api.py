@@ -8,6 +8,7 @@ from hetertrain import config
 from hetertrain.errors import PrivacyError
 from hetertrain_cloud.aggregator.service import AggregatorSettings
 from hetertrain_cloud.console import specification as form
+from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from tests.support.cloud.control import code, enrol
 from tests.support.cloud.private_jobs import OPTIONS, TASK, bench, create
@@ -26,6 +27,8 @@ def test_job_create_warns_of_a_small_fleet_of_poisoning_and_of_a_trusted_cloud(b
     assert "the cloud is trusted" in small
     large = "; ".join(create(client, "large", epsilon=4, vehicles=1000).json()["warnings"])
     assert "too few" not in large
+    assert "too short" not in large
+    assert "too short" in "; ".join(create(client, "short", versions=8).json()["warnings"])
     assert "poisoning" in large
     assert "can still read single updates" in "; ".join(create(client, "masks").json()["warnings"])
 
@@ -44,6 +47,22 @@ def test_a_job_keeps_the_fleet_size_and_the_privacy_of_its_creation(bench):
     assert change(privacy={"epsilon": 4}, priority=1).status_code == 200
     assert code(change(privacy={"epsilon": 8})) == "privacy_fixed"
     assert code(change()) == "privacy_fixed"
+
+
+def test_a_stored_job_keeps_its_defaults_when_its_file_is_sent_again(bench):
+    client, given = bench.client(), {"epsilon": 4, "vehicles": 300}
+    new = create(client, **given).json()["specification"]["privacy"]
+    assert (new["reports"], new["noise"], new.pop("defaults")) == (5, "correlated", 2)
+    stored = new | {"reports": 10, "noise": "independent"}
+    with bench.plane.change("test") as change:
+        job = change.find(Job, "co2")
+        job.specification = job.specification | {"privacy": stored}
+
+    assert create(client, **given).is_success
+    headers = {"If-Match": client.get("/api/v1/jobs/co2").headers["ETag"]}
+    body = {"task": TASK, "privacy": given, "priority": 1}
+    changed = client.put("/api/v1/jobs/co2", json=body, headers=headers).json()
+    assert changed["specification"]["privacy"] == stored | {"defaults": None}
 
 
 def test_an_unknown_key_holder_and_impossible_noise_are_refused(bench):
