@@ -268,7 +268,7 @@ def length_warnings(
     if versions >= LEARNING_VERSIONS_MIN and versions * steps >= LEARNING_STEPS_MIN:
         return []
     if versions >= LEARNING_VERSIONS_MIN:
-        remedy = "Raise pace_steps"
+        remedy = "Raise pace_steps, unless hetertrain try has chosen them"
     elif versions < planned:
         remedy = "Raise max_versions"
     elif planned == privacy.versions:

@@ -216,6 +216,7 @@ def test_try_takes_masks_alone_and_prints_the_best_options_beside_a_plain_job():
     )
     assert privacy.model_dump() == results["privacy"]
     assert results["fleet"] == best["fleet"] < results["untrained"] / 10
+    assert {rate for _, rate in results["curves"]["learning_rate"]} == {privacy.learning_rate}
     assert results["plain"] < results["untrained"]
     assert results["plain_days"] == math.ceil(results["days"])
     assert json.loads(json.dumps(results, allow_nan=False))["epsilon"] is None

@@ -197,8 +197,13 @@ class PrivacyReport:
             "server_rate_without_noise": self.without.server_rate,
             "steps": self.noisy.steps,
             "tried": [
-                {"steps": run.steps, "versions": run.versions, "clip": run.options.clip}
-                | {"server_rate": run.server_rate, "fleet": self.value(run)}
+                {
+                    "steps": run.steps,
+                    "versions": run.versions,
+                    "clip": run.options.clip,
+                    "server_rate": run.server_rate,
+                    "fleet": self.value(run),
+                }
                 for run in self.tried
             ],
             "job_file": self.job_file,

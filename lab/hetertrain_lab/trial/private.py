@@ -128,7 +128,7 @@ class PrivateTrial:
             untrained=self._evaluate(self.task.initial),
             has_cloud_data=self._has_cloud_data,
             size=self.task.layout.size,
-            warnings=(*warnings, *length_warnings(options, best.steps), *self._warnings(options)),
+            warnings=(*warnings, *length_warnings(options, self.steps), *self._warnings(options)),
         )
 
     def tune(self, options: PrivacyOptions) -> PrivateRun:
@@ -219,6 +219,8 @@ class PrivateTrial:
                     summaries[last.version] = self._evaluate(last)
         if last.version not in summaries:
             summaries[last.version] = self._evaluate(last)
+        training = log.curves()  # It has the rates of the task's optimiser, which SGD has replaced.
+        rates = tuple((at, options.learning_rate) for at, _ in training.learning_rate)
         run = PrivateRun(
             label=label,
             server_rate=rate,
@@ -233,7 +235,7 @@ class PrivateTrial:
             median_norm=float(np.median(fleet.norms)),
             num_failed=fleet.num_failed,
             model=last,
-            training=log.curves(),
+            training=replace(training, learning_rate=rates),
         )
         self._runs.append(run)
         return run
