@@ -40,7 +40,7 @@ DEFAULTS = 2
 NOISY_REPORTS, MASKED_REPORTS, VERSIONS_WANTED = (5, 10), (10, 30), 60
 """The range of a vehicle's reports with and without noise. Each costs traffic and time, so a fleet
 gets more than the least only to make ``VERSIONS_WANTED`` versions."""
-FIRST_STEPS, FIRST_REPORTS, FIRST_CORRELATED_VERSIONS, FIRST_DISTANCE_MAX = 1, 10, 160, 54.0
+FIRST_STEPS, FIRST_REPORTS, FIRST_CORRELATED_VERSIONS = 1, 10, 160
 """The defaults of edition 1, which stored jobs keep."""
 LEARNING_VERSIONS_MIN, LEARNING_STEPS_MIN = 20, 60
 """A job with fewer versions, or fewer consecutive steps in all, gets a warning."""
@@ -100,7 +100,8 @@ class PrivacyOptions(BaseModel):
     noise: Literal["independent", "correlated"] | None = Field(
         None,
         description="correlated noise (BLT) partly cancels over versions, but a vehicle must sit "
-        "out some versions after each report; unset: correlated",
+        "out some versions after each report; unset: correlated, if the fleet fills more than two "
+        "batches",
     )
     allow_untrained: bool = Field(
         False,
@@ -163,7 +164,7 @@ class PrivacyOptions(BaseModel):
             correlated.terms_for("job", size=SIZE_MAX, digest="0" * 32)
         except PrivacyError:  # At a tiny ε, it overflows sooner than independent noise.
             return False
-        return True
+        return correlated.schedule().gap != 1  # Without a gap, no noise cancels.
 
     @property
     def has_first_defaults(self) -> bool:
@@ -250,11 +251,11 @@ class PrivacyOptions(BaseModel):
     def step(self, terms: Terms, layout: ParameterLayout, server_rate: float | None) -> PrivateStep:
         """Return the aggregation step; without a ``server_rate``, with one that suits the noise."""
         schedule = self.schedule()
-        distance_max = FIRST_DISTANCE_MAX if self.has_first_defaults else None
+        usual = default_server_rate(terms, schedule, has_first_defaults=self.has_first_defaults)
         return PrivateStep(
             terms=terms,
             versions=schedule.versions,
-            server_rate=server_rate or default_server_rate(terms, schedule, distance_max),
+            server_rate=server_rate or usual,
             untrained=layout.untrained(),
         )
 

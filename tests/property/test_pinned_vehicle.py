@@ -139,6 +139,7 @@ def test_what_an_earlier_task_has_left_in_scratch_does_not_show(tmp_path):
         (Data(load_seconds=25), {}, 0.5, 30),
         (Data(load_seconds=25), {"turn_seconds": 8}, 0.0, 8),
         (Data(order_seconds=40), {}, 0.0, 30),
+        (Data(order_seconds=20), {"trainer_patience_seconds": 5}, 0.5, 30),
         (Data(failure="step"), {}, 0.0, 30),
         (Data(order_seconds=40), {"key_holder_fingerprint": None}, 0.5, 40),
     ],

@@ -5,6 +5,7 @@ import pytest
 from hetertrain.core.private import Call
 from hetertrain_cloud.aggregator.private.journal import replay_private
 from hetertrain_cloud.aggregator.service import AggregatorSettings
+from hetertrain_cloud.control.ota.releases import contributors
 from hetertrain_cloud.store.checkpoints import OLDER, kept_versions
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
@@ -23,7 +24,7 @@ def run(cars, **more):
 def wait(world, hours):
     for _ in range(hours // 6):
         world.skip(6 * HOUR)
-        world.run(30)
+        world.run(130)
 
 
 def sizes(world):
@@ -41,17 +42,19 @@ def test_less_than_half_of_the_planned_cars_send_their_reports_by_the_deadline(p
     assert "deadline" in result.privacy.outcome
 
 
-def test_blank_batches_end_a_stall_after_a_day_hold_no_report_and_survive_a_kill(tmp_path):
+def test_blank_batches_end_a_stall_hold_no_report_and_survive_a_kill(tmp_path):
     world = World(tmp_path, {"keep_journal": True}, **PLAN).start()
     world.online(8)
-    wait(world, 18)
+    wait(world, 12)
     assert sizes(world) == [2] * 4
     assert world.waiting[0] == "reports"
     wait(world, 24)
-    assert sizes(world) == [2] * 4 + [0] * 4 + [2] * 4
+    assert sizes(world)[:10] == [2] * 4 + [0] * 2 + [2] * 4
     world.kill()
     wait(world.start(), 96)
-    assert sizes(world) == ([2] * 4 + [0] * 4) * 2 + [2] * 4
+    assert sum(sizes(world)) == 8 * 3
+    assert world.cloud.batches.num_blank == sizes(world).count(0) <= 4
+    assert sum(contributors(world.history.after(0)).values()) == pytest.approx(1)
     assert world.waiting[0] == "reports_spent"
     kinds = [
         {node.partition("-")[0] for node, _ in keys} for _, keys in world.trustee.answers.values()
@@ -73,9 +76,17 @@ def test_a_weekend_costs_no_batch_and_cars_that_leave_cause_no_stall(
     wait(world, 66)
     for car in cars[:returning]:
         car.start()
-    wait(world, 240 if has_blanks else 12)
+    wait(world, 96 if has_blanks else 12)
     assert (0 in sizes(world)) == has_blanks
     assert world.cloud.outcome or {car.spent for car in cars[:returning]} == {3}
+
+
+@pytest.mark.parametrize(("options", "most"), [({}, 4), ({"max_versions": 5}, 0)])
+def test_blank_batches_neither_outpace_the_deadline_nor_end_a_job(tmp_path, options, most):
+    world = World(tmp_path, options, **PLAN).start()
+    world.online(2)
+    wait(world, 60)
+    assert (sizes(world).count(0), world.cloud.outcome) == (most, "")
 
 
 @pytest.mark.parametrize(("step_seconds", "steps"), [(0.1, 32), (3.1, 9), (25, 1)])

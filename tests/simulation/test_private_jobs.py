@@ -569,7 +569,7 @@ def test_a_pinned_vehicle_trains_nothing_for_a_plain_job_whatever_it_is_sent(tmp
 
 @pytest.mark.parametrize("fault", ["key holder", "plan", "job", "layout"])
 def test_a_pinned_vehicle_refuses_another_key_holder_plan_job_or_model(tmp_path, fault):
-    world = World(tmp_path, epsilon=4).start()
+    world = World(tmp_path, epsilon=4, vehicles=300, reports=None, versions=None).start()
     world.run(0.5)
     plan, keys = world.cloud.batches.plan, world.trustee.holder
     world.link.is_deaf = True

@@ -80,6 +80,21 @@ def test_a_delta_is_a_step_of_sgd_and_leaves_buffers_alone():
     np.testing.assert_allclose(large, 2 * small, atol=1e-6)
 
 
+class FarOffset(Line):
+    local = ("0.bias",)
+
+    def loss(self, model, batch):
+        return torch.nn.functional.mse_loss(model(batch), 2 * batch + 100)
+
+
+def test_a_personal_tensor_does_not_use_up_the_bound_of_the_shared_ones():
+    deltas = [
+        private_delta(each, *each.vector(), steps=32, learning_rate=0.05, step_bound=0.1)[0][0]
+        for each in (Trainer(FarOffset(), Node(id="car")), trainer_of())
+    ]
+    assert deltas[0] == pytest.approx(deltas[1], rel=0.05)
+
+
 class WithClosure(Line):
     def local_step(self, model, optimizer, batches, _step):
         def closure():
@@ -236,6 +251,7 @@ def test_the_days_and_megabytes_of_try_are_those_of_the_simulator(monkeypatch):
     ("changes", "message"),
     [
         ({"num_vehicles": 8}, "needs 20 vehicles, not 8"),
+        ({"steps": 1001}, "at most 1000 --steps"),
         ({"days": 3}, "takes no days"),
         ({"privacy": {"noise": "correlated"}}, "need epsilon"),
         ({"privacy": {"epsilon": float("nan")}}, "epsilon"),

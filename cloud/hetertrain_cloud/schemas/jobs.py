@@ -150,7 +150,7 @@ class PrivacyShown(Body):
     epsilon_max: float | None = Field(description="the job's budget", examples=[4.0])
     delta: float = Field(description="the δ at which both hold", examples=[1e-6])
     batch_size: int = Field(
-        description="vehicles in its batch; 0: the first version, or a rollback"
+        description="vehicles in its batch; 0: the first version, a rollback or a blank batch"
     )
     batch: int = Field(description="how many batches had been opened")
     batches: int = Field(description="how many the budget allows")

@@ -42,7 +42,7 @@ LOST_SHARE = 0.2
 """Of the gain over the untrained model; privacy that costs more is worth a warning."""
 NOTES = (
     "A job without noise clips and masks as many reports as one with noise. The plain job trains "
-    "with the task's own optimiser, for the same days or until its simulation's limit of steps.",
+    "with the task's own optimiser, for the same days rounded up, or until a limit of steps.",
     "A private result is that of the last version, with the best options tried, and the plain one "
     "that of the best version. The held-out data also selects them. Tuning is not charged to ε, so "
     "use data that need no protection.",

@@ -11,6 +11,7 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
+from hetertrain.core.private import STEPS_MAX
 from hetertrain.errors import SettingsError
 from hetertrain_lab.trial.options import read_options
 from hetertrain_lab.trial.process_state import IN_MEMORY
@@ -155,6 +156,8 @@ def check_settings(settings: TrialSettings) -> None:
             "a private trial takes no days or trips: it assumes that all vehicles make two trips a "
             "day. A fleet in which some rarely drive takes longer, and learns less of them"
         )
+    if settings.privacy and (settings.steps or 0) > STEPS_MAX:
+        raise SettingsError(f"a private job's report has at most {STEPS_MAX} --steps")
     if (seconds := settings.step_seconds) is not None:
         if not STEP_SECONDS_MIN <= seconds <= STEP_SECONDS_MAX:
             raise SettingsError(

@@ -21,6 +21,7 @@ VERSIONS = 80
 DISTANCE_MAX, VERSION_DISTANCE_MAX = 100.0, 1.25
 """How far the weights may move in a job and in a mean version, in Euclidean norm, if noise is
 negligible. Longer steps oscillate."""
+_FIRST_DISTANCE_MAX = 54.0
 _DISTANCE, _AT_NOISE, _EXPONENT = 24.0, 0.0042, 0.65
 """A power law through the best distances of the driving task, by the noise of the job's mean."""
 GRADIENT_NORM_MAX = 2.0
@@ -53,18 +54,21 @@ def plan_schedule(
 
 
 def default_server_rate(
-    terms: Terms, schedule: Schedule, distance_max: float | None = None
+    terms: Terms, schedule: Schedule, *, has_first_defaults: bool = False
 ) -> float:
     """Return a first server rate that suits the noise; ``hetertrain try`` finds a better one.
 
-    The rate grows with the fleet, until the weights can move by ``distance_max`` in the whole job.
-    By default, that limit follows from the number of versions.
+    The rate grows with the fleet. A stored job that ``has_first_defaults`` keeps its own rule.
     """
-    distance = distance_max or min(DISTANCE_MAX, VERSION_DISTANCE_MAX * schedule.versions)
+    distance = min(DISTANCE_MAX, VERSION_DISTANCE_MAX * schedule.versions)
+    # A small fleet has a short gap, with which little of the noise cancels.
+    gain = min(_CORRELATED_GAIN, (1 + (schedule.gap or 1)) / 2)
+    if has_first_defaults:
+        distance, gain = _FIRST_DISTANCE_MAX, _CORRELATED_GAIN
     if terms.noise_multiplier:
         noise = math.sqrt(terms.reports / schedule.versions) / terms.mu() / schedule.batch
         if terms.correlation is not None:
-            noise /= _CORRELATED_GAIN
+            noise /= gain
         distance = min(distance, _DISTANCE * (_AT_NOISE / noise) ** _EXPONENT)
     return float(f"{2 * distance / (schedule.versions * terms.clip):.3g}")
 

@@ -43,6 +43,7 @@ def rate_of(options):
             "independent",
         ),
         ({"epsilon": 0.01, "vehicles": 1000}, 5, 80, "independent"),
+        ({"epsilon": 4, "vehicles": 30}, 10, 12, "independent"),
         ({"vehicles": 30}, 30, 36, "independent"),
         ({"vehicles": 1000}, 10, 80, "independent"),
     ],
@@ -63,6 +64,11 @@ def test_a_stored_job_keeps_its_reports_versions_steps_and_rate(noise, versions,
     assert rate_of(stored) == rate
 
 
+def test_noise_that_cannot_cancel_gets_no_higher_server_rate():
+    rates = [rate_of(new(epsilon=4, vehicles=30, noise=each)) for each in (None, "correlated")]
+    assert rates[0] == rates[1]
+
+
 def test_the_server_rate_grows_with_the_fleet_and_stays_within_the_options_range():
     rates = [rate_of(new(epsilon=4, vehicles=count)) for count in (300, 1000, 3000, 10_000)]
     assert rates == sorted(set(rates))
@@ -71,7 +77,7 @@ def test_the_server_rate_grows_with_the_fleet_and_stays_within_the_options_range
 
 @pytest.mark.parametrize(
     ("vehicles", "epsilon", "independent"),
-    [(30, 4, 3.9852), (300, 2, 1.9856), (300, 4, 3.9705), (1000, 8, 7.9308), (10_000, 4, 3.9669)],
+    [(100, 4, 3.9817), (300, 2, 1.9856), (300, 4, 3.9705), (1000, 8, 7.9308), (10_000, 4, 3.9669)],
 )
 def test_the_defaults_epsilon_covers_that_of_an_independent_accountant(
     vehicles, epsilon, independent

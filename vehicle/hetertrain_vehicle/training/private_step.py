@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Protocol
 
 import numpy as np
@@ -12,6 +12,7 @@ import torch
 
 from hetertrain.core.layout import Integers, ParameterLayout, Vector
 from hetertrain.errors import TrainError
+from hetertrain.task import COMPILED
 
 RESERVE_SHARE, RESERVE_STEPS = 0.1, 2
 """No step begins unless this share of a turn's time, and so many of its longest steps, are left."""
@@ -65,11 +66,11 @@ def private_delta(
     try:
         trainer.load(base, integers)
         trainer.use_sgd(learning_rate)
-        weights = [each for each in trainer.model.parameters() if each.requires_grad]
+        groups = [] if step_bound is None else _groups(trainer)
         for _ in range(steps):
             before_step()
             try:
-                with nullcontext() if step_bound is None else _bounded(weights, step_bound):
+                with _bounded(groups, step_bound or math.inf):
                     (step or trainer.step)()
             except TrainError as error:
                 failure = failure or error
@@ -100,15 +101,26 @@ class TurnClock:
         return self._ends_at is None or now + needed <= self._ends_at
 
 
+def _groups(trainer: Trainable) -> list[list[torch.Tensor]]:
+    """Return the personal and the shared weights, so that neither uses up the other's bound."""
+    shared = {place.name for place in trainer.layout.places if place.role.travels}
+    groups: list[list[torch.Tensor]] = [[], []]
+    for name, weight in trainer.model.named_parameters():
+        if weight.requires_grad:
+            groups[name.replace(COMPILED, "") in shared].append(weight)
+    return groups
+
+
 @contextmanager
-def _bounded(weights: Sequence[torch.Tensor], bound: float) -> Iterator[None]:
-    """Shorten the block's change of ``weights`` to the norm ``bound``. Clipping the gradients
-    instead would miss a task's closures and its own optimisers.
+def _bounded(groups: Sequence[Sequence[torch.Tensor]], bound: float) -> Iterator[None]:
+    """Shorten the block's change of each group of weights to the norm ``bound``. Clipping the
+    gradients instead would miss a task's closures and its own optimisers.
     """
-    pairs = [(each, each.detach().clone()) for each in weights]
+    copies = [[(each, each.detach().clone()) for each in group] for group in groups]
     yield
     with torch.no_grad():
-        norm = math.hypot(*(float(torch.dist(new, old)) for new, old in pairs))
-        if norm > bound:
-            for new, old in pairs:
+        for pairs in copies:
+            # The norm could overflow in half precision.
+            norm = math.hypot(*(float(torch.dist(new.float(), old.float())) for new, old in pairs))
+            for new, old in pairs if norm > bound else ():
                 new.sub_(old).mul_(bound / norm).add_(old)

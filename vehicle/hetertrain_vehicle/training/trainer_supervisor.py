@@ -16,6 +16,7 @@ from typing import Protocol
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.core.node.local_model import Memory
 from hetertrain.core.node.trainer_slot import Activity
+from hetertrain.core.private import PrivateCommand
 from hetertrain.errors import FrameError, TrainError
 from hetertrain.logging import Logger
 from hetertrain.task.redaction import WITHHELD
@@ -256,7 +257,9 @@ class TrainerSupervisor:
     def order(self, command: TrainCommand, vector: Memory) -> None:
         """Begin to train ``vector``; never blocks."""
         assert self._pipe is not None, "the driver waits for a trainer"
-        self._watchdog.ordered(command.steps, self._clock())
+        # A private order may use its whole turn, however many slow steps that holds.
+        due_at = command.due_at if isinstance(command, PrivateCommand) else None
+        self._watchdog.ordered(command.steps, max(self._clock(), due_at or 0.0))
         self._paused_seconds = 0.0
         self._paused_at = None if self._paused_at is None else self._clock()
         self._pipe.order(command, vector)

@@ -97,6 +97,8 @@ class Batches:
     planned: int = 0
     """The size of the fleet."""
     lead: int = 0
+    num_blank: int = 0
+    """How many of the opened batches were blank."""
     excluded: dict[str, str] = field(default_factory=dict)
     """Vehicles whose reports are refused, with the reason."""
     is_ended: bool = False
@@ -156,24 +158,21 @@ class Batches:
         self.lead += (step := max(needed, int(is_overdue)))
         return step > 0
 
-    def blanks_needed(self, *, is_behind: bool, is_idle: bool) -> int:
-        """Return how many blank batches to open in place of one that is overdue.
-
-        Only batches that would otherwise stay unused are given up, so that a fleet which is merely
-        parked loses none. The last batch is never blank, because it may be a short one.
-
-        Args:
-            is_behind: the job is too slow to use all its batches by its deadline.
-            is_idle: no report has arrived for ``OVERDUE_SECONDS``.
+    def blanks_needed(self, batches_max: int) -> int:
+        """Return how many blank batches would free half of the vehicles that sit out, and at least
+        a batch of them. It is 0 if no real batch could follow within the next ``batches_max``.
         """
-        accounts = [each for node, each in self._accounts.items() if node not in self.excluded]
-        unused = [self.plan.terms.reports - each.count + each.waiting for each in accounts]
-        free_at = [each.earliest for each, count in zip(accounts, unused, strict=True) if count]
-        if self.plan.terms.correlation is None or len(free_at) < self.size:
+        last, reports = min(self.total, self.opened + batches_max), self.plan.terms.reports
+        free_at = sorted(
+            each.earliest
+            for node, each in self._accounts.items()
+            if node not in self.excluded and each.earliest <= last
+            if each.waiting or each.count < reports
+        )
+        waits = [at - self.opened - 1 for at in free_at if at > self.opened + 1]
+        if self.plan.terms.correlation is None or len(free_at) < self.size or not waits:
             return 0
-        spare = self.total - self.opened - sum(unused) // self.size if is_idle else 0
-        useful = min(max(free_at), self.total) - self.opened - 1
-        return max(0, min(useful, max(spare, int(is_behind))))
+        return waits[: max(len(waits) // 2, self.size)][-1]
 
     def _out(self) -> list[str]:
         """Return the vehicles that have reported, and are not invited to the next batch."""

@@ -27,7 +27,7 @@ from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, Content, NodeState, Outcome, Reason, Verdict
 from hetertrain.core.pacing.selection import Selection
-from hetertrain.core.private import Call, MaskedReport, ReportBundle
+from hetertrain.core.private import Call, MaskedReport, PrivateState, ReportBundle
 from hetertrain.errors import FrameError, PrivacyError, SettingsError
 from hetertrain.key_holder.interface import Opened, open_batch
 from hetertrain.link.cell import Cell
@@ -50,7 +50,6 @@ from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.driver import WAITING_BYTES_MAX
 from hetertrain_cloud.aggregator.private.batches import (
     NEVER,
-    OVERDUE_SECONDS,
     Batches,
     Held,
     tag_of,
@@ -83,6 +82,8 @@ from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, not
 INSTANCE_NOTE = "privacy instance"
 BATCH_BYTES_MAX = 2 << 30
 """A batch's reports are in memory until it is opened."""
+STALL_SECONDS = 12 * 3600.0
+"""A job has stalled if a vehicle is ready this long after the last report, and none follows."""
 KEEP_EVERY = 10
 """Versions are evaluated only after the job, so these are kept, or all if there are few."""
 DIAGNOSIS_SECONDS = 2.0
@@ -162,8 +163,8 @@ class PrivateJobDriver:
         """None: there is no plan yet."""
         self._chosen_record, self._relaxed = 0, -1
         """The id of the chosen batch's record; after which batch the spread was last relaxed."""
-        self._blanks = 0
-        """How many blank batches are still to be opened."""
+        self._blanks, self._asked_at = 0, -inf
+        """The blank batches that are still to be opened; when a vehicle last said it was ready."""
         self._sums: dict[int, int] = {}
         """The versions of the journal's sums, by the ids of their records."""
         self._is_confirmed = self._is_finished = self._is_cutting = False
@@ -348,6 +349,8 @@ class PrivateJobDriver:
     def _take_cell(self, event: CellEvent, now: float) -> None:
         if isinstance(event, NodeState) and self.versions.began_at is None:
             self.versions.began_at = now
+        if isinstance(event, PrivateState) and event.ready and event.is_online:
+            self._asked_at = now
         if not isinstance(event, MaskedReport | ReportBundle) or self.batches is None:
             return
         if isinstance(event, MaskedReport):
@@ -403,16 +406,25 @@ class PrivateJobDriver:
         """Invite vehicles before their time, where a batch cannot fill or is overdue."""
         if is_overdue := now >= self.timetable.overdue_at:
             self.timetable.begin_batch(now)
-            self._blanks = batches.blanks_needed(
-                is_behind=self.timetable.is_behind(batches.opened + 1, now),
-                is_idle=now - self._progress_at >= OVERDUE_SECONDS,
-            )
+            self._blanks = self._count_blanks(batches, now)
         if self._blanks:
             self._open_blank(batches)
         elif is_overdue or self._relaxed != batches.opened:  # It walks over the fleet.
             self._relaxed = batches.opened
             if batches.relax(is_overdue=is_overdue):
                 self.store.note(LEAD_NOTE, str(batches.lead))
+
+    def _count_blanks(self, batches: Batches, now: float) -> int:
+        """Return how many blank batches to open in place of an overdue one.
+
+        They are lost to vehicles that come later, so they never outpace the deadline. Unless the
+        job has stalled, it gives up only those for which it has no time. A fleet that is merely
+        parked has not stalled, because no vehicle asks to report.
+        """
+        has_stalled = self._asked_at - self._progress_at >= STALL_SECONDS
+        used = batches.num_blank if has_stalled else batches.opened
+        needed = batches.blanks_needed((self._options.max_versions or NEVER) - self.model.version)
+        return max(0, min(needed, self.timetable.periods(now) - used))
 
     def _invite(self, now: float) -> None:
         batches = self.batches
@@ -480,6 +492,7 @@ class PrivateJobDriver:
         if answer is not None:
             batches.opened = max(batches.opened, number)
             batches.most_reports = max(batches.most_reports, answer.most_reports)
+            batches.num_blank += not members
             batches.joined((each.key[0] for each in members), number)
             self.timetable.begin_batch(now)
             self.store.note(SPENT_NOTE, json.dumps([batches.opened, batches.most_reports]))

@@ -82,6 +82,7 @@ def recover_batches(
         opened=max([opened, *(each.number for each in journal.closed)]),
         most_reports=max([most_reports, *counts.values()]),
         planned=privacy.vehicles or 0,
+        num_blank=sum(each.number > 0 and not each.members for each in journal.closed),
         lead=int(store.noted(LEAD_NOTE) or 0),
     )
     for closed in journal.closed:

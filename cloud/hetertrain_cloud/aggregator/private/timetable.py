@@ -57,9 +57,9 @@ class Timetable:
         """When the open batch has had its share of the time."""
         return self._origin + self._batch_began + self._patience
 
-    def is_behind(self, number: int, now: float) -> bool:
-        """Tell whether the batches up to this ``number`` have used up their shares of the time."""
-        return now >= self._origin + number * self._patience
+    def periods(self, now: float) -> int:
+        """Return how many batches' shares of the time have passed."""
+        return int((now - self._origin) / self._patience)
 
     def share_left(self, now: float) -> float:
         """Return the share of the job's time that is left; 1 without a deadline."""

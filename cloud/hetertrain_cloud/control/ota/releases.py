@@ -392,7 +392,8 @@ def contributors(rows: Iterable[Mapping[str, Any]]) -> dict[str, float]:
     """Return each node's share of the work in some versions, the greatest first."""
     shares: defaultdict[str, float] = defaultdict(float)
     num = 0
-    for num, row in enumerate(rows, 1):  # noqa: B007  # the last one is the count
+    for row in rows:
+        num += bool(row["contributions"])  # A rollback or a blank batch is nobody's work.
         total = sum(each[5] for each in row["contributions"]) or 1.0
         for node, *_, weight in row["contributions"]:
             shares[node] += weight / total
