@@ -41,7 +41,8 @@ from hetertrain_lab.sim.step_log import TrainingCurves
 LOST_SHARE = 0.2
 """Of the gain over the untrained model; privacy that costs more is worth a warning."""
 NOTES = (
-    "A job without noise clips and masks as many reports as one with noise. The plain job trains "
+    "A private job trains with SGD. Without noise it has as many reports, but may end sooner, "
+    "because no vehicle must sit out. The plain job trains "
     "with the task's own optimiser, for the same days rounded up, or until a limit of steps.",
     "A private result is that of the last version, with the best options tried, and the plain one "
     "that of the best version. The held-out data also selects them. Tuning is not charged to ε, so "
@@ -162,6 +163,8 @@ class PrivacyReport:
         def loses_much(score: float, better: float) -> bool:
             return untrained is not None and better - score > LOST_SHARE * (better - untrained)
 
+        if noisy is not None and untrained is not None and noisy <= untrained:
+            found.append("even the best private run is no better than the initial model")
         if without is None or (untrained is not None and without <= untrained):
             found.append("nothing is learnt even without noise: change --privacy learning_rate")
         elif noisy is None or loses_much(noisy, without):

@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
+from warnings import catch_warnings, filterwarnings
 
 import numpy as np
 from pydantic import ValidationError
@@ -112,6 +113,11 @@ class PrivateTrial:
             self._run(quiet, best.steps, best.server_rate)
             runs = (r for r in self._runs if r.options.epsilon is None and r.steps == best.steps)
             without = max(runs, key=self._rank)
+        if best.server_rate == SERVER_RATE_MAX:
+            warnings.append(
+                "the highest possible server rate has won, so longer steps may be better: try "
+                f"--privacy clip={3 * best.options.clip:g}"
+            )
         judges = {each.node.id for each in self._judges()}
         try:
             plain = run_plain_job(probe, vehicles, best.days, self._headline, judges)
@@ -212,7 +218,12 @@ class PrivateTrial:
         every, name = math.ceil(options.schedule().versions / EVALUATIONS), self._headline.name
         last, summaries = self.task.initial, {}
         log = self.task.log = StepLog()
-        with track(f"Training: {label}, {many(steps, 'step')}, rate {rate:g}", 1.0) as on_progress:
+        with (
+            track(f"Training: {label}, {many(steps, 'step')}, rate {rate:g}", 1.0) as on_progress,
+            catch_warnings(),
+        ):
+            # A task's scheduler belongs to its own optimiser, which a private job never steps.
+            filterwarnings("ignore", "Detected call of `lr_scheduler.step")
             for last in fleet.run(on_progress):
                 log.place(last.version - 1, last.version)
                 if last.version % every == 0:
@@ -265,12 +276,12 @@ class PrivateTrial:
         if (options.vehicles or 0) > len(self.nodes):
             found.append(
                 f"the {options.vehicles:,} vehicles repeat the data of {len(self.nodes):,}: the "
-                "noise is that of the whole fleet, the variety of data is not"
+                "batches are those of the whole fleet, but the variety of data is not"
             )
         if not self._has_cloud_data:
             found.append(
                 "these results are means over the vehicles' held-out data. In a private job they "
-                "evaluate only its last version, with noise: to see its progress, install the task "
+                "evaluate only its last version: to see its progress, install the task "
                 "in the cloud, and give evaluate(model, None) data there"
             )
         return found

@@ -109,8 +109,18 @@ def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> li
             f"thousand weights needs about {least:,}. Measure yours with hetertrain try "
             f"--vehicles {vehicles} --epsilon {privacy.epsilon:g}"
         )
+    if not job.specification.get("server_rate"):
+        found.append(
+            "the default server_rate and pace_steps can make a well pretrained model worse: "
+            "hetertrain try prints those that suit your task"
+        )
     if rules := [name for name in ("max_versions", "stop_when") if job.specification.get(name)]:
         found.append(f"once {' or '.join(rules)} has ended the job, it cannot be continued")
+    if (job.specification.get("max_versions") or math.inf) < privacy.schedule().versions:
+        found.append(
+            "max_versions ends the job before its server rate has decayed, which usually leaves a "
+            "poor model: set privacy.versions instead"
+        )
     texts = (
         each for name in ("train_when", "send_when") for each in job.specification.get(name, ())
     )

@@ -75,6 +75,13 @@ def test_a_new_job_is_warned_of_a_fleet_or_a_deadline_too_small_for_its_versions
     assert [said in each for each in warnings if "deadline" in each] == [True] * bool(said)
 
 
+@pytest.mark.parametrize(("last", "is_warned"), [(40, True), (80, False), (None, False)])
+def test_a_job_that_would_end_at_a_high_server_rate_is_warned(last, is_warned):
+    made = Job(specification={"privacy": {"vehicles": 1000}, "max_versions": last})
+    warnings = privacy_warnings(made, 1000, KeyHolders(None, None))
+    assert any("has decayed" in each for each in warnings) == is_warned
+
+
 def test_a_rule_that_pinned_vehicles_would_not_follow_is_named():
     rules = {"train_when": ["Vehicle.Speed < 1"], "send_when": ["network == wifi or Tank > 3"]}
     made = Job(specification={"privacy": {}} | rules)
