@@ -20,6 +20,7 @@ from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab import driving
 from hetertrain_lab.bench.learning import private_costs, reconstruction
+from hetertrain_lab.reports.privacy_report import PrivacyReport
 from hetertrain_lab.trial import TrialSettings, run_trial
 from hetertrain_vehicle.training import trainer_loop
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
@@ -215,6 +216,14 @@ def test_try_shows_what_noise_costs_a_small_fleet(tmp_path):
     assert "reports = 15" in page
     assert "each from 20 of the 25 vehicles" in page
     assert "plain job" in page
+    assert ">clip</th>" in page
+
+
+def test_the_printed_options_keep_a_noise_that_is_not_the_jobs_default():
+    options = PrivacyOptions(epsilon=4, vehicles=30, batch_min=2, noise="independent").for_new_job()
+    report = SimpleNamespace(options=options, noisy=SimpleNamespace(server_rate=1.0, steps=1))
+    job = JobOptions(**tomllib.loads(PrivacyReport.job_file.fget(report)))
+    assert job.privacy.for_new_job() == options
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from hetertrain.core.results.evaluation import Headline, Summary
 from hetertrain.privacy.reports import WORD
 from hetertrain.text import many
 from hetertrain_cloud.forecast.costs import rounded
-from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_cloud.privacy_options import DEFAULTS, EVALUATION_SHARE, PrivacyOptions
 from hetertrain_lab.page import (
     BLUE,
     GREEN,
@@ -133,11 +133,10 @@ class PrivacyReport:
     @property
     def job_file(self) -> str:
         """The lines of a job's file that give the best run."""
-        usual = PrivacyOptions(epsilon=self.options.epsilon, vehicles=self.options.vehicles)
-        implied = usual.for_new_job().model_dump(exclude={"epsilon", "vehicles", "reports"})
-        table = {k: v for k, v in self.options.model_dump().items() if v != implied.get(k)}
-        if self.options.has_first_defaults:
-            table["noise"] = self.options.noise
+        # The defaults of reports and noise depend on other keys, so both are always written.
+        usual = {"defaults": DEFAULTS, "evaluation_share": EVALUATION_SHARE}
+        given = self.options.model_dump(exclude_defaults=True)
+        table = {key: value for key, value in given.items() if value != usual.get(key)}
         lines = [f"server_rate = {self.noisy.server_rate:g}"]
         lines += [f"pace_steps = {self.noisy.steps}"] * (self.noisy.steps != self.options.steps)
         lines += ["", "[privacy]", *(f"{k} = {json.dumps(v)}" for k, v in table.items())]

@@ -48,12 +48,7 @@ from hetertrain.wire.private import frames_in, read_report
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.driver import WAITING_BYTES_MAX
-from hetertrain_cloud.aggregator.private.batches import (
-    NEVER,
-    Batches,
-    Held,
-    tag_of,
-)
+from hetertrain_cloud.aggregator.private.batches import NEVER, Batches, Held, tag_of
 from hetertrain_cloud.aggregator.private.journal import (
     ChosenBatch,
     ClosedBatch,
@@ -85,7 +80,7 @@ BATCH_BYTES_MAX = 2 << 30
 STALL_SECONDS = 12 * 3600.0
 """A job has stalled if a vehicle is ready this long after the last report, and none follows."""
 KEEP_EVERY = 10
-"""Versions are evaluated only after the job, so these are kept, or all if there are few."""
+"""Every tenth version is kept for an evaluation after the job. A short job keeps them all."""
 DIAGNOSIS_SECONDS = 2.0
 """Saying what a batch waits for walks over the fleet."""
 
@@ -403,7 +398,7 @@ class PrivateJobDriver:
         self._invite(now)
 
     def _relax(self, batches: Batches, now: float) -> None:
-        """Invite vehicles before their time, where a batch cannot fill or is overdue."""
+        """Invite vehicles early, or open blank batches, if a batch cannot fill or is overdue."""
         if is_overdue := now >= self.timetable.overdue_at:
             self.timetable.begin_batch(now)
             self._blanks = self._count_blanks(batches, now)
