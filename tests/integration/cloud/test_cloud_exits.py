@@ -26,6 +26,7 @@ from hetertrain_cloud.control.shared import cache, placement
 from hetertrain_cloud.server import service
 from tests.support.cloud.control import Bench, Clock
 from tests.support.cloud.shared_store import with_a_job
+from tests.support.servers.paho_loop import turn_loop
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -41,7 +42,7 @@ def has_session(broker, client_id):
     client = paho.Client(CallbackAPIVersion.VERSION2, client_id, protocol=paho.MQTTv5)
     client.on_connect = lambda _client, _data, flags, *_: found.append(flags.session_present)
     client.connect(broker.host, broker.port, clean_start=False)
-    wait_until(lambda: bool(found), "the broker's answer", meanwhile=client.loop)
+    wait_until(lambda: bool(found), "the broker's answer", meanwhile=lambda: turn_loop(client))
     client.disconnect()
     return found[0]
 

@@ -6,10 +6,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from paho.mqtt.publish import single
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment
+from hetertrain.transport.mqtt import Endpoint
+from hetertrain.transport.trial_client import TrialClient
 from hetertrain.wire import topics
 from hetertrain_vehicle.ota.stored_assignment import FILE
 from tests.support.compat.stored import files
@@ -30,8 +31,9 @@ def test_no_order_deletes_a_vehicles_privacy_ledger_or_data(
     before = furnish(folder)
 
     def send(wanted: Assignment) -> None:
-        where = {"hostname": broker.host, "port": broker.port}
-        single(topics.jobs("car-1"), pack(wanted), qos=1, retain=True, **where)
+        endpoint = Endpoint(host=broker.host, port=broker.port, client_id="cloud")
+        with TrialClient(endpoint, (), lambda: WAIT_SECONDS) as cloud:
+            cloud.send(topics.jobs("car-1"), pack(wanted), retain=True)
 
     def has_answered(num_orders: int) -> bool:
         assert agent.poll() is None, log.read_text()

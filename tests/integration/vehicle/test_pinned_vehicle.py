@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from tests.support.nodes.virtual_agent import HOLDER, JOB, RUN, model_frames
 from tests.support.paths import ROOT
 from tests.support.processes.commands import Forked
 from tests.support.servers.mosquitto import Mosquitto
+from tests.support.servers.paho_loop import turn_loop
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
@@ -85,8 +87,8 @@ def test_vehicles_report_and_say_the_same_whatever_their_data_do_to_the_trainer(
         cloud.on_message = answer
         cloud.connect(broker.host, broker.port)
         cloud.subscribe([(topics.state("+"), 1), (topics.up(JOB, "cloud", "+", "+"), 1)])
-        cloud.loop_start()
-        stack.callback(cloud.loop_stop)
+        stack.callback(cloud.disconnect)
+        serve_until = partial(wait_until, meanwhile=lambda: turn_loop(cloud))
         for name in said:
             (tmp_path / name / "data").mkdir(parents=True)
             (tmp_path / name / "data" / "trips").write_text(name)
@@ -99,8 +101,8 @@ def test_vehicles_report_and_say_the_same_whatever_their_data_do_to_the_trainer(
             agent = Forked(command, cwd=ROOT, stdout=log, stderr=log)
             stack.callback(agent.wait, WAIT_SECONDS)
             stack.callback(agent.terminate)
-        wait_until(lambda: reported == said.keys(), "a report of each")
-        wait_until(lambda: all(each[-1][0] == "flushing" for each in said.values()), "heartbeats")
+        serve_until(lambda: reported == said.keys(), "a report of each")
+        serve_until(lambda: all(each[-1][0] == "flushing" for each in said.values()), "heartbeats")
         seen = {name: list(gists) for name, gists in said.items()}
 
     assert seen["sound"] == seen["slow"] == seen["endless"] == seen["wider"]

@@ -151,6 +151,13 @@ def test_no_test_of_real_processes_has_a_deadline_too_short_for_a_busy_machine()
     assert re.findall(r".*(?:timeout=|\.wait\(|\.join\()[1-9].*", sources) == []
 
 
+def test_no_test_uses_a_loop_of_paho_that_fails_in_a_worker_with_many_open_files() -> None:
+    """They use ``turn_loop`` or ``TrialClient``."""
+    loops = re.compile(r"\.loop[()]|\.loop_(start|forever)|paho\.mqtt\.(publish|subscribe)\b")
+    paths = (ROOT / "tests").rglob("*.py")
+    assert [path.name for path in paths if loops.search(path.read_text(encoding="utf-8"))] == []
+
+
 def test_tests_share_code_through_their_support_package_only() -> None:
     imported = re.compile(r"^ *from (tests\S*\.test_\w+) import", re.MULTILINE)
     found = {
