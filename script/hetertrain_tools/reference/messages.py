@@ -88,7 +88,7 @@ SECTIONS = {
         {"FileRequest": UP, "FileChunk": DOWN},
     ),
     "Inventories": (
-        "The cloud [counts the vehicles](../../how-to/task.md#libraries) that lack a library.",
+        "The cloud [counts the vehicles](../packages.md#libraries) that lack a library.",
         {"InventoryRequest": DOWN, "Inventory": UP},
     ),
     "Evaluation": (

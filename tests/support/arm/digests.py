@@ -124,7 +124,7 @@ def models(folder: Path) -> Results:
 
 
 def releases() -> Results:
-    """docs/how-to/rollout.md: a delta reproduces the signed file."""
+    """docs/reference/releases.md: a delta reproduces the signed file."""
     with tempfile.TemporaryDirectory() as folder:
         old, new, delta, rebuilt = (Path(folder, name) for name in ("old", "new", "delta", "made"))
         old.write_bytes(noise("model").tobytes())

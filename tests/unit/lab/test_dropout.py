@@ -72,7 +72,7 @@ def test_what_cannot_be_sliced_is_refused(layer, share, text):
 
 
 def test_the_manuals_step_trains_other_units_in_each_version_and_only_on_weak_vehicles():
-    page = (ROOT / "docs/how-to/task.md").read_text()
+    page = (ROOT / "docs/reference/tasks.md").read_text()
     blocks = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     (code,) = (block for block in blocks if "narrow_forward" in block)
     methods = {

@@ -78,7 +78,7 @@ def check_better(
         A sentence that says why the version is released.
 
     Raises:
-        ProblemError: 409, with one of the codes that ``docs/how-to/evaluation.md`` lists.
+        ProblemError: 409, with one of the codes that ``docs/reference/evaluation.md`` lists.
     """
     history = JobResults(stores, job)
     with stores.database.read() as transaction:

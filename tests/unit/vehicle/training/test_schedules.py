@@ -383,7 +383,7 @@ def test_a_method_that_returns_something_else_is_named(method, result):
 
 def test_the_manuals_schedule_by_epochs_steps_once_in_each_pass(tmp_path):
     blocks = re.findall(
-        r"```python\n(.*?)```", (ROOT / "docs/how-to/task.md").read_text(), re.DOTALL
+        r"```python\n(.*?)```", (ROOT / "docs/reference/tasks.md").read_text(), re.DOTALL
     )
     (code,) = (block for block in blocks if "epoch_steps" in block)
 
