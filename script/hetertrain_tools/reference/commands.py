@@ -12,16 +12,20 @@ from hetertrain import config
 from hetertrain.cli import Command, KeyValues, installed_commands
 from hetertrain.cli.parser import build_parser, current_parsers
 from hetertrain.cli.renamed import OLD_COMMANDS
-from hetertrain_tools.reference.markdown import code, codes, sentence, table
+from hetertrain_tools.reference.markdown import code, codes, link, sentence, table
+from hetertrain_tools.reference.repeats import Repeats
 
 INTRODUCTION = """# Command line
 
 `hetertrain --help` lists the commands of the installed extras, and `hetertrain --version` prints
 the version. A command that fails has one of the [exit codes](errors.md). A value in parentheses at
-the end of a description is the default."""
+the end of a description is the default. `[OPTIONS]` stands for the optional flags that are listed
+below a synopsis."""
 COLUMNS = 80
 SHARED_MIN = 5
 """An optional flag that is the same in so many commands is described once."""
+SPELT_OUT_MAX = 3
+"""A synopsis repeats at most so many optional flags of the table below it."""
 
 
 def page() -> Iterator[str]:
@@ -41,6 +45,7 @@ def page() -> Iterator[str]:
     yield table(("Flag", "Description"), everywhere)
     yield "Where a synopsis shows one of these without describing it, it means:"
     yield table(("Flag", "Description"), shared)
+    repeats = Repeats()
     for word, names in groups.items():
         yield f"## {word}"
         for name in names:
@@ -50,9 +55,13 @@ def page() -> Iterator[str]:
             own = [each for each in actions[name] if _row(each) not in everywhere]
             summary = (parsers[name].description or "").partition("\n\n")[0]
             yield sentence(summary) + _settings(command)
-            yield _synopsis(name, _words(parsers[name], own), command)
-            if rows := [_row(each) for each in own if _row(each) not in shared]:
+            described = [e for e in own if _row(e) not in shared and not _is_obvious(e, word)]
+            yield _synopsis(name, _words(parsers[name], own, described), command)
+            rows, earlier, repeated = repeats.split(name, [_row(each) for each in described])
+            if rows:
                 yield table(("Argument", "Description"), rows)
+            if repeated:
+                yield f"See {link(earlier)} for {', '.join(repeated)}."
 
 
 def _parsers(
@@ -87,14 +96,29 @@ def _settings(command: Command | None) -> str:
     return f" Takes the [{section} settings](settings.md#{heading})."
 
 
-def _words(parser: argparse.ArgumentParser, actions: list[argparse.Action]) -> list[str]:
+def _is_obvious(action: argparse.Action, noun: str) -> bool:
+    """Tell whether a positional argument's help only repeats its name and that of its command."""
+    name = _usage(action).lower()
+    obvious = {f"the {name}", f"the {name}'s name", f"the {noun}'s {name}"}
+    return not action.option_strings and _row(action)[1].lower().removesuffix(".") in obvious
+
+
+def _words(
+    parser: argparse.ArgumentParser,
+    actions: list[argparse.Action],
+    described: list[argparse.Action],
+) -> list[str]:
     words = {each: f"[{_usage(each)}]" if _is_optional(each) else _usage(each) for each in actions}
+    listed = set(filter(_is_optional_flag, described))
     for group in parser._mutually_exclusive_groups:
+        listed.difference_update(group._group_actions)
         first, *others = shown = [each for each in group._group_actions if each in actions]
         either = " | ".join(map(_usage, shown))
         words[first] = f"({either})" if group.required else f"[{either}]"
         words = {each: word for each, word in words.items() if each not in others}
-    return list(words.values())
+    if len(listed) <= SPELT_OUT_MAX:
+        return list(words.values())
+    return [*(word for each, word in words.items() if each not in listed), "[OPTIONS]"]
 
 
 def _synopsis(name: str, words: list[str], command: Command | None) -> str:

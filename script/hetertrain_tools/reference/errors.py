@@ -25,12 +25,13 @@ one prints `error[CODE]: message` to standard error and exits with the class's e
 `--log-level debug` adds the traceback. Success exits with 0, invalid arguments with 2, a
 command that Ctrl-C interrupts with {INTERRUPTED}, and one whose output nobody reads any more
 with {OUTPUT_CLOSED}. `release create --if-better` exits with {NOTHING_TO_RELEASE_EXIT_CODE}
-if there is [nothing to release](../how-to/evaluation.md#conditional-releases)."""
+if there is [nothing to release](evaluation.md#conditional-releases)."""
 PROBLEMS = """## API problem codes
 
 The API refuses a request with `application/problem+json` (RFC 9457). Programs should act on its
 `code`, which is stable; `detail` is for people. The CLI reports a refusal as a `ControlError`.
 Capitals stand for values: `KIND_unknown` is `job_unknown`, `node_unknown` and so on."""
+PLAIN_WORDS_MIN = 3
 Problem = tuple[str, str, list[str]]
 """Code, HTTP status and details."""
 
@@ -61,10 +62,17 @@ def page() -> Iterator[str]:
     yield table(
         ("Code", "Status", "Examples of `detail`"),
         (
-            (code(name), status, "<br>".join(map(prose, sorted(details))))
+            (code(name), status, "<br>".join(map(prose, sorted(filter(_is_readable, details)))))
             for (name, status), details in sorted(found.items())
         ),
     )
+
+
+def _is_readable(detail: str) -> bool:
+    """Tell whether a detail says something without the values that its placeholders stand for."""
+    words: list[str] = re.findall(r"\w+|…", detail)
+    plain = sum(word.islower() for word in words)
+    return plain == len(words) or plain >= PLAIN_WORDS_MIN
 
 
 def _classes() -> Iterator[tuple[str, ...]]:

@@ -8,7 +8,8 @@ import textwrap
 from collections.abc import Iterator
 
 from hetertrain_tools.reference import public
-from hetertrain_tools.reference.markdown import code, prose, table
+from hetertrain_tools.reference.markdown import code, codes, link, prose, table
+from hetertrain_tools.reference.repeats import Repeats
 
 INTRODUCTION = """# Python API
 
@@ -28,15 +29,16 @@ def page() -> Iterator[str]:
     yield INTRODUCTION
     exported, definitions = public.exported(), public.definitions()
     names = sorted(definitions, key=str.lower)
+    repeats = Repeats()
     for module in public.MODULES:
         prefix = module.partition(".")[2]
         own = [name for name in names if name.rpartition(".")[0] == prefix]
         if prefix:
             yield f"## {code(module)}"
-            yield from _docstring(public.parse(module)[1])
-        yield table(("Name", "Purpose"), (_overview(n, exported[n]) for n in own if n in exported))
+            yield from _docstring(module, public.parse(module)[1], repeats)
+        yield " · ".join(link(name) for name in own if name in exported)
         for name in own:
-            yield from _section(name, definitions[name], is_exported=name in exported)
+            yield from _section(name, definitions[name], repeats, is_exported=name in exported)
 
 
 def split_example(docstring: str) -> tuple[str, str]:
@@ -45,19 +47,16 @@ def split_example(docstring: str) -> tuple[str, str]:
     return text, textwrap.dedent("".join(example))
 
 
-def _overview(name: str, definition: public.Definition) -> tuple[str, str]:
-    summary = (ast.get_docstring(definition.node) or "").partition("\n\n")[0]
-    return f"[{code(name)}](#{name.lower().replace('.', '')})", prose(summary)
-
-
-def _section(name: str, definition: public.Definition, *, is_exported: bool) -> Iterator[str]:
+def _section(
+    name: str, definition: public.Definition, repeats: Repeats, *, is_exported: bool
+) -> Iterator[str]:
     source, _ = public.parse(definition.module)
     heading = "###" if "." in name else "##"
     yield f"{heading} {code(name)}"
     yield _signature(definition.node, source)
     if not is_exported:
         yield f"Defined in {code(definition.module)}."
-    yield from _docstring(definition.node)
+    yield from _docstring(name, definition.node, repeats)
     attributes = [
         (code(_declaration(attribute, node, source)), prose(text))
         for attribute, node, text in definition.attributes()
@@ -66,8 +65,22 @@ def _section(name: str, definition: public.Definition, *, is_exported: bool) -> 
         yield table(("Attribute", "Description"), attributes)
     for each in definition.methods():
         yield f"{heading}# {code(f'{name}.{each.name}')}"
-        yield _signature(each, source)
-        yield from _docstring(each)
+        overridden = _overridden(definition, each)
+        yield f"Overrides {link(overridden)}." if overridden else _signature(each, source)
+        yield from _docstring(f"{name}.{each.name}", each, repeats)
+
+
+def _overridden(owner: public.Definition, method: ast.FunctionDef) -> str:
+    """Return the name of an exported base's method with the same signature, or an empty text."""
+    for name in map(ast.unparse, getattr(owner.node, "bases", ())):
+        base = public.exported().get(name)
+        if base and _shape(method) in map(_shape, base.methods()):
+            return f"{name}.{method.name}"
+    return ""
+
+
+def _shape(method: ast.FunctionDef) -> list[str]:
+    return [method.name, *map(ast.unparse, filter(None, (method.args, method.returns)))]
 
 
 def _declaration(name: str, node: public.Attribute, source: str) -> str | None:
@@ -85,15 +98,21 @@ def _signature(node: ast.ClassDef | ast.FunctionDef, source: str) -> str:
     return f"```python\n{text.removesuffix(':')}\n```"
 
 
-def _docstring(node: ast.Module | ast.ClassDef | ast.FunctionDef) -> Iterator[str]:
+def _docstring(
+    section: str, node: ast.Module | ast.ClassDef | ast.FunctionDef, repeats: Repeats
+) -> Iterator[str]:
     text, example = split_example(ast.get_docstring(node) or "")
     for paragraph in text.split("\n\n"):
         title, _, body = paragraph.partition(":\n")
         if title in ("Args", "Raises"):
             yield "**Arguments:**" if title == "Args" else "**Raises:**"
             _, *items = re.split(r"(?m)^    (\w+): ", body)
-            pairs = zip(items[::2], items[1::2], strict=True)
-            yield "\n".join(f"- {code(name)}: {prose(meaning)}" for name, meaning in pairs)
+            rows = list(zip(items[::2], map(prose, items[1::2]), strict=True))
+            referred = []
+            if title == "Args":
+                rows, earlier, repeated = repeats.split(section, rows)
+                referred = [f"- {codes(repeated)}: as in {link(earlier)}."] if repeated else []
+            yield "\n".join([*(f"- {code(name)}: {meaning}" for name, meaning in rows), *referred])
         else:
             yield f"**Returns:** {prose(body)}" if title == "Returns" else prose(paragraph)
     if example:

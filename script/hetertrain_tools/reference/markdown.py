@@ -16,6 +16,11 @@ def codes(values: Iterable[object]) -> str:
     return ", ".join(map(code, values))
 
 
+def link(heading: str) -> str:
+    """Write a link to a heading of the same page, which is the name of a command or of code."""
+    return f"[{code(heading)}](#{heading.lower().replace('.', '').replace(' ', '-')})"
+
+
 def prose(text: str) -> str:
     """Put a text from the source on one line, and escape what Markdown would interpret."""
     pieces = re.split(r"`+([^`]+)`+", " ".join(text.split()))

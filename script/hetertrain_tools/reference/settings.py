@@ -18,7 +18,7 @@ from hetertrain.text import many
 from hetertrain_cloud.aggregator.service import AggregatorSettings
 from hetertrain_cloud.console.specification import SHOWN_BOUND_MAX
 from hetertrain_cloud.control.training.jobs import JobSpecification, presets
-from hetertrain_cloud.option_kinds import declarations
+from hetertrain_cloud.option_kinds import Applies, declarations
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_tools.reference.markdown import code, codes, sentence, table
@@ -89,10 +89,13 @@ def _job_options() -> Iterator[str]:
         "The keys of a job's specification, in the TOML file of `hetertrain job create`, the API "
         "and the console. Flags and variables are those of a standalone `hetertrain aggregator`."
     )
+    yield f"{Applies.RESTART.text} This holds for every option whose row says nothing else."
     described = _descriptions(JobSpecification)
     for name, declared in declarations(JobSpecification).items():
-        only = "" if declared.jobs == "all" else f"Only for {declared.jobs} jobs. "
-        described[name] += f"<br>{only}{declared.applies.text}"
+        if declared.jobs != "all":
+            described[name] += f"<br>Only for {declared.jobs} jobs."
+        if declared.applies is not Applies.RESTART:
+            described[name] += f"<br>{declared.applies.text}"
     own = [name for name in described if name not in JobOptions.model_fields]
     rows = [(f"**{code(name)}**", described[name]) for name in own]
     rows += [(_names(AggregatorSettings, n), described[n]) for n in JobOptions.model_fields]

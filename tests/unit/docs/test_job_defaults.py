@@ -7,6 +7,7 @@ import pytest
 
 from hetertrain.core.pacing.period import Period
 from hetertrain.core.policy import SYNC_PRESETS
+from hetertrain_cloud.option_kinds import Applies
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.privacy_options import STEPS, PrivacyOptions
 from hetertrain_tools.reference import settings
@@ -58,6 +59,12 @@ def test_defaults_that_depend_on_the_kind_of_job_say_so():
     assert "job create --task" in row("evaluate_on_nodes")
     assert f"{STEPS} in a private job" in row("pace_steps")
     assert "private job" in row("server_rate")
+
+
+def test_the_usual_effect_of_a_change_is_stated_once_and_any_other_in_its_row():
+    assert PAGE.count(Applies.RESTART.text) == 1
+    assert Applies.NEVER.text in row("privacy")
+    assert Applies.LIVE.text in row("priority")
 
 
 def test_each_key_of_the_privacy_table_is_listed_with_its_default():

@@ -15,7 +15,19 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from hetertrain_tools.reference import NOTICE, errors, markdown, messages, metrics, pages
+from hetertrain.cli import installed_commands
+from hetertrain.cli.parser import build_parser
+from hetertrain_tools.reference import (
+    NOTICE,
+    commands,
+    errors,
+    exports,
+    markdown,
+    messages,
+    metrics,
+    pages,
+)
+from hetertrain_tools.reference.repeats import WORDS_MIN, Repeats
 from tests.support.cloud.control import control_plane
 from tests.support.paths import ROOT
 
@@ -80,6 +92,40 @@ def test_a_message_is_listed_with_its_types_limits_defaults_and_meanings() -> No
     assert "| `count` | `int ≥ 0, < 2^62` |" in page
     assert "| `cut_seconds` | `float > 0, ≤ 2^40` | `2.0` |" in page
     assert "| `mode` | `short text` |  | A [`Mode`](#mode). |" in page
+
+
+def test_only_long_repeats_refer_to_a_section_that_prints_them() -> None:
+    long, short = ("a", "word " * WORDS_MIN), ("b", "word")
+    repeats = Repeats()
+    assert repeats.split("first", [long, short]) == ([long, short], "", [])
+    assert repeats.split("brief", [short]) == ([short], "", [])
+    for section in ("second", "third"):
+        assert repeats.split(section, [long, ("b", "other")]) == ([("b", "other")], "first", ["a"])
+
+
+def test_each_command_names_all_its_arguments_although_its_synopsis_is_short() -> None:
+    page = "\n\n".join(commands.page())
+    sections = dict(re.findall(r"(?ms)^###? ([^\n]+)\n(.*?)(?=^#|\Z)", page))
+    installed = installed_commands()
+    for name, parser in commands._parsers(build_parser(installed)):
+        shown = set(re.findall(r"[\w.:-]+", sections[name])) | {"-h", "--log-level", "--log-json"}
+        for action in commands._own(parser, installed.get(name)):
+            assert commands._usage(action).split()[0] in shown, name
+    assert "hetertrain try TASK [OPTIONS]" in sections["try"]
+    assert "| `NAME` |" not in sections["job stop"]
+    assert "| `NAME` | Its id" in sections["enrolment-token revoke"]
+
+
+def test_an_override_refers_to_the_signature_of_its_base() -> None:
+    page = "\n\n".join(exports.page())
+    assert "### `SignalTask.loss`\n\nOverrides [`Task.loss`](#taskloss).\n\nReturn the mean" in page
+    assert "### `SignalTask.trips`\n\n```python\ndef trips(" in page
+
+
+def test_a_detail_of_mere_placeholders_is_left_out_but_its_code_is_listed() -> None:
+    page = "\n\n".join(errors.page())
+    assert "| `other_interface` | 409 |  |" in page
+    assert "| `claim_expired` | 403 | expired |" in page
 
 
 def test_texts_from_the_source_are_not_read_as_markup() -> None:
