@@ -19,7 +19,7 @@ from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_cloud.options import DEADLINE_DAYS
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.bench.harness import Bench, Results, Target, medians, missed
-from hetertrain_lab.bench.scale.offline_tasks import Name, OfflineTask, load_problem
+from hetertrain_lab.bench.scale.offline_tasks import Name, OfflineTask, load_problem, pooled_error
 from hetertrain_lab.fashion import DEBIAN_DIRECTORY
 from hetertrain_lab.sim.private_fleet import PrivateFleet
 from hetertrain_lab.sim.scenario import parse_scenario
@@ -35,8 +35,8 @@ SIMULATED_MAX, DISTINCT_MAX = 300, 1000
 """Cars beyond the second number repeat the data of others."""
 TUNING_SEED, TRAFFIC_RATIO_MAX = 1, 0.6
 CAR = {"step_seconds": (0.05, 0.2), "rate_bits_per_second": (2e6, 50e6), "latency_seconds": 0.25}
-Way = Literal["private", "first_defaults", "plain"]
-WAYS: tuple[Way, ...] = ("private", "first_defaults", "plain")
+Way = Literal["private", "first_defaults", "plain", "pooled"]
+WAYS: tuple[Way, ...] = ("private", "first_defaults", "plain", "pooled")
 
 
 class Case(NamedTuple):
@@ -104,6 +104,7 @@ def _row(case: Case, ways: dict[Way, list[Results]]) -> Results:
         first = medians(ways["first_defaults"], ("error", "megabytes"))
         row |= {
             "plain_error": medians(ways["plain"], ("error",))["error"],
+            "pooled_error": medians(ways["pooled"], ("error",))["error"],
             "first_defaults_error": first["error"],
             "traffic_ratio": row["megabytes"] / first["megabytes"],
         }
@@ -140,7 +141,11 @@ def _probe(case: Case, path: str, seed: int) -> Probe:
 
 @_quiet()
 def run_one(case: Case, path: str, way: Way, seed: int) -> Results:
-    """Run one job to its end; return its error, its days, and a mean car's megabytes."""
+    """Run one job to its end; return its error, its days, and a mean car's megabytes. Pooled
+    training has only an error.
+    """
+    if way == "pooled":
+        return {"error": pooled_error(case.task, path, min(case.cars, DISTINCT_MAX), seed)}
     probe = _probe(case, path, seed)
     if way == "plain":
         plain = run_plain_job(probe, case.cars, case.days_max, Headline("error", "min"), ())

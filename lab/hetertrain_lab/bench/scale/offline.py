@@ -3,6 +3,7 @@
 *Cars* drive 40 minutes a day. The same cars learn directly, behind gateways with a standing uplink,
 and behind gateways that have one from 23:00 to 24:00. *Buses* stand in one depot for an evening,
 which loses its uplink after 18 minutes. Errors are those of the cloud's averaged model at the end.
+The cars' data is also pooled on one machine.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import numpy as np
 from hetertrain.core.recipe import DAY, HOUR
 from hetertrain_cloud.forecast.schedule import Trip
 from hetertrain_lab.bench.harness import Bench, Results, Target, median, missed
-from hetertrain_lab.bench.scale.offline_tasks import Name, OfflineTask, load_problem
+from hetertrain_lab.bench.scale.offline_tasks import Name, OfflineTask, load_problem, pooled_error
 from hetertrain_lab.sim.processes import GatewayProcess, VehicleProcess
 from hetertrain_lab.sim.scenario import NodePlan, Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
@@ -53,13 +54,15 @@ class Buses(NamedTuple):
 
 CARS = (
     *(Cars("images", 30, 3, 3), Cars("images_batch_norm", 30, 3, 3)),
-    *(Cars("engines", 24, 3, 3), Cars("fuel", 12, 2, 14)),
+    *(Cars("engines", 24, 3, 3), Cars("engines_batch_norm", 24, 3, 3)),
+    Cars("fuel", 12, 2, 14),
 )
 BUSES = (Buses("charging", 4, 8, 8), Buses("engines", 8, 2, 5))
 CARS_QUICK, BUSES_QUICK = (Cars("charging", 12, 2, 2),), (Buses("charging", 4, 2, 8),)
 CAR_WAYS = "direct", "standing", "hourly", "hourly_unchained"
 BUS_WAYS = "turns", "continuous", "continuous_chained", "online"
 """``continuous`` and ``hourly_unchained`` have no local versions."""
+POOLED = "pooled"
 
 
 def measure_offline_learning(bench: Bench) -> Results:
@@ -69,14 +72,14 @@ def measure_offline_learning(bench: Bench) -> Results:
     Raises:
         TableError, TaskError: a task's data is unusable.
     """
-    paths = {"fuel": bench.table, "engines": bench.logs}
+    paths = {"fuel": bench.table, "engines": bench.logs, "engines_batch_norm": bench.logs}
     cases: list[Cars | Buses] = [*bench.choose(CARS, CARS_QUICK), *bench.choose(BUSES, BUSES_QUICK)]
     lacking = sorted({case.task for case in cases if paths.get(case.task, "") is None})
     jobs = [
         (case, str(paths.get(case.task, "")), way)
         for case in cases
         if case.task not in lacking
-        for way in (CAR_WAYS if isinstance(case, Cars) else BUS_WAYS)
+        for way in ((*CAR_WAYS, POOLED) if isinstance(case, Cars) else BUS_WAYS)
     ]
     for case, path, _ in jobs:
         load_problem(case.task, path)
@@ -102,7 +105,10 @@ def _ratio(ways: dict[str, list[Results]], figure: str, way: str, over: str) -> 
 
 
 def _cars_row(case: Cars, ways: dict[str, list[Results]]) -> Results:
-    row = case._asdict() | {"direct_error": median(run["error"] for run in ways["direct"])}
+    row = case._asdict() | {
+        f"{way}_error": median(run["error"] for run in ways[way])
+        for way in (POOLED, "direct", "hourly")
+    }
     row |= {way: _ratio(ways, "error", way, "direct") for way in CAR_WAYS[1:]}
     return row | {"runs": ways}
 
@@ -117,7 +123,11 @@ def _buses_row(case: Buses, ways: dict[str, list[Results]]) -> Results:
 
 
 def simulate(case: Cars | Buses, path: str, way: str, seed: int) -> Results:
-    """Run one fleet in one way; return its error, its local steps and its megabytes."""
+    """Run one fleet in one way; return its error, its local steps and its megabytes. The way
+    ``POOLED`` has only an error.
+    """
+    if way == POOLED and isinstance(case, Cars):
+        return {"error": pooled_error(case.task, path, case.cars, seed)}
     scenario = _scenario(case, path, way, seed)
     with memory_directory() as directory:
         kind = SimulatedFleet if isinstance(case, Cars) else _Depot

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from itertools import pairwise
+from math import isfinite, nan
 from pathlib import Path
 from typing import Literal
 
@@ -18,8 +19,8 @@ from pydantic import BaseModel
 from torch import Tensor, nn
 
 from hetertrain.errors import TableError
-from hetertrain.task import Node
-from hetertrain_lab.bench.learning.month_tasks import read_rows
+from hetertrain.task import Node, build_model, make_task, measure
+from hetertrain_lab.bench.learning.month_tasks import anneal, read_rows
 from hetertrain_lab.bench.learning.race.task import rows_of, small_images
 from hetertrain_lab.built_in import BuiltInTask
 from hetertrain_lab.driving import Batch, shuffled_batches
@@ -30,9 +31,15 @@ ENGINE_SENSORS = (6, 7, 8, 11, 12, 13, 15, 16, 17, 18, 19, 21, 24, 25)
 """The columns of FD001 that are not constant."""
 WINDOW_CYCLES, LIFE_CYCLES_MAX, TRAINING_ENGINES = 30, 125, 85
 AIRCRAFT_FLIGHTS_MIN = 40
-Name = Literal["images", "images_batch_norm", "engines", "fuel", "charging", "flights"]
+POOLED_STEPS, POOLED_BATCH_EXAMPLES, POOLED_CANDIDATES = 4000, 128, 40
+POOLED_RATE_FACTORS = (0.3, 1, 3, 10)
+Name = Literal[
+    "images", "images_batch_norm", "engines", "engines_batch_norm", "fuel", "charging", "flights"
+]
+BATCH_NORM = "_batch_norm"
 HIDDEN: dict[Name, tuple[int, ...]] = {
     "engines": (48, 24),
+    "engines_batch_norm": (48, 24),
     "fuel": (64, 64),
     "charging": (32,),
     "flights": (32,),
@@ -73,6 +80,7 @@ class OfflineTask(BuiltInTask):
         path: str = ""
         seed: int = 0
         cells: int = 1
+        rate_factor: float = 1
 
     parameters: Parameters
 
@@ -86,19 +94,19 @@ class OfflineTask(BuiltInTask):
         name, (inputs, targets) = self.parameters.name, self._problem.held_out
         sizes, layers = (inputs.shape[1], *HIDDEN.get(name, (48,))), list[nn.Module]()
         for before, after in pairwise(sizes):
-            norm = [nn.BatchNorm1d(after)] if name == "images_batch_norm" else []
+            norm = [nn.BatchNorm1d(after)] if name.endswith(BATCH_NORM) else []
             layers += [nn.Linear(before, after), *norm, nn.ReLU()]
         outputs = 1 if targets.is_floating_point() else NUM_LABELS
         return nn.Sequential(*layers, nn.Linear(sizes[-1], outputs))
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """Return SGD with momentum for plain images, AdamW with BatchNorm, and otherwise Adam."""
-        name = self.parameters.name
+        name, factor = self.parameters.name, self.parameters.rate_factor
         if name == "images":
-            return torch.optim.SGD(model.parameters(), 1e-2, 0.9, fused=True)
-        if name == "images_batch_norm":
-            return torch.optim.AdamW(model.parameters(), 1e-3, fused=True)
-        return torch.optim.Adam(model.parameters(), ADAM_RATES[name], fused=True)
+            return torch.optim.SGD(model.parameters(), 1e-2 * factor, 0.9, fused=True)
+        if name.endswith(BATCH_NORM):
+            return torch.optim.AdamW(model.parameters(), 1e-3 * factor, fused=True)
+        return torch.optim.Adam(model.parameters(), ADAM_RATES[name] * factor, fused=True)
 
     def _rows(self, node: Node) -> Tensor:
         own, index, of = self.parameters, int(node.labels["index"]), int(node.labels["of"])
@@ -130,6 +138,20 @@ class OfflineTask(BuiltInTask):
         return {"error": error.item(), "examples": len(targets)}
 
 
+def pooled_error(name: Name, path: str, cars: int, seed: int, steps: int = POOLED_STEPS) -> float:
+    """Train on all data of these cars at several rates; return the best checkpoint's error."""
+    torch.set_num_threads(1)
+    rows, errors = torch.cat(_deal(name, path, seed, 1, cars)), list[float]()
+    inputs, targets = (each[rows] for each in load_problem(name, path).training)
+    for factor in POOLED_RATE_FACTORS:
+        task = make_task(OfflineTask, {"name": name, "path": path, "rate_factor": factor})
+        model = build_model(task, None, seed)
+        batches = shuffled_batches(inputs, targets, POOLED_BATCH_EXAMPLES, seed)
+        stages = anneal(task, model, batches, steps, POOLED_CANDIDATES)
+        errors += [measure(task, model, None).get("error", nan) for _ in stages]
+    return round(min(filter(isfinite, errors), default=nan), 4)
+
+
 @cache
 def _deal(name: Name, path: str, seed: int, cells: int, cars: int) -> list[Tensor]:
     """Return each car's rows. The simulator puts car i into cell i modulo ``cells``."""
@@ -153,7 +175,7 @@ def load_problem(name: Name, path: str) -> Problem:
         TableError: that file is unusable.
         TaskError: Fashion-MNIST is not installed.
     """
-    if name == "engines":
+    if name.removesuffix(BATCH_NORM) == "engines":
         return _engines(Path(path))
     if name == "flights":
         return _flights(path)
