@@ -101,6 +101,7 @@ move_job = Route("POST", "/jobs/{name}/move", lambda: schemas.jobs.JobShown)
 
 list_versions = Route("GET", "/jobs/{job}/versions", lambda: Page[schemas.versions.VersionShown])
 list_metrics = Route("GET", "/jobs/{job}/metrics", lambda: list[schemas.jobs.Measurement])
+show_milestones = Route("GET", "/jobs/{job}/milestones", lambda: schemas.versions.Milestones)
 show_version = Route(
     "GET", "/jobs/{job}/versions/{version}", lambda: schemas.versions.VersionWithContributions
 )

@@ -83,6 +83,19 @@ class LiveState(Body):
     seconds_ago: float
 
 
+class NodeRelease(Body):
+    """A release, as a node last reported it."""
+
+    name: str = Field(examples=["driving-3"])
+    job: str
+    version: int
+    state: str = Field(
+        description="downloading, ready, waiting, in_use, taken_back, refused, undisclosed, "
+        "shadow or no_shadow"
+    )
+    why: str
+
+
 class NodeShown(Body):
     """A node of the fleet."""
 
@@ -106,6 +119,11 @@ class NodeShown(Body):
     inventory: Machine | None = Field(
         None, description="as the vehicle last reported it; null: unknown, or not `GET /nodes/NAME`"
     )
+    releases: list[NodeRelease] | None = Field(
+        None,
+        description="those that it last reported running, or does not disclose, newest first; "
+        "null: not `GET /nodes`, or you lack `releases:read`",
+    )
     revision: int
     doing: str = Field(
         description="its current activity, in one word, as the filter `doing` finds it",
@@ -121,19 +139,6 @@ class NodePage(CountedPage[NodeShown]):
     """A page of matching nodes. Request the next one with ``cursor``."""
 
     total: int = Field(description="how many match")
-
-
-class NodeRelease(Body):
-    """A release, as a node last reported it."""
-
-    name: str = Field(examples=["driving-3"])
-    job: str
-    version: int
-    state: str = Field(
-        description="downloading, ready, waiting, in_use, taken_back, refused, undisclosed, "
-        "shadow or no_shadow"
-    )
-    why: str
 
 
 class Check(Body):

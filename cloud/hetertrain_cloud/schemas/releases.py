@@ -11,7 +11,7 @@ from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.record_options import RecordingSpan
 from hetertrain_cloud.schemas.coverage import Coverage
 from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown
-from hetertrain_cloud.schemas.field import FieldStatus
+from hetertrain_cloud.schemas.field import FieldSampleShown, FieldStatus
 from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.schemas.jobs import PrivacyShown
 from hetertrain_cloud.schemas.shadows import ShadowStatus, VehicleComparison
@@ -141,6 +141,23 @@ class ReleaseShown(Body):
     approved_by: str | None
     revision: int
     field: FieldStatus = Field(default_factory=FieldStatus, description="its production error")
+    last_field: FieldSampleShown | None = Field(
+        None, description="its last production error, if it has had one and has none now"
+    )
+
+
+class Reach(Body):
+    """How far a release has come among all its target vehicles, by their last reports."""
+
+    target: int = Field(description="active vehicles that have its labels, in whichever stage")
+    running: int = Field(description="those of them that run it as their active model")
+    passed: int = Field(description="those of `running` that have checked it and found it good")
+    unchecked: int = Field(description="those of `running` that keep it without a check")
+    failed: int = Field(description="those of `running` that wait to roll it back, or are damaged")
+    others: dict[str, int] = Field(
+        description="the remaining target vehicles that have reported on it, by state",
+        examples=[{"downloading": 2, "undisclosed": 1}],
+    )
 
 
 class ReleaseStory(ReleaseShown):
@@ -151,6 +168,7 @@ class ReleaseStory(ReleaseShown):
     input: SignalInput | None = Field(None, description="as in the manifest; null: it has none")
     origin: Origin
     stages: list[StageEnded]
+    reach: Reach | None = Field(None, description="null: it has failed, or its records are deleted")
     waiting_for: str = Field(description="why its stage has not ended; empty: none is under way")
     is_stalled: bool = Field(description="its stage cannot end, or has not moved for a day")
     warnings: list[str] = Field(
@@ -188,6 +206,9 @@ class ReleaseInUse(Body):
     state: str = Field(description="as in the list of releases")
     vehicles: int = Field(description="active ones that last reported running it, even as a shadow")
     undisclosed: int = Field(description="further ones, whose owners do not share what they run")
+    reporting: int = Field(0, description="those of `vehicles` whose applications report on it")
+    shares: list[float] = Field([], description="of its target vehicles, stage by stage")
+    stage: int = Field(0, description="the current stage; 0: the first")
     held_out: HeldOut | None = Field(description="null: it has no metrics")
     field: FieldStatus = Field(description="its production error")
 

@@ -9,7 +9,9 @@ from pydantic import Field
 from hetertrain_cloud.schemas.coverage import Coverage
 from hetertrain_cloud.schemas.evaluations import EvaluationShown, OutlierShown
 from hetertrain_cloud.schemas.fields import Body
-from hetertrain_cloud.schemas.jobs import PrivacyShown
+from hetertrain_cloud.schemas.jobs import Measurement, PrivacyShown
+
+MILESTONES_MAX = 30
 
 
 class Contribution(Body):
@@ -70,6 +72,42 @@ class VersionWithContributions(VersionShown):
 
     contributions: list[Contribution]
     coverage: Coverage | None = Field(None, description="null: unknown")
+
+
+class ReleasedVersion(Body):
+    """A signed release of a version."""
+
+    name: str = Field(examples=["driving-3"])
+    version: int
+    state: str = Field(description="as in the list of releases")
+    measurement: Measurement | None = Field(description="null: the version was not evaluated")
+
+
+class ParameterChange(Body):
+    """The first version that was trained with other parameters."""
+
+    version: int
+    elapsed_seconds: float = Field(description="since the first node")
+    uplink_bytes: int = Field(description="updates received by then, since the job began")
+    before: dict[str, bool | int | float | str] = Field(
+        description="the changed parameters' old values; one that is missing had its default",
+        examples=[{"learning_rate": 0.001}],
+    )
+    after: dict[str, bool | int | float | str] = Field(
+        description="their new values", examples=[{"learning_rate": 0.0003}]
+    )
+
+
+class Milestones(Body):
+    """A job's releases and changes of parameters, for the marks of a chart."""
+
+    releases: list[ReleasedVersion] = Field(
+        description=f"the newest {MILESTONES_MAX}, oldest first; empty without `releases:read`"
+    )
+    num_releases: int = Field(description="including those that are left out")
+    changes: list[ParameterChange] = Field(description=f"the newest {MILESTONES_MAX}, oldest first")
+    num_changes: int = Field(description="including those that are left out")
+    until: int = Field(description="the last version that was searched for changes; -1: none")
 
 
 class Group(Body):

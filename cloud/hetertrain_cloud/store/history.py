@@ -303,6 +303,20 @@ WHERE replace(contributions, :entry, '') <> contributions AND version >= :since
         rows = self._read(query, version=version)
         return json.dumps(rows[0]["parameters"] or {}, sort_keys=True) if rows else None
 
+    def parameter_changes(self, after: int, until: int) -> list[dict[str, Any]]:
+        """Return the versions in a range whose parameters differ from the previous version's,
+        oldest first. ``earlier`` has those as JSON.
+        """
+        query = """
+SELECT this.version, this.elapsed_seconds, this.traffic, this.parameters,
+    other.parameters AS earlier
+FROM (SELECT * FROM $versions) AS this
+JOIN (SELECT * FROM $versions) AS other ON other.version = this.version - 1
+WHERE this.version > :after AND this.version <= :until AND this.parameters <> other.parameters
+ORDER BY this.version
+"""
+        return self._read(query, after=after, until=until)
+
     def evaluations(
         self, versions: Iterable[int], source: Source | None = None
     ) -> dict[int, Record]:

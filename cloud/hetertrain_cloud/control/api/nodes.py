@@ -20,7 +20,7 @@ from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 from hetertrain_cloud.control.operations import forgetting
 from hetertrain_cloud.control.operations import nodes as operations
 from hetertrain_cloud.control.operations.nodes import NodeActions
-from hetertrain_cloud.control.ota import release_view
+from hetertrain_cloud.control.ota import in_use, release_view
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.job_libraries import machine_of
 from hetertrain_cloud.schemas.fields import (
@@ -55,11 +55,13 @@ class NodeChange(Body):
 
 
 @router.get("/nodes", dependencies=READ)
-def list_nodes(plane: Plane, wanted: Annotated[NodeQuery, Query()]) -> NodePage:
+def list_nodes(caller: Caller, plane: Plane, wanted: Annotated[NodeQuery, Query()]) -> NodePage:
     """List the nodes that match all filters."""
     with plane.database.read() as transaction:
         nodes, next_cursor, total = plane.fleet.page(transaction, wanted, plane.now())
-    items = [_shown(plane, node) for node in nodes]
+        names = [node.name for node in nodes]
+        running = in_use.installed(transaction, names) if "releases:read" in caller.rights else {}
+    items = [_shown(plane, node, running.get(node.name)) for node in nodes]
     return NodePage(items=items, next_cursor=next_cursor, total=total)
 
 
@@ -173,7 +175,7 @@ def read_node_log(name: NodeName, caller: Caller, plane: Plane) -> LogTail:
     return operations.read_log(plane, caller.name, name)
 
 
-def _shown(plane: ControlPlane, node: Node) -> NodeShown:
+def _shown(plane: ControlPlane, node: Node, releases: list[NodeRelease] | None = None) -> NodeShown:
     inactive = () if node.state == "active" else (node.name,)
     ((seen, is_online),) = plane.live.presence([node.name], inactive)
     live = None
@@ -196,6 +198,7 @@ def _shown(plane: ControlPlane, node: Node) -> NodeShown:
         node,
         live=live,
         inventory=None,
+        releases=releases,
         doing=doing_now(seen, is_online),
         key_store=reported_key_store(node.request),
         warning=plane.unenforced(node),

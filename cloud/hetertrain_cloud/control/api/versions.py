@@ -33,6 +33,7 @@ from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.spread import Spread
 from hetertrain_cloud.schemas.versions import (
     Group,
+    Milestones,
     ResultShown,
     VersionShown,
     VersionWithContributions,
@@ -95,6 +96,21 @@ def list_metrics(
         return measurements(history, history.metrics_after(after, limit))
     rows = history.metrics(limit) if points is None else history.thinned_metrics(points)
     return measurements(history, rows)
+
+
+@router.get("/jobs/{name}/milestones", dependencies=READ)
+def show_milestones(
+    name: JobName,
+    caller: Caller,
+    plane: Plane,
+    after: Annotated[
+        int,
+        Query(ge=-1, lt=1 << 62, description="only changes after this version, such as `until`"),
+    ] = -1,
+) -> Milestones:
+    """Show which of a job's versions were released, and where its parameters changed."""
+    may = "releases:read" in caller.rights
+    return version_view.milestones(plane.stores, name, after, with_releases=may)
 
 
 @router.get("/jobs/{name}/versions/{version}", dependencies=READ)

@@ -5,6 +5,7 @@ An unknown job or version raises a ``ProblemError`` (404).
 
 from __future__ import annotations
 
+import json
 from dataclasses import asdict
 from functools import partial
 from typing import Any
@@ -17,13 +18,18 @@ from hetertrain_cloud.control.db.problems import not_found
 from hetertrain_cloud.control.db.question_tables import Question
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.findings.outliers import outlier_shown, outliers
-from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
+from hetertrain_cloud.control.ota.released_versions import releases_of
+from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown, measurements
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import kept
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.versions import (
+    MILESTONES_MAX,
     Contribution,
+    Milestones,
+    ParameterChange,
+    ReleasedVersion,
     ResultShown,
     VersionShown,
     VersionWithContributions,
@@ -82,6 +88,43 @@ def details(stores: Stores, name: str, version: int) -> VersionWithContributions
         for node, seq, base, examples, steps, weight in row["contributions"]
     ]
     return VersionWithContributions.model_validate(shown | {"contributions": contributions})
+
+
+def milestones(stores: Stores, name: str, after: int, *, with_releases: bool) -> Milestones:
+    """List a job's signed releases, and its changes of parameters ``after`` a version."""
+    job = stores.database.find(Job, name)
+    history = JobResults(stores, job)
+    with stores.database.read() as transaction:
+        own = releases_of(transaction, job) if with_releases else ()
+    signed = [each for each in own[::-1] if each.is_signed]
+    listed = signed[-MILESTONES_MAX:]
+    rows = [row for each in listed for row in history.metrics_after(each.version - 1, 1)]
+    measured = {each.version: each for each in measurements(history, rows)}
+    until = max(after, history.newest() or -1)
+    changes = list(filter(None, map(_change, history.parameter_changes(after, until))))
+    return Milestones(
+        releases=[ReleasedVersion.of(r, measurement=measured.get(r.version)) for r in listed],
+        num_releases=len(signed),
+        changes=changes[-MILESTONES_MAX:],
+        num_changes=len(changes),
+        until=until,
+    )
+
+
+def _change(row: dict[str, Any]) -> ParameterChange | None:
+    try:
+        old, new = json.loads(row["earlier"]) or {}, row["parameters"] or {}
+    except ValueError:  # The disk has damaged the previous row.
+        return None
+    if old == new:  # Only their order differs.
+        return None
+    return ParameterChange(
+        version=row["version"],
+        elapsed_seconds=row["elapsed_seconds"],
+        uplink_bytes=(row["traffic"] or {}).get("uplink_bytes", 0),
+        before={name: value for name, value in old.items() if new.get(name) != value},
+        after={name: value for name, value in new.items() if old.get(name) != value},
+    )
 
 
 def _task(job: Job, codes: list[CodeRecord], row: dict[str, Any]) -> dict[str, str | None]:

@@ -23,7 +23,7 @@ from hetertrain_cloud.control.db.database import Database, find
 from hetertrain_cloud.control.db.pages import page_of
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import FieldSample, Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.ota import cautions, shadows, verdicts
+from hetertrain_cloud.control.ota import cautions, in_use, shadows, verdicts
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text
 from hetertrain_cloud.control.ota.field import status_of
@@ -74,6 +74,7 @@ def story(stores: Stores, release: Release) -> ReleaseStory:
             publisher=None if signed is None else signed.publisher,
             origin=release.origin_json,
             input=rules.input_of(release),
+            reach=in_use.reach(transaction, release),
             waiting_for="" if step is None or step.ends_stage else step.reason,
             is_stalled=step is not None and step.is_stalled,
             warnings=warnings + [fallback] * (is_bare and release.state in UNDER_WAY),
@@ -91,7 +92,15 @@ def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
     silent = release.num_vehicles - sum(shown["vehicles"].values())
     if release.state in (Phase.SHADOW, *OFFERED) and silent > 0:
         shown["vehicles"] = {"offered": silent} | shown["vehicles"]
-    return shown | {"field": status_of(release)}
+    field, last = status_of(release), None
+    if not field.vehicles:
+        query = select(FieldSample).where(FieldSample.release == release.name)
+        last = transaction.scalar(query.order_by(FieldSample.at.desc()).limit(1))
+    return shown | {"field": field, "last_field": last and _sample(last)}
+
+
+def _sample(row: FieldSample) -> FieldSampleShown:
+    return FieldSampleShown(at=row.at, groups=row.groups, **row.fleet)
 
 
 def vehicles(database: Database, name: str, limit: int, cursor: str | None) -> Page[VehicleShown]:
@@ -159,10 +168,7 @@ def field_samples(database: Database, name: str) -> list[FieldSampleShown]:
     query = select(FieldSample).where(FieldSample.release == name).order_by(FieldSample.at)
     with database.read() as transaction:
         find(transaction, Release, name)
-        return [
-            FieldSampleShown(at=row.at, groups=row.groups, **row.fleet)
-            for row in transaction.scalars(query)
-        ]
+        return [_sample(row) for row in transaction.scalars(query)]
 
 
 def proof(database: Database, name: str) -> Proof:

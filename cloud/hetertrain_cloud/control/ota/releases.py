@@ -7,14 +7,16 @@ From ``rolling_out`` on, ``ota.rollout`` decides.
 from __future__ import annotations
 
 import hashlib
+import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import cache
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, StringConstraints
 from pydantic import Field as Of
-from sqlalchemy import func, select
+from sqlalchemy import Text, cast, func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
@@ -299,8 +301,9 @@ def _place(release: Release, rollout: Rollout) -> None:
 
 def active_vehicles(transaction: Transaction) -> Fleet:
     """Return the labels of each vehicle that may get releases."""
-    rows = transaction.execute(select(Node.name, Node.labels).where(IS_VEHICLE))
-    return {row.name: row.labels for row in rows}
+    rows = transaction.execute(select(Node.name, cast(Node.labels, Text)).where(IS_VEHICLE))
+    parse = cache(json.loads)  # Many vehicles have the same labels.
+    return {name: parse(labels) for name, labels in rows}
 
 
 def rollout_of(release: Release) -> Rollout:

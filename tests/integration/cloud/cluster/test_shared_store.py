@@ -55,6 +55,7 @@ def answers(of):
         *(of.results(40), of.refusals(ALL, node="n1"), of.refused_by_reason(None, "norm")),
         *(of.refusals_since(), of.evaluations_at("cloud", [0, 38, 99]), of.judged_from()),
         *(of.first_contribution("n1"), of.first_contribution("nobody", 38), of.notes([])),
+        of.parameter_changes(-1, 40),
     ]
 
 

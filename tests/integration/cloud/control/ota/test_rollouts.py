@@ -34,6 +34,21 @@ def test_verdicts_outlast_last_wills_and_restarts(any_bench):
     assert own["name"] == "slope-1"
 
 
+def test_the_database_counts_how_far_a_release_has_come(any_bench):
+    cloud = Cloud(any_bench, 5)
+    enrol(any_bench, cloud.client, ["bus"], labels={"region": "south"})
+    cloud.release(labels={"region": "north"})
+    cloud.say(1, 0, is_good=True, reports=30)
+    cloud.say(1, 1)
+    cloud.say(1, 2, state="damaged")
+    cloud.say(1, 3, state="downloading")
+    counts = {"target": 5, "running": 3, "passed": 1, "unchecked": 0, "failed": 1}
+    assert cloud.show(1)["reach"] == counts | {"others": {"downloading": 1}}
+    assert cloud.client.get("/api/v1/fleet/models").json()["items"][0]["reporting"] == 1
+    nodes = cloud.client.get("/api/v1/nodes").json()["items"]
+    assert [each["name"] for each in nodes if each["releases"]] == ["car-0", "car-1", "car-2"]
+
+
 def test_verdicts_count_after_completion(cloud):
     for number in (1, 2):
         cloud.release()
