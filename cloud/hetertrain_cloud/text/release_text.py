@@ -167,12 +167,12 @@ def meaning(status: ShadowStatus, found: DifferenceShown) -> str:
 
 
 def _why_undecided(lacks: str | None, *, is_open: bool) -> str:
-    text = "no difference is certain"
+    text = "it may be better or worse"
     if lacks == "vehicles":
         return f"{text}; a narrower interval needs more vehicles, not more driving"
     if lacks == "time" and is_open:
-        return f"{text} yet; more driving narrows the interval"
-    return text + " from this much driving" * (lacks == "time")
+        return f"{text}; more driving narrows the interval"
+    return text + "; there was too little driving to tell" * (lacks == "time")
 
 
 def notes(status: ShadowStatus) -> Iterator[str]:

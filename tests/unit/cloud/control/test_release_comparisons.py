@@ -73,9 +73,9 @@ def test_an_undecided_comparison_says_what_it_lacks(fleet):
     compare(cloud := fleet(6), [0.8, 1.2])
     assert "needs more vehicles" in text(cloud)
     compare(cloud, [0.99, 1.01] * 3, noise=0.2)
-    assert "yet; more driving narrows" in text(cloud)
+    assert "it may be better or worse; more driving narrows" in text(cloud)
     cloud.take_back(2)
-    assert "no difference is certain from this much driving" in text(cloud)
+    assert "it may be better or worse; there was too little driving to tell" in text(cloud)
 
 
 def test_harmed_vehicles_are_named_until_the_retirement(fleet, monkeypatch):
