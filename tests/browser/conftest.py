@@ -34,6 +34,7 @@ HEARTBEAT_SECONDS = 5.0
 @pytest.fixture(scope="package")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     """Two vehicles at work, one node that calls itself by markup, and an operator of each role."""
+    chromium()  # Without a browser, the tests are skipped before a fleet has started.
     made = Production(tmp_path_factory.mktemp("console"), task=STEPPED)
     hostile: Hostile | None = None
     try:

@@ -16,6 +16,7 @@ from playwright.sync_api import Browser, BrowserContext, ConsoleMessage, Page, e
 
 from hetertrain_cloud.console import screens
 from hetertrain_cloud.console.view import Screen
+from tests.support.programs import as_root, leave_out
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 DESKTOP = (1360, 900)
@@ -40,9 +41,8 @@ expect.set_options(timeout=WAIT_MS)
 def chromium() -> str:
     """Return the browser's program."""
     installed = shutil.which("chromium-headless-shell") or shutil.which("chromium")
-    program = os.environ.get("CHROMIUM") or installed
-    assert program, "these tests need chromium: script/test installs it, or set CHROMIUM"
-    return program
+    remedy = f"{as_root('script/chromium')}. CHROMIUM can also name a browser's path"
+    return os.environ.get("CHROMIUM") or installed or leave_out("Chromium", remedy)
 
 
 @dataclass

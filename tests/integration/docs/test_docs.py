@@ -23,6 +23,7 @@ from hetertrain_cloud.store.history import JobHistory
 from tests.support.paths import ROOT
 from tests.support.processes.commands import Forked, run_program
 from tests.support.processes.terminal import PROGRAMS
+from tests.support.programs import need_mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -239,6 +240,7 @@ def test_each_command_of_production_by_hand_exists_with_its_flags() -> None:
 @pytest.mark.slow
 @pytest.mark.broker
 def test_production_by_hand_works_as_documented(tmp_path: Path) -> None:
+    need_mosquitto()
     lines, shell = production_lines(), Shell(tmp_path)
     try:
         for line in lines:

@@ -21,6 +21,7 @@ import hetertrain
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_lab.rivals.environment import FLOWER_VERSION
 from tests.support.paths import ROOT
+from tests.support.programs import leave_out
 from tests.support.waiting import WAIT_SECONDS
 
 EXAMPLE = ROOT / "examples" / "flower"
@@ -72,7 +73,10 @@ def test_two_flower_clients_reach_the_target_together(tmp_path: Path) -> None:
     def run(*command: object, **more: object) -> None:
         subprocess.run([sys.executable, *command], timeout=WAIT_SECONDS, check=True, **more)
 
-    run("-m", "pip", "install", "--no-deps", "--no-compile", "-t", tmp_path / "flower", *FLOWER)
+    try:
+        run("-m", "pip", "install", "--no-deps", "--no-compile", "-t", tmp_path / "flower", *FLOWER)
+    except subprocess.CalledProcessError:
+        leave_out("Flower", "let pip reach PyPI")
     flags = shlex.split(re.findall(r"^\$ hetertrain (aggregator .*)", PAGE, re.MULTILINE)[0])
     with EmbeddedBroker(tmp_path / "broker") as broker:
         ours = os.environ | {"HETERTRAIN_BROKER_PORT": str(broker.port)}

@@ -1,6 +1,5 @@
 """A parked fleet follows its broker to another CA, behind the shipped HAProxy's single port."""
 
-import os
 import shutil
 import ssl
 import subprocess
@@ -18,6 +17,7 @@ from hetertrain_cloud.control.pki.authority import Authority, write_server
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.paths import ROOT
 from tests.support.processes.production import Production
+from tests.support.programs import need
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.servers.relays import forget_proxies
@@ -39,8 +39,7 @@ def start_haproxy(fleet: Production, port: int, broker_port: int) -> None:
     }.items():
         text = text.replace(shipped, ours)
     (file := fleet.directory / "haproxy.cfg").write_text(text)
-    program = shutil.which("haproxy", path=f"{os.environ['PATH']}:/usr/sbin")
-    assert program, "this test needs haproxy: script/test installs it"
+    program = need("haproxy", "script/haproxy")
     fleet.processes["haproxy"] = subprocess.Popen([program, "-db", "-f", file])
 
 

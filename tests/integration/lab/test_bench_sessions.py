@@ -8,6 +8,7 @@ import pytest
 
 from hetertrain_lab.bench.harness import Bench, tables
 from hetertrain_lab.bench.scale import session_reports, sessions
+from tests.support.programs import need_mosquitto
 
 REPORTS = {"reported": 10, "bytes_ratio": 1.0, "cpu_ratio": 1.2}
 GOOD = {
@@ -58,6 +59,7 @@ def test_a_shard_reports_all_vehicles_in_fewer_bytes_than_the_old_report(tmp_pat
 @pytest.mark.slow
 @pytest.mark.broker
 def test_a_fleet_joins_outlives_its_broker_and_keeps_to_its_rights(tmp_path: Path) -> None:
+    need_mosquitto()
     results = sessions.measure(Bench(directory=tmp_path), sessions.QUICK, sessions.QUICK.large)
 
     assert results["sessions"] == sessions.QUICK.large

@@ -22,6 +22,7 @@ from hetertrain import cli, config
 from hetertrain_cloud.key_holders import KeyHolders
 from tests.support.cloud.control import control_plane
 from tests.support.processes.commands import ROOT
+from tests.support.programs import from_conda_forge
 from tests.support.waiting import WAIT_SECONDS
 
 pytestmark = pytest.mark.slow
@@ -78,10 +79,8 @@ VALUES: dict[str, dict[str, Any]] = {
 Object = dict[str, Any]
 
 
-@cache
 def helm_program() -> Path:
-    command = [ROOT / "script" / "conda-forge", "kubernetes-helm"]
-    return Path(subprocess.check_output(command, text=True).strip()) / "helm"
+    return from_conda_forge("kubernetes-helm") / "helm"
 
 
 def helm(verb: list[str], values: Object) -> subprocess.CompletedProcess[str]:

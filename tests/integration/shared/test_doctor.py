@@ -8,7 +8,6 @@ import datetime
 import http.server
 import json
 import select
-import shutil
 import socket
 import subprocess
 import threading
@@ -32,6 +31,7 @@ from hetertrain_edge.service import EdgeSettings
 from hetertrain_vehicle.checks import vehicle_checks
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.processes.production import TASK, Production
+from tests.support.programs import need
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.mute_broker import MuteBroker
 from tests.support.servers.ports import reserve_port
@@ -273,8 +273,7 @@ def broker(tmp_path: Path, servers: ExitStack) -> Mosquitto:
         "user n0\ntopic readwrite #\ntopic deny ht/1/job/cloud/up/t2/n0\n"
     )
     passwords = directory / "passwords"
-    program = shutil.which("mosquitto_passwd")
-    assert program, "it comes with mosquitto"
+    program = need("mosquitto_passwd", "script/mosquitto")
     subprocess.run([program, "-b", "-c", passwords, "n0", "right"], check=True)
     made = Mosquitto(directory, "password_file {directory}/passwords\nacl_file {directory}/acl\n")
     made.start()

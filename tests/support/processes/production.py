@@ -29,6 +29,7 @@ from tests.support.paths import ROOT
 from tests.support.processes import commands
 from tests.support.processes.commands import HETERTRAIN
 from tests.support.processes.stepping import INITIAL, Steps
+from tests.support.programs import need_mosquitto
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -77,6 +78,10 @@ class Production:
     steps: Steps = field(default_factory=Steps, init=False)
     """Decides when the nodes of ``stepping_node`` step."""
     _queries: commands.Queries = field(default_factory=commands.Queries, init=False)
+
+    def __post_init__(self) -> None:
+        if self.broker != "external":
+            need_mosquitto()
 
     def start(self, broker_age_days: int = 0) -> None:
         """Start broker and cloud, and make the first admin."""

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from tests.support.processes.commands import HETERTRAIN, Forked
+from tests.support.programs import need_mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -107,6 +108,8 @@ class Terminal:
         return said[-1]
 
     def start(self, line, name, ready):
+        if "--broker managed" in line:
+            need_mosquitto()
         log = self.folder / f"{name}.log"
         process = self._open(line, self.ends.enter_context(log.open("w")))
         process.stdin.close()

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import signal
 import socket
 import subprocess
 import threading
 from pathlib import Path
 
+from tests.support.programs import need_mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -29,8 +28,7 @@ class Mosquitto:
 
     def __init__(self, directory: Path, configuration: str = _OPEN) -> None:
         """Reserve a port; ``configuration`` may name ``{directory}``, and has no listener."""
-        program = shutil.which("mosquitto", path=f"{os.environ['PATH']}:/usr/sbin")
-        assert program, "these tests need mosquitto: script/test installs it"
+        program = need_mosquitto()
         self.port = reserve_port()
         self.host = "127.0.0.1"
         self.directory = directory

@@ -17,9 +17,14 @@ from psycopg.conninfo import make_conninfo
 from sqlalchemy import text
 
 from hetertrain_cloud.control.db.database import Database
+from tests.support.programs import as_root, leave_out, need
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 SOCKET = ".s.PGSQL.5432"
+
+
+def _initdb() -> str:
+    return shutil.which("initdb") or leave_out("PostgreSQL", as_root("script/postgres"))
 
 
 class Postgres:
@@ -31,8 +36,7 @@ class Postgres:
     def __init__(self, primary: Postgres | None = None) -> None:
         """Make an empty cluster, or a streaming standby of ``primary``."""
         programs = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
-        assert programs or shutil.which("initdb"), "script/postgres installs it"
-        self._programs = programs[-1] if programs else Path(str(shutil.which("initdb"))).parent
+        self._programs = programs[-1] if programs else Path(_initdb()).parent
         self._user = "postgres" if os.geteuid() == 0 else None
         # Not in pytest's folder, which each run of pytest closes to all other users.
         self._folder = tempfile.TemporaryDirectory(prefix="hetertrain-postgres-")
@@ -112,8 +116,7 @@ class Address:
 @contextmanager
 def pooler(server: Postgres, address: Address) -> Iterator[Path]:
     """Run PgBouncer in transaction mode before ``address``; yield the folder of its socket."""
-    program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
-    assert program, "script/postgres installs it"
+    program = need("pgbouncer", "script/postgres")
     directory = Path(tempfile.mkdtemp(dir=server.directory))
     if server._user:
         shutil.chown(directory, server._user)

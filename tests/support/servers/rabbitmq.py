@@ -9,6 +9,7 @@ import subprocess
 from pathlib import Path
 
 from tests.support.paths import ROOT
+from tests.support.programs import from_conda_forge
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -21,8 +22,7 @@ class RabbitMq:
 
     def __init__(self, directory: Path) -> None:
         """Reserve its ports. It will close a connection at a refusal, as it does by default."""
-        install = [ROOT / "script" / "conda-forge", "rabbitmq-server"]
-        self._bin = Path(subprocess.check_output(install, text=True).strip())
+        self._bin = from_conda_forge("rabbitmq-server")
         self._sbin = self._bin.parent / "lib" / "rabbitmq" / "sbin"
         self.host, self.port, self.directory = "127.0.0.1", reserve_port(), directory
         text = (ROOT / "broker_cfg" / "rabbitmq.conf").read_text()

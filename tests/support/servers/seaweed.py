@@ -12,7 +12,7 @@ import boto3
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from tests.support.processes.commands import ROOT
+from tests.support.programs import from_conda_forge
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -36,13 +36,10 @@ class Seaweed:
             for kind in ("", ".grpc")
         }
         self.endpoint = f"http://127.0.0.1:{ports['s3.port']}"
-        installed = subprocess.check_output(
-            [ROOT / "script" / "conda-forge", "seaweedfs"], text=True
-        )
         with (directory / "log").open("wb") as log:
             self.process = subprocess.Popen(
                 [
-                    *(Path(installed.strip()) / "weed", "server", "-dir=data", "-s3"),
+                    *(from_conda_forge("seaweedfs") / "weed", "server", "-dir=data", "-s3"),
                     *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.ip.bind=127.0.0.1"),
                     *("-master.telemetry=false", "-s3.port.iceberg=0", "-s3.config=s3.json"),
                     *("-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"),

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.programs import as_root, leave_out, need
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 OBJECTS_MAX = 3
@@ -25,6 +26,10 @@ class SimulatedTpm:
     """Debian's swtpm and tpm2-abrmd. Programs reach it through ``variables``, and no other TPM."""
 
     def __init__(self) -> None:
+        for program in ("swtpm", "tpm2-abrmd", "tpm2_create", "dbus-daemon", "openssl"):
+            need(program, "script/swtpm")
+        if not Path(subprocess.getoutput("openssl info -modulesdir"), "tpm2.so").exists():
+            leave_out("tpm2-openssl", as_root("script/swtpm"))
         self.folder = Path(tempfile.mkdtemp(prefix="tpm-"))  # A socket's path must be short.
         self.bus = self.folder / "bus"
         self.variables = {

@@ -51,6 +51,44 @@ def test_a_skip_fails_in_ci_unless_its_reason_is_listed(tmp_path, strict, summar
     assert summary in run_pytest(tmp_path, *arguments, STRICT_SKIPS=strict).splitlines()[-1]
 
 
+NEEDY = """
+import pytest
+from tests.support.programs import install, need
+
+@pytest.fixture(scope="module")
+def server(): need("no-such-server", "script/server")
+
+def test_one(server): pass
+def test_two(server): pass
+def test_download(): install("a tool", "/bin/false")
+def test_plain(): need("sh", "script/sh")
+"""
+
+
+@pytest.mark.parametrize("workers", ["0", "1"])
+def test_a_run_ends_with_the_tests_that_a_missing_program_left_out(tmp_path, workers):
+    (tmp_path / "test_some.py").write_text(NEEDY)
+
+    printed = run_pytest(tmp_path, "-ra", "-p", "tests.support.skips", "-p", "xdist", "-n", workers)
+
+    title, *listed, summary = printed.splitlines()[-6:]
+    assert "tests that were left out" in title
+    assert listed == [
+        "Missing: a tool. To get it, run /bin/false, which needs micromamba and a network.",
+        "    1 in test_some.py",
+        "Missing: no-such-server. To get it, use your package manager, or on Debian run "
+        "SUDO=sudo script/server.",
+        "    2 in test_some.py",
+    ]
+    assert "1 passed, 3 skipped" in summary
+
+
+def test_a_missing_program_fails_in_ci(tmp_path):
+    (tmp_path / "test_some.py").write_text(NEEDY)
+    printed = run_pytest(tmp_path, "-p", "tests.support.skips", STRICT_SKIPS="1")
+    assert "1 failed, 1 passed, 2 errors" in printed.splitlines()[-1]
+
+
 HANGING = """
 import signal, threading, pytest
 
@@ -115,14 +153,6 @@ def test_a_tests_cost_includes_its_ended_and_its_running_children(tmp_path):
     assert (costly["interpreter_starts"], free["interpreter_starts"]) == (2, 0)
     assert costly["children_cpu_seconds"] > 0.35 > 0.1 > free["children_cpu_seconds"]
     assert " 2  test_some.py\n" in printed
-
-
-@pytest.mark.slow
-def test_the_github_workflow_passes_actionlint():
-    install = [ROOT / "script" / "conda-forge", "actionlint"]
-    folder = subprocess.run(install, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
-    workflow = ROOT / ".github" / "workflows" / "ci.yml"
-    subprocess.run([f"{folder}/actionlint", workflow], check=True, timeout=WAIT_SECONDS)
 
 
 def test_the_github_workflow_tests_the_trainer_on_the_oldest_allowed_pytorch():

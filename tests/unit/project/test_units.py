@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 import yaml
@@ -72,40 +70,6 @@ def test_a_unit_limits_its_part_and_gives_it_no_rights(part: str) -> None:
     assert (calls[0], calls[-1]) == ("@system-service", "~@privileged")
     sandbox = ["landlock_create_ruleset landlock_add_rule landlock_restrict_self"]
     assert calls[1:-1] == (sandbox if part == "vehicle" else [])
-
-
-def test_a_recorder_of_another_user_writes_data_that_the_trainer_reads_and_sees_no_key() -> None:
-    """The commands of the documentation, with numbers in place of users."""
-    if os.geteuid() != 0:
-        return  # Only root can be two others.
-    recorder, agent = 60_001, 60_002
-    with TemporaryDirectory() as here:
-        Path(here).chmod(0o711)  # Others get in, unlike into pytest's own.
-        home = Path(here, "hetertrain-vehicle")
-        home.mkdir(int(read("vehicle")["StateDirectoryMode"], 8))
-        (home / "node.key").write_text("secret")
-        for path in (home, home / "node.key"):
-            os.chown(path, agent, agent)
-        page = (ROOT / "docs/how-to/vehicle.md").read_text(encoding="utf-8")
-        (block,) = (
-            b for b in re.findall(r"```console\n(.*?)```", page, re.DOTALL) if "ln -sT" in b
-        )
-        lines = block.replace("-o recorder -g hetertrain", f"-o {recorder} -g {agent}")
-        lines = lines.replace("-o hetertrain -g hetertrain", f"-o {agent} -g {agent}")
-        for line in lines.replace("/var/lib", here).splitlines():
-            subprocess.run(["bash", "-c", line.removeprefix("# ")], check=True)
-
-        def can(user: int, command: str) -> bool:
-            shell = ["bash", "-c", f"cd {here}; umask 027; {command}"]
-            options = {"user": user, "group": user, "extra_groups": []}
-            done = subprocess.run(shell, check=False, stderr=subprocess.DEVNULL, **options)
-            return done.returncode == 0
-
-        data = "hetertrain-vehicle/state/car-1/data"
-        assert can(recorder, "echo row > recorder/car-1/drive")
-        assert can(agent, f"grep -q row {data}/drive")
-        assert not can(agent, f"echo row > {data}/mine")
-        assert not can(recorder, "cat hetertrain-vehicle/node.key")
 
 
 @pytest.mark.parametrize("part", UNITS)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import resource
-import shutil
 import signal
 import socket
 import ssl
@@ -27,6 +26,7 @@ from hetertrain_cloud.control.pki.authority import Authority, write_own
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server.mosquitto import FOLDER, OPTIONS, RENEWAL_SECONDS, ManagedMosquitto
 from tests.support.paths import ROOT
+from tests.support.programs import need, need_mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -37,7 +37,7 @@ ACCEPTED = b"\x20\x02\x00\x00"
 
 @pytest.fixture
 def mosquitto_2_0() -> str:
-    program = shutil.which("mosquitto", path=f"{os.environ['PATH']}:/usr/sbin")
+    program = need_mosquitto()
     if not subprocess.getoutput(f"{program} -h").startswith("mosquitto version 2.0."):
         pytest.skip("only Mosquitto 2.0 has this defect")
     return program
@@ -45,6 +45,7 @@ def mosquitto_2_0() -> str:
 
 @pytest.fixture
 def settings(tmp_path: Path) -> CloudSettings:
+    need_mosquitto()
     state = tmp_path / "with space"
     return CloudSettings(broker="managed", broker_port=reserve_port(), state_directory=state)
 
@@ -158,7 +159,7 @@ def connect_patiently(client: Client, *arguments, connect=Client.connect, **keyw
 def test_no_reload_makes_it_use_freed_memory(
     mosquitto_2_0, settings, tmp_path, monkeypatch, capfd
 ) -> None:
-    assert shutil.which("valgrind"), "script/test --slow installs it"
+    need("valgrind", "script/apt valgrind")
     report, wrapper = tmp_path / "valgrind.log", tmp_path / "mosquitto"
     wrapper.write_text(f'#!/bin/sh\nexec valgrind --log-file="{report}" "{mosquitto_2_0}" "$@"\n')
     wrapper.chmod(0o755)

@@ -19,6 +19,7 @@ from hetertrain_cloud.control.pki.authority import Authority, write_own
 from hetertrain_cloud.server.mosquitto import OPTIONS
 from tests.support.paths import ROOT
 from tests.support.processes.production import shipped_mosquitto
+from tests.support.programs import need_mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -42,6 +43,7 @@ def folder(tmp_path, monkeypatch):
 def start(path, folder, ends):
     """Return a broker's port and process, and the product's way to reload it."""
     if path == "child":  # The managed broker, and a shard's.
+        need_mosquitto()
         names = {"ca": "authority.crt", "certificate": "control.crt", "key": "control.key"}
         files = {f"tls_{key}_file": str(folder / name) for key, name in names.items()}
         port = reserve_port()

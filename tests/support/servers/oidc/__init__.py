@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hetertrain.identity.security import utc_now
 from hetertrain_cloud.control.pki.authority import Authority, write_server
-from tests.support.paths import ROOT
+from tests.support.programs import install
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -39,8 +39,7 @@ class IdentityProvider:
             "sso_ca_file": str(directory / "authority.crt"),
         }
         self.reset()
-        installed = subprocess.check_output([ROOT / "script" / "oidc-provider"], text=True)
-        node, packages = installed.splitlines()
+        node, packages = install("oidc-provider", "script/oidc-provider").splitlines()
         command = [node, Path(__file__).with_name("provider.mjs"), packages, str(port)]
         with (directory / "log").open("wb") as log:
             self._process = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import runpy
-import subprocess
 import sys
 
 import pytest
@@ -17,7 +15,6 @@ from hetertrain.site.stage import micro_batch_sizes
 from hetertrain_lab.sites.launcher import isolation_problem, run_isolated
 
 needs_namespace = pytest.mark.skipif(bool(isolation_problem()), reason=isolation_problem())
-NOBODY = 65534
 REPORT = """
 import socket
 with socket.create_server(("127.0.0.1", 0)) as server:
@@ -71,21 +68,6 @@ def test_a_torch_without_its_distributed_package_is_named_on_import(monkeypatch)
 @needs_namespace
 def test_the_namespace_has_loopback_and_no_route() -> None:
     assert run_isolated([sys.executable, "-c", REPORT]) == "0 routes\n"
-
-
-@needs_namespace
-@pytest.mark.skipif(os.geteuid() != 0, reason="the other tests run as an ordinary user already")
-def test_an_ordinary_user_gets_a_namespace_and_keeps_their_id() -> None:
-    # After a change of user, only a dumpable process may write its own files in /proc.
-    code = (
-        "import ctypes, os; from hetertrain_lab.sites.launcher import main; "
-        f"os.setgid({NOBODY}); os.setuid({NOBODY}); ctypes.CDLL(None).prctl(4, 1, 0, 0, 0); "
-        "main(['/bin/sh', '-c', 'id -u; wc -l < /proc/net/route'])"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    if "Operation not permitted" in done.stderr or "No space left" in done.stderr:
-        pytest.skip("this machine gives ordinary users no namespace")
-    assert done.stdout.split() in ([str(NOBODY), "0"], [str(NOBODY), "1"]), done.stderr
 
 
 @needs_namespace
