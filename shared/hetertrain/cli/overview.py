@@ -19,10 +19,10 @@ BUILT_IN = {
 """The commands that belong to no part."""
 SECTIONS = {
     "Develop a model": {
+        "demo": "watch a fleet train on this machine",
         "new": "write a working task with sample data",
-        "data": "show the signals of logs and recordings",
         "try": "train your task on a small simulated fleet",
-        "demo simulate bench": "run the demo, a scenario or a benchmark",
+        "data simulate": "show the signals of logs; simulate a scenario",
     },
     "Operate a fleet": {
         "login": "log in at a control plane",
@@ -30,21 +30,22 @@ SECTIONS = {
         "stats query": "query private statistics; list or show results",
         "release publisher": "send models to vehicles; manage who may sign them",
         "node enrolment-token": "manage nodes and their enrolment tokens",
-        "alerts health refusal": "diagnose problems",
+        "alerts health": "diagnose problems",
         "user token audit": "manage access, and read the audit trail",
     },
-    "Run the cloud": {
-        "cloud supervisor": "run the cloud; list its supervisors",
+    "Set up and run": {
+        "cloud broker": "run the cloud; set up, check or run an MQTT broker",
+        "vehicle gateway": "enrol, run or diagnose a vehicle or a gateway",
         "backup restore migrate": "save, restore or move the cloud's state",
         "authority key-holder": "create or extend the fleet's CA; run a key holder",
+        "config completion": "show the settings; complete commands in a shell",
+    },
+    "Internal or rarely needed": {
         "aggregator replay": "aggregate one job alone; replay its journal",
+        "supervisor shard": "list supervisors; run a shard or a depot",
+        "multi-machine": "plan a node of several machines",
+        "refusal bench": "list refused messages; run a benchmark",
     },
-    "Run a node or a broker": {
-        "vehicle multi-machine": "enrol, run or diagnose a vehicle; plan a large node",
-        "gateway shard": "run or list gateways and data centre shards",
-        "broker": "set up, check, renew or run an MQTT broker",
-    },
-    "Anywhere": {"config completion": "show the settings; complete commands in a shell"},
 }
 """The first words of commands by who uses them; related ones share a line."""
 
