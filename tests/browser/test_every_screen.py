@@ -36,6 +36,11 @@ NOTE_FOCUS = f"""() => {{
   window.reached = [];
   addEventListener("keyup", () => reached.push(name(document.activeElement)), true);
 }}"""
+VALUES = """(row) => [...row.querySelectorAll("td[data-label]:not(.is-first, .is-state)")]
+  .filter((cell) => cell.checkVisibility())
+  .map((cell) => [cell, cell.firstChild].map((each) => each.getBoundingClientRect()))
+  .map(([cell, value]) => [Math.round(value.left), value.top > cell.top + 12])"""
+"""Where each labelled value of a table's row begins, and whether it is below its label."""
 
 
 def tabs_through(page: Page, num_max: int) -> list[str]:
@@ -128,3 +133,16 @@ def test_dark_colours_are_kept_while_a_page_changes_and_from_page_to_page(
         go(page, "nodes")
         page.get_by_role("button", name="Light colours").click()
         until(page, lambda: not page.evaluate(IS_DARK), "the light colours")
+
+
+@pytest.mark.parametrize("path", ["audit", "releases", "nodes"])
+def test_on_a_phone_a_tables_values_stand_in_two_columns_below_their_labels(
+    looker: Looker, path: str
+) -> None:
+    with looker.page("anna", size=PHONE) as page:
+        go(page, path)
+        row = page.locator("tbody tr").first
+        row.wait_for()
+        values = row.evaluate(VALUES)
+    assert len({left for left, _ in values}) == 2
+    assert all(is_below for _, is_below in values)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from itertools import chain
+from itertools import chain, cycle
 from typing import Any
 
 import nicegui
@@ -17,15 +17,20 @@ from hetertrain_cloud.console.elements import Region, empty
 from hetertrain_cloud.schemas.fleet import SampleShown
 from hetertrain_cloud.schemas.jobs import Measurement
 from hetertrain_cloud.schemas.spread import Bin
+from hetertrain_cloud.schemas.versions import ParameterChange
 from hetertrain_cloud.text import figure_text
 
 UNMEASURED = ("No measurement yet", "The first evaluated version appears here.")
 COLOURS = tuple(f"var(--series-{number})" for number in range(1, 7))
 Points = Sequence[tuple[float, float]]
+Scale = Mapping[str, float | None]
+"""The ``min`` and the ``max`` of an axis; None: as far as there are values."""
+WHOLE: Scale = {"min": None, "max": None}
+OFF_SCALE = "off the scale"
 TIME, VERSION, BYTES = "elapsed_seconds", "version", "uplink_bytes"
 ACROSS = {TIME: "time", VERSION: "version", BYTES: "data received"}
 """What metrics are drawn over: its key, and what it is called."""
-POSITION: dict[str, Callable[[Measurement], float | None]] = {
+POSITION: dict[str, Callable[[Measurement | ParameterChange], float | None]] = {
     TIME: lambda row: row.elapsed_seconds,
     VERSION: lambda row: row.version,
     BYTES: lambda row: row.uplink_bytes,
@@ -38,8 +43,12 @@ UNITS = {
 """The largest first; one is used where there are at least two of it."""
 POINTS_MIN = 20
 """With fewer, none is an outlier."""
-FAR_OFF = 4
+FAR_OFF = 2
 """An outlier is this many times as far away as most values are from each other."""
+EARLY_POINTS, EARLY_SHARE = 3, 0.1
+"""A curve's first points, which are of a hardly trained model, do not set its scale."""
+MARK_GAP = 0.02
+"""Of a chart's width, between the marks of points that are off its scale."""
 KM_A_DEGREE = 111.2
 """Of latitude; of longitude, times the cosine of the latitude."""
 MAP_RATIO = 2
@@ -102,30 +111,56 @@ class Plot(Element):
 
 
 def lines(
-    curves: Mapping[str, Points], across: str = VERSION, visible: Sequence[float] = ()
+    curves: Mapping[str, Points], across: str = VERSION, scale: Scale | None = None
 ) -> dict[str, Any]:
-    """Return a chart of curves by name, over one of ``ACROSS``, with ``visible`` in range."""
+    """Return a chart of curves by name, over one of ``ACROSS``.
+
+    Its ``scale`` is ``ends(curves)`` unless one is given. Triangles mark the points beyond it.
+    """
     last = max((x for x, _ in chain.from_iterable(curves.values())), default=0.0)
     units = UNITS[across]
     unit, size = next((each for each in units if last >= 2 * each[1]), units[-1])
+    scale = ends(curves) if scale is None else scale
+    series: list[dict[str, Any]] = [
+        {
+            "type": "line",
+            "name": name,
+            "data": [[float(f"{x / size:.6g}"), rounded(y)] for x, y in points],
+            "showSymbol": len(points) < POINTS_MIN,
+            "sampling": "lttb",
+            "lineStyle": {"width": 2},
+        }
+        for name, points in curves.items()
+    ]
+    beyond = [
+        _edge_marks(each["data"], scale, MARK_GAP * last / size) | {"color": colour}
+        for each, colour in zip(series, cycle(COLOURS))
+    ]
     return _COMMON | {
         "xAxis": _AXIS
         | {"type": "value", "name": unit, "max": "dataMax", "splitLine": {"show": False}}
         # The last value is seldom a round one.
-        | {"axisLabel": _AXIS["axisLabel"] | {"showMaxLabel": False}},
-        "yAxis": _AXIS | {"type": "value", "scale": True} | ends(curves, visible),
-        "series": [
-            {
-                "type": "line",
-                "name": name,
-                "data": [[float(f"{x / size:.6g}"), rounded(y)] for x, y in points],
-                "showSymbol": len(points) < POINTS_MIN,
-                "sampling": "lttb",
-                "lineStyle": {"width": 2},
-            }
-            for name, points in curves.items()
-        ],
+        | {"axisLabel": _AXIS["axisLabel"] | {"showMaxLabel": False, "hideOverlap": True}},
+        "yAxis": _AXIS | {"type": "value", "scale": True, **scale},
+        "series": series + [each for each in beyond if each["data"]],
     }
+
+
+def _edge_marks(points: Sequence[Sequence[float]], scale: Scale, gap: float) -> dict[str, Any]:
+    data, marked = [], {True: -math.inf, False: -math.inf}
+    for x, y in points:
+        if (edge := clamped(y, scale)) != y and x >= marked[y > edge] + gap:
+            marked[y > edge] = x
+            data.append({"value": [x, edge], "symbolRotate": 0 if y > edge else 180})
+    look = {"symbol": "triangle", "symbolSize": 11, "clip": False, "itemStyle": {"opacity": 1}}
+    # The curve's own tooltip has the true value.
+    return {"type": "scatter", "name": OFF_SCALE, "data": data, "tooltip": {"show": False}} | look
+
+
+def clamped(value: float, scale: Scale) -> float:
+    """Return a value, or the end of a scale that it lies beyond."""
+    low, high = scale["min"], scale["max"]
+    return min(value if low is None else max(value, low), math.inf if high is None else high)
 
 
 def rounded(value: float) -> float:
@@ -133,27 +168,32 @@ def rounded(value: float) -> float:
     return float(figure_text.number(value).replace(",", ""))
 
 
-def ends(curves: Mapping[str, Points], visible: Sequence[float] = ()) -> dict[str, float | None]:
+def ends(curves: Mapping[str, Points], visible: Sequence[float] = ()) -> Scale:
     """Return between which values to draw where a few are so far off that all others would be drawn
-    as a flat line: from the 5th to the 95th percentile of each curve, and half as much again. None:
-    as far as there are values. A ``visible`` value is never an outlier.
+    as a flat line: from the 5th to the 95th percentile of each curve without its early points, and
+    half as much again. A ``visible`` value is never an outlier.
     """
-    low, high, least, greatest = math.inf, -math.inf, math.inf, -math.inf
-    for points in curves.values():
-        values = sorted(value for _, value in points) or [math.nan]
-        few = len(values) // 20 if len(values) >= POINTS_MIN else 0
-        low, high = min(low, values[few]), max(high, values[-1 - few])
-        least, greatest = min(least, values[0]), max(greatest, values[-1])
-    low, high = min([low, *visible]), max([high, *visible])
+    every = [value for points in curves.values() for _, value in points]
+    usual = [rounded(v) for v in (*visible, *chain.from_iterable(map(_usual, curves.values())))]
+    low, high = min(usual, default=0.0), max(usual, default=0.0)
     span = high - low
-    has_span = 0 < span < math.inf
-    is_below = has_span and least < low - FAR_OFF * span
-    is_above = has_span and greatest > high + FAR_OFF * span
-    step = round_up(span / 5) if is_below or is_above else 1.0
+    if not 1e-300 < span < 1e300:
+        return WHOLE
+    is_below, is_above = min(every) < low - FAR_OFF * span, max(every) > high + FAR_OFF * span
+    step = round_up(span / 5)
     return {
         "min": float(f"{step * math.floor((low - span / 2) / step):.12g}") if is_below else None,
         "max": float(f"{step * math.ceil((high + span / 2) / step):.12g}") if is_above else None,
     }
+
+
+def _usual(points: Points) -> list[float]:
+    """Return the least and the greatest of a curve's usual values, if it has any."""
+    num = len(points)
+    early = max(min(EARLY_POINTS, num // 3), int(EARLY_SHARE * num), bool(num and not points[0][0]))
+    values = sorted(value for _, value in points[early:])
+    few = len(values) // 20 if num >= POINTS_MIN else 0
+    return [values[few], values[-1 - few]] if values else []
 
 
 def online_over(rows: Sequence[SampleShown], hours: float) -> dict[str, Any]:
@@ -385,37 +425,18 @@ def round_up(value: float) -> float:
 
 
 def by_metric(rows: Sequence[Measurement], across: str = VERSION) -> dict[str, Points]:
-    """Return each metric's points over one of ``ACROSS``, where measurements have it."""
+    """Return each metric's points over one of ``ACROSS``, where measurements have a finite one."""
     names = dict.fromkeys(name for row in rows for name in row.metrics)
     return {
         name: [
             (x, row.metrics[name])
             for row in rows
-            if name in row.metrics and (x := POSITION[across](row)) is not None
+            if is_finite(row.metrics.get(name)) and (x := POSITION[across](row)) is not None
         ]
         for name in names
     }
 
 
-def metric_curve(
-    rows: Sequence[Measurement], metric: str, across: str, visible: Sequence[float] = ()
-) -> dict[str, Any]:
-    """Return the chart of one metric, with a bar for each interval and with ``visible`` in range;
-    empty: it has no point.
-    """
-    if not (points := by_metric(rows, across).get(metric)):
-        return {}
-    chart = lines({metric: points}, across, [*initial(rows, metric), *visible])
-    drawn = [row for row in rows if metric in row.metrics and POSITION[across](row) is not None]
-    for row, (x, _) in zip(drawn, chart["series"][0]["data"], strict=True):
-        if ends := row.intervals.get(metric):
-            bar: dict[str, Any] = {"type": "line", "name": "95 % interval", "color": COLOURS[0]}
-            bar |= {"symbol": "rect", "symbolSize": [12, 2], "lineStyle": {"width": 1}}
-            chart["series"].append(bar | {"data": [[x, rounded(end)] for end in ends]})
-            chart["xAxis"]["max"] = None  # The last version's bar must not lie on the edge.
-    return chart
-
-
-def initial(rows: Sequence[Measurement], metric: str) -> list[float]:
-    """Return version 0's value of a metric, if it has one."""
-    return [r.metrics[metric] for r in rows if r.version == 0 and metric in r.metrics]
+def is_finite(value: float | None) -> bool:
+    """Tell whether a metric's value can be drawn. JSON has null for NaN and for infinity."""
+    return value is not None and math.isfinite(value)

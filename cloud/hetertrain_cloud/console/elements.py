@@ -21,6 +21,8 @@ from hetertrain_cloud.console.connection import keep_listeners
 
 T = TypeVar("T")
 Tone = Literal["good", "busy", "warning", "bad", "quiet"]
+Fill = Tone | Literal["empty"]
+"""The colour of a part of a bar; an empty part shows the bar's track."""
 Handler = Callable[..., Any]
 Stat = tuple[str, str, str]
 """A figure: what it is, its value, and a note."""
@@ -213,7 +215,7 @@ def empty(title: str, advice: str = "", href: str = "", action: str = "") -> Ele
     return made
 
 
-def shares(parts: Sequence[tuple[str, int, Tone]], label: str) -> None:
+def shares(parts: Sequence[tuple[str, int, Fill]], label: str) -> None:
     """Show a bar that is divided by counts, with a legend."""
     there = [part for part in parts if part[1]]
     text = ", ".join(f"{count} {name}" for name, count, _ in there)

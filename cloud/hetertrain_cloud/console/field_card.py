@@ -12,7 +12,7 @@ from hetertrain_cloud.console.elements import Region, Tone, card, empty, stats, 
 from hetertrain_cloud.console.list_screen import Column, Columns, Table
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.schemas.field import FieldSampleShown, FieldStatus, GroupFigures
-from hetertrain_cloud.schemas.releases import ReleaseShown, ReleaseStory
+from hetertrain_cloud.schemas.releases import ReleaseInUse, ReleaseShown, ReleaseStory
 from hetertrain_cloud.text import field_text, figure_text
 from hetertrain_cloud.text.figure_text import number
 
@@ -99,18 +99,34 @@ def _show_lacking(num_labels: int) -> None:
         tag("p", f"The chart omits {words.many(num_labels, 'more label')}.", "note")
 
 
+def is_replaced(release: ReleaseShown | ReleaseInUse) -> bool:
+    """Tell whether later releases have taken a complete release's place in all its vehicles."""
+    return release.state == Phase.COMPLETE and release.field.state == "ended"
+
+
+def state_text(release: ReleaseShown | ReleaseInUse) -> str:
+    """Write a release's state. The API calls a replaced release complete."""
+    return "replaced" if is_replaced(release) else words.label(release.state)
+
+
+def stage_text(release: ReleaseShown | ReleaseInUse) -> str:
+    """Write a rollout's current stage; empty unless it is rolling out in several."""
+    is_staged = release.state == Phase.ROLLING_OUT and len(release.shares) > 1
+    return f"stage {release.stage + 1} of {len(release.shares)}" * is_staged
+
+
 def absence(release: ReleaseShown, *, has_history: bool) -> tuple[str, str] | None:
     """Say that a release has no present production error, and why; None: it has one."""
     field = release.field
     if field.vehicles:
         return None
-    title = "No recent reports" if has_history else "No reports yet"
+    title = "No recent figure" if has_history else "No figure yet"
     if release.state in (Phase.UNSIGNED, Phase.EXPORTING, Phase.WAITING_FOR_APPROVAL):
         return title, "No vehicle runs this release yet."
     if release.state == Phase.SHADOW:
         return title, "Applications do not use a shadow's outputs until it is promoted."
     if field.state == "ended" or release.state in ENDED:
-        return title.removesuffix(" yet"), "The release is not offered to vehicles any more."
+        return "No longer monitored", f"The release was {state_text(release)}."
     return title, words.sentence(field_text.summary(field))
 
 

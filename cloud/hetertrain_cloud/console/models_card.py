@@ -16,18 +16,18 @@ Cell = dict[str, str]
 
 def release_cell(release: ReleaseInUse) -> Cell:
     """Link to a release, and name its model and its state."""
-    note = f"model {release.model}, {words.label(release.state)}"
+    note = (
+        f"model {release.model}, {field_card.stage_text(release) or field_card.state_text(release)}"
+    )
     return link_cell("releases", release.name) | {"note": note}
 
 
 def share_cell(release: ReleaseInUse, num_fleet: int) -> dict[str, object]:
     """Return the share of the fleet's vehicles that run a release."""
     share = release.vehicles / max(num_fleet, 1)
-    # Rounding must not hide the last vehicles on an old release, nor the first on a new one.
-    text = "<1 %" if 0 < share < 0.01 else ">99 %" if 0.99 < share < 1 else f"{100 * share:.0f} %"
     note = f"{release.vehicles:,} of {words.many(num_fleet, 'vehicle')}"
     note += f"; {release.undisclosed:,} undisclosed" * bool(release.undisclosed)
-    return {"share": share, "text": text, "note": note}
+    return {"share": share, "text": words.percent(share), "note": note}
 
 
 def held_out_cell(release: ReleaseInUse) -> Cell:
@@ -49,6 +49,11 @@ def production_cell(release: ReleaseInUse) -> Cell | None:
     num = field.vehicles + field.num_outliers
     # The two counts are taken at different moments.
     reporting = f"{num:,} of {max(num, release.vehicles):,} reporting"
+    if not field.vehicles and release.reporting and not field.has_decayed:
+        sent = f"reports from {release.reporting:,} of {words.many(release.vehicles, 'vehicle')}"
+        return {"text": "no figure yet", "tone": "warning", "note": sent}
+    if not field.vehicles and release.undisclosed and not release.vehicles:
+        return {"text": "undisclosed", "tone": "warning", "note": "the owners share no results"}
     if not field.vehicles:
         text = "no recent reports" if field.has_decayed else "no reports yet"
         return {"text": text, "tone": "warning", "note": reporting}
@@ -82,8 +87,8 @@ def _by_rule(release: ReleaseInUse) -> tuple[str, Tone, str]:
     if field.state == "decayed":
         return "degraded", "bad", rule
     if not field.vehicles:
-        is_early = release.state == Phase.ROLLING_OUT
-        return "unknown", "warning", "vehicles report after their canary period" * is_early
+        is_early = release.state == Phase.ROLLING_OUT and bool(release.vehicles)
+        return "unknown", "warning", "a figure follows the canary period" * is_early
     if field.state == "uncertain":
         return "may be degraded", "warning", rule
     if field.state == "unknown" or 2 * (field.vehicles + field.num_outliers) < release.vehicles:

@@ -1,23 +1,34 @@
-"""The chart that says whether a model is good: a metric, its baseline, and marks for the best and
-the released versions.
+"""The chart that says whether a model is good: a metric, its baseline, and marks for the best
+version, the releases and the changes of parameters.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+from hetertrain.ota.lifecycle import OFFERED, Phase
+from hetertrain.text import first_of
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.console import charts
+from hetertrain_cloud.console import charts, words
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.elements import Region, tag
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
+from hetertrain_cloud.schemas.versions import MILESTONES_MAX, Milestones, ParameterChange
 from hetertrain_cloud.text.figure_text import number
+from hetertrain_cloud.text.parameter_text import Values, parameter_values, value_text
 
 Rows = Sequence[Measurement]
-Legend = list[tuple[str, str]]
-"""The kind and the text of each entry."""
+Entry = tuple[str, str]
+"""The kind and the text of an entry in a legend."""
+Legend = list[Entry]
+NO_MILESTONES = Milestones(releases=[], num_releases=0, changes=[], num_changes=0, until=-1)
+INITIAL = "initial model"
+NAMED_MAX, VALUE_CHARACTERS = 3, 40
+LABEL_GAP = 0.18
+"""Of a chart's width, between the labels of changes. Two of them then fit on a phone."""
 BASELINE_WORDS = ("baseline", "naive", "persistence", "last_value")
 """A metric whose name is another's with one of these before or after it is that one's baseline."""
 LOG_RATIO = 20
@@ -26,9 +37,11 @@ NEAR_SPANS = 2
 """A baseline more than this many heights of the curve away is not drawn: it would flatten it."""
 MARKS = {
     "released": ("circle", 17, "var(--series-2)", 4),
+    "release": ("circle", 10, "var(--series-2)", None),
     "best": ("diamond", 15, "var(--good)", 19),
 }
-"""Symbol, size, colour and the label's distance. Both marks stay visible on one version."""
+"""Symbol, size, colour and the label's distance. All marks stay visible on one version. A release
+that is not in use is a ring without a label."""
 
 
 def baseline_of(metric: str, names: Collection[str]) -> str | None:
@@ -59,28 +72,59 @@ async def read_curve(api: ApiClient, job: JobShown, points: int) -> Rows:
     return [rows[version] for version in sorted(rows)]
 
 
+async def read_milestones(api: ApiClient, job: str, known: Milestones) -> Milestones:
+    """Bring a job's milestones up to date. The cloud searches only the versions that are new."""
+    found = await api.send(routes.show_milestones(job, after=known.until))
+    changes = [*known.changes, *found.changes][-MILESTONES_MAX:]
+    num = known.num_changes + found.num_changes
+    return found.model_copy(update={"changes": changes, "num_changes": num})
+
+
 def quality_chart(
-    rows: Rows, metric: str, across: str, job: JobShown
+    rows: Rows,
+    metric: str,
+    across: str,
+    job: JobShown,
+    milestones: Milestones = NO_MILESTONES,
+    *,
+    is_whole: bool = False,
 ) -> tuple[dict[str, Any], Legend]:
-    """Return a metric's chart and its legend; both are empty if it has no point."""
-    drawn = {
-        row.version: row.metrics
-        for row in rows
-        if metric in row.metrics and charts.POSITION[across](row) is not None
-    }
-    if not drawn:
-        return {}, []
-    name, baseline = _baseline(drawn, metric)
-    visible = [drawn[version][metric] for _, version in marked(job) if version in drawn]
-    alone, is_error = charts.metric_curve(rows, metric, across, visible), _is_minimised(metric, job)
-    values = [y for each in alone["series"] for _, y in each["data"]]
-    low, high = _near(alone["yAxis"], values, is_log=is_error and bool(_log_axis(values)))
+    """Return a metric's chart and its legend. The chart is empty if the metric has no point.
+
+    Its scale fits the trained versions, unless it ``is_whole``.
+    """
+    released = (each.measurement for each in milestones.releases if each.measurement)
+    known = {row.version: row for row in (*released, *rows) if metric in row.metrics}
+    rows = [known[v] for v in sorted(known) if charts.POSITION[across](known[v]) is not None]
+    broken = [row.version for row in rows if not charts.is_finite(row.metrics[metric])]
+    lacking = [("none", f"No finite value: {_versions([f'{v:,}' for v in broken])}")] * bool(broken)
+    if not (rows := [row for row in rows if charts.is_finite(row.metrics[metric])]):
+        return {}, lacking
+    values = {row.version: row.metrics[metric] for row in rows}
+    curve = {metric: charts.by_metric(rows, across)[metric]}
+    # The last two releases are compared most often.
+    shown = [*(v for _, v in marked(job)), *(each.version for each in milestones.releases[-2:])]
+    visible = [values[version] for version in shown if version in values]
+    visible += [end for row in rows if row.version for end in row.intervals.get(metric, ())]
+    name, baseline = _baseline(rows, metric)
+    scale = charts.WHOLE if is_whole else charts.ends(curve, visible)
+    inside = [value for value in values.values() if charts.clamped(value, scale) == value]
+    is_error = _is_minimised(metric, job)
+    if is_log := is_error and bool(_log_axis(inside) and _log_axis(list(values.values()))):
+        scale = charts.WHOLE
+    low, high = _near(scale, list(values.values()), is_log=is_log)
+    if name == INITIAL:  # It must not bring version 0 back into the scale.
+        low, high = charts.clamped(low, scale), charts.clamped(high, scale)
     near = {version: value for version, value in baseline.items() if low <= value <= high}
-    chart = charts.metric_curve(rows, metric, across, [*visible, *list(near.values())[-1:]])
-    points = dict(zip(drawn, chart["series"][0]["data"], strict=True))
-    axis = _log_axis([*values, *near.values()]) if is_error else {}
+    if name != INITIAL and scale != charts.WHOLE:
+        scale = charts.ends(curve, [*visible, *list(near.values())[-1:]])
+    chart = charts.lines(curve, across, scale)
+    points = dict(zip(values, chart["series"][0]["data"], strict=True))
+    is_log = is_error and scale == charts.WHOLE
+    axis = _log_axis([*values.values(), *near.values()]) if is_log else {}
     chart["yAxis"] |= axis
     legend = [("metric", metric + " (log scale)" * bool(axis))]
+    _add_intervals(chart, [(points[r.version][0], r.intervals.get(metric)) for r in rows])
     if near:
         data = [[points[v][0], charts.rounded(near[v]) if v in near else None] for v in baseline]
         chart["series"].append(
@@ -91,16 +135,110 @@ def quality_chart(
         latest = baseline[max(baseline)]
         where = ", far above the chart" * (latest > high) + ", far below the chart" * (latest < low)
         legend.append(("baseline", f"Baseline: {name} ({number(latest)}{where})"))
-    for kind, version in marked(job):
-        value = number(drawn[version][metric]) if version in drawn else "not evaluated"
-        legend.append((kind, f"{kind.capitalize()}: version {version:,} ({value})"))
-        if version in drawn:
-            chart["series"].append(_mark(kind, points[version]))
+    legend += [*_beyond(points, scale), *lacking]
+    places = {version: [x, charts.clamped(y, scale)] for version, (x, y) in points.items()}
+    for kind, version, text in _marks(job, milestones, values):
+        legend.append((kind, text))
+        if version in places:
+            chart["series"].append(_mark(kind, places[version]))
+    legend += _add_changes(chart, across, milestones)
     chart["grid"] = chart["grid"] | {"top": 38, "right": 30}  # Room for the marks' labels.
     return chart, legend
 
 
-def _near(axis: Mapping[str, Any], values: Sequence[float], *, is_log: bool) -> tuple[float, float]:
+def _add_intervals(
+    chart: dict[str, Any], intervals: Sequence[tuple[float, Sequence[float] | None]]
+) -> None:
+    bar: dict[str, Any] = {"type": "line", "name": "95 % interval", "color": charts.COLOURS[0]}
+    bar |= {"symbol": "rect", "symbolSize": [12, 2], "lineStyle": {"width": 1}}
+    for x, ends in intervals:
+        if ends:
+            chart["series"].append(bar | {"data": [[x, charts.rounded(end)] for end in ends]})
+            chart["xAxis"]["max"] = None  # The last version's bar must not lie on the edge.
+
+
+def _versions(texts: Sequence[str]) -> str:
+    return f"version{'s' * (len(texts) > 1)} {first_of(texts, NAMED_MAX)}"
+
+
+def _beyond(points: Mapping[int, Sequence[float]], scale: charts.Scale) -> Iterator[Entry]:
+    """Name the versions whose values are off a scale, the farthest first."""
+    for kind, sign in (("above", 1), ("below", -1)):
+        gaps = {v: sign * (y - charts.clamped(y, scale)) for v, (_, y) in points.items()}
+        found = sorted((v for v in gaps if gaps[v] > 0), key=lambda v: -gaps[v])
+        if texts := [f"{v:,} ({number(points[v][1])})" for v in found]:
+            yield kind, f"{kind.capitalize()} the chart: {_versions(texts)}"
+
+
+def _marks(
+    job: JobShown, milestones: Milestones, values: Mapping[int, float]
+) -> Iterator[tuple[str, int, str]]:
+    """Yield the kind, the version and the legend's text of each mark on the curve."""
+
+    def described(version: int) -> str:
+        value = number(values[version]) if version in values else "not evaluated"
+        return f"version {version:,} ({value})"
+
+    newest = {each.version: each for each in milestones.releases if each.state in OFFERED}
+    named = {version: newest[version].name for version in job.released if version in newest}
+    for kind, version in marked(job):
+        name = f", as {named[version]}" if kind == "released" and version in named else ""
+        yield kind, version, f"{kind.capitalize()}: {described(version)}{name}"
+    for each in reversed(milestones.releases):
+        if each.name not in named.values():
+            state = "replaced" if each.state == Phase.COMPLETE else words.label(each.state)
+            yield "release", each.version, f"{each.name}: {described(each.version)}, {state}"
+    if more := milestones.num_releases - len(milestones.releases):
+        yield "release", -1, f"Not marked: {words.many(more, 'earlier release')}"
+
+
+def _add_changes(chart: dict[str, Any], across: str, milestones: Milestones) -> Legend:
+    """Draw a numbered line at each change of parameters, and return their legend, newest first."""
+    if not (changes := milestones.changes):
+        return []
+    size = dict(charts.UNITS[across])[chart["xAxis"]["name"]]
+    first = milestones.num_changes - len(changes) + 1
+    places = [(charts.POSITION[across](each) or 0.0) / size for each in changes]
+    width = max(*places, *(x for x, _ in chart["series"][0]["data"]))
+    if width in places and chart["xAxis"]["max"]:  # It has no evaluated version yet.
+        chart["xAxis"]["max"] = width
+    # Lines that stand close together share one label.
+    groups: list[list[int]] = []
+    for index, x in enumerate(places):
+        if groups and abs(x - places[groups[-1][0]]) <= LABEL_GAP * width:
+            groups[-1].append(index)
+        else:
+            groups.append([index])
+    names = {g[0]: f"{first + g[0]}" + f"–{first + g[-1]}" * (len(g) > 1) for g in groups}
+    colour = charts.COLOURS[3]
+    chart["series"][0]["markLine"] = {
+        "silent": True,
+        "symbol": "none",
+        "precision": -1,
+        "lineStyle": {"color": colour, "type": "dotted", "width": 1.5},
+        "label": {"color": colour, "fontWeight": "bold", "formatter": "{b}"},
+        "data": [{"xAxis": x, "name": names.get(i, " ")} for i, x in enumerate(places)],
+    }
+    legend = [
+        ("change", f"Change {first + index}, from version {each.version:,}: {_change_text(each)}")
+        for index, each in enumerate(changes)
+    ]
+    more = [("change", f"Not marked: {words.many(first - 1, 'earlier change')}")] * (first > 1)
+    return legend[::-1] + more
+
+
+def _change_text(change: ParameterChange) -> str:
+    old, new = (parameter_values(each, None) for each in (change.before, change.after))
+
+    def written(values: Values, name: str) -> str:
+        text = value_text(values[name]) if name in values else "default"
+        return text if len(text) <= VALUE_CHARACTERS else f"{text[: VALUE_CHARACTERS - 1]}…"
+
+    texts = [f"{name} {written(old, name)} → {written(new, name)}" for name in old | new]
+    return first_of(texts, NAMED_MAX)
+
+
+def _near(axis: charts.Scale, values: Sequence[float], *, is_log: bool) -> tuple[float, float]:
     """Return the range within which a baseline can share the axis of a curve with these values."""
     low, high = min(values), max(values)
     if is_log:
@@ -128,27 +266,32 @@ def _log_axis(values: Sequence[float]) -> dict[str, Any]:
     return {"type": "log", "logBase": base, "min": least, "max": None}
 
 
-def _baseline(
-    drawn: Mapping[int, Mapping[str, float]], metric: str
-) -> tuple[str, dict[int, float]]:
+def _baseline(rows: Rows, metric: str) -> tuple[str, dict[int, float]]:
     """Return the name and the values by version of the task's baseline, else of version 0."""
-    if name := baseline_of(metric, {name for metrics in drawn.values() for name in metrics}):
-        return name, {v: each[name] for v, each in drawn.items() if name in each}
-    return "initial model", dict.fromkeys(drawn, drawn[0][metric]) if 0 in drawn else {}
+    if name := baseline_of(metric, {name for row in rows for name in row.metrics}):
+        own = (row for row in rows if charts.is_finite(row.metrics.get(name)))
+        return name, {row.version: row.metrics[name] for row in own}
+    first = rows[0]
+    return INITIAL, {} if first.version else {row.version: first.metrics[metric] for row in rows}
 
 
 def _mark(kind: str, point: Sequence[float]) -> dict[str, Any]:
     symbol, size, colour, distance = MARKS[kind]
+    fill = {"color": colour, "borderColor": "var(--card)"}
+    if distance is None:
+        fill = {"color": "var(--card)", "borderColor": colour}
     return {
         "type": "scatter",
         "name": kind,
         "data": [point],
         "symbol": symbol,
         "symbolSize": size,
-        "z": 5,
-        "itemStyle": {"color": colour, "opacity": 1, "borderColor": "var(--card)"},
-        "label": {"show": True, "formatter": kind, "position": "top", "distance": distance}
-        | {"color": colour}
+        "z": 4 if distance is None else 5,
+        "tooltip": {"show": False},
+        "itemStyle": fill | {"opacity": 1, "borderWidth": 1 if distance else 2},
+        "labelLayout": {"hideOverlap": kind == "released"},
+        "label": {"show": bool(distance), "formatter": kind, "position": "top"}
+        | {"distance": distance, "color": colour}
         | {"fontWeight": "bold", "textBorderColor": "var(--card)", "textBorderWidth": 3},
     }
 
@@ -171,17 +314,30 @@ class QualityPlot:
 
     def __init__(self, nothing: Sequence[str], classes: str = "") -> None:
         self._plot = charts.Plot(nothing, classes)
-        self._legend = Region(_show_legend, "row legend", "ul")
+        self._legend = Region(_show_legend, "stack")
 
-    def draw(self, rows: Rows, metric: str, across: str, job: JobShown) -> None:
-        """Draw a job's metric over one of ``charts.ACROSS``."""
-        chart, legend = quality_chart(rows, metric, across, job)
-        self._plot.draw(f"{metric} of {job.name}", chart)
+    def draw(self, label: str, chart: dict[str, Any], legend: Legend) -> None:
+        """Draw what ``quality_chart`` has returned."""
+        self._plot.draw(label, chart)
         self._legend.show(legend)
 
 
 def _show_legend(legend: Legend) -> None:
-    for kind, text in legend:
-        with tag("li"):
-            tag("span", "", f"key key-{kind}")
-            tag("span", text)
+    """Show the first few entries of each kind, and fold the others away."""
+    seen, shown, folded = Counter[str](), Legend(), Legend()
+    for entry in legend:
+        seen[entry[0]] += 1
+        (shown if seen[entry[0]] <= NAMED_MAX else folded).append(entry)
+    _show_entries(shown)
+    if folded:
+        with tag("details"):
+            tag("summary", "Earlier marks")
+            _show_entries(folded)
+
+
+def _show_entries(entries: Legend) -> None:
+    with tag("ul", "", "row legend"):
+        for kind, text in entries:
+            with tag("li"):
+                tag("span", "", f"key key-{kind}")
+                tag("span", text)

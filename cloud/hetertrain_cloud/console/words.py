@@ -55,6 +55,11 @@ def rate(bits_per_second: float | None) -> str:
     return f"{bits_per_second:.0f} bit/s"
 
 
+def percent(share: float) -> str:
+    """Write a share of vehicles. Rounding hides neither the first of them nor the last."""
+    return "<1 %" if 0 < share < 0.01 else ">99 %" if 0.99 < share < 1 else f"{100 * share:.0f} %"
+
+
 def tier(name: str) -> str:
     """Write a bandwidth class with the rate of its links."""
     known = TIERS.get(name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
+from typing import Any
 from unittest.mock import patch
 from urllib.parse import urlencode
 
@@ -15,6 +16,7 @@ from nicegui.events import GenericEventArguments
 
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.forms import Field
+from hetertrain_cloud.console.list_screen import Table
 from hetertrain_cloud.console.view import Screen, View
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from tests.support.cloud.control import Bench
@@ -63,6 +65,14 @@ class Visit:
         """Enter a value into a field."""
         field = self.field(label)
         field._take(GenericEventArguments(sender=field, client=field.client, args=value))
+
+
+def cells_of(page: Visit, caption: str) -> list[dict[str, Any]]:
+    """Return the rows of a table, each by its columns' heads."""
+    tables = (each.props for each in page.content.descendants() if isinstance(each, Table))
+    table = next(each for each in tables if each["caption"] == caption)
+    heads = [column["label"] for column in table["columns"]]
+    return [dict(zip(heads, row["cells"], strict=True)) for row in table["rows"]]
 
 
 def visit(

@@ -10,10 +10,11 @@ from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import (
     COLOURS,
+    OFF_SCALE,
     UNMEASURED,
+    WHOLE,
     Chart,
     by_metric,
-    initial,
     lines,
 )
 from hetertrain_cloud.console.client import ProblemAnswer
@@ -21,7 +22,13 @@ from hetertrain_cloud.console.elements import Region, card, empty, icon, link, t
 from hetertrain_cloud.console.forms import Field, unlisted
 from hetertrain_cloud.console.list_screen import Column, Columns, Table
 from hetertrain_cloud.console.parameters_card import ParametersCard
-from hetertrain_cloud.console.screens.job import CURVE_POINTS, CURVE_SECONDS, axis_field
+from hetertrain_cloud.console.screens.job import (
+    ALL_VALUES,
+    CURVE_POINTS,
+    CURVE_SECONDS,
+    axis_field,
+    scale_field,
+)
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
@@ -32,8 +39,8 @@ JOBS = 200
 JOBS_MAX = len(COLOURS)
 """There is a colour for each."""
 COLUMNS: Columns[Mapping[str, object]] = (
-    Column("Headline metric", itemgetter("title")),
     Column("Job", itemgetter("job"), "link"),
+    Column("Headline metric", itemgetter("title")),
     Column("Best", itemgetter("best"), "link"),
     Column("Coverage", itemgetter("coverage"), "link", phone=False),
     Column("At version", itemgetter("version"), "number", phone=False),
@@ -108,6 +115,7 @@ class Compare:
         crumbs(("Jobs", "/jobs"), here="compare")
         with view.head("Compare jobs"):
             self._across = axis_field(lambda _: self._draw())
+            self._scale = scale_field(lambda _: self._draw())
             if others and len(self._jobs) < JOBS_MAX:
                 options = [("", "choose"), *((name, name) for name in others)]
                 options += unlisted(page.total - len(names))
@@ -119,6 +127,7 @@ class Compare:
         self._missing = Region(self._show_missing)
         self._notices = Region(evaluations.show_notices, "stack")
         self._grid = Region(self._make_charts, "grid")
+        self._cut = tag("p", "A triangle marks values beyond the edge of its chart.", "note")
         with card("Best versions", "card-flush"):
             self._table = Table("The best of each job", COLUMNS, key=itemgetter("key"))
         self._parameters = ParametersCard(view.api)
@@ -180,14 +189,16 @@ class Compare:
                 self._charts[metric] = Chart()
 
     def _draw(self) -> None:
-        across = self._across.value
+        across, is_cut = self._across.value, False
         curves = {job: by_metric(rows, across) for job, rows in self._runs.items()}
         for metric, chart in self._charts.items():
             # A job without the metric keeps its place, and with it its colour.
             label = f"{metric} of {', '.join(self._jobs)}"
             points = {job: of.get(metric, []) for job, of in curves.items()}
-            starts = [value for rows in self._runs.values() for value in initial(rows, metric)]
-            chart.draw(label, lines(points, across, starts))
+            options = lines(points, across, WHOLE if self._scale.value == ALL_VALUES else None)
+            is_cut |= any(each["name"] == OFF_SCALE for each in options["series"])
+            chart.draw(label, options)
+        self._cut.set_visibility(is_cut)
 
 
 async def build(view: View) -> None:

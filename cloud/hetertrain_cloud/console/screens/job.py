@@ -52,6 +52,7 @@ from hetertrain_cloud.text.split_text import split_rows
 CURVE_POINTS = 500
 CURVE_SECONDS = 6.0
 LAGS_SHOWN = 12
+FITTED, ALL_VALUES = "fitted", "all"
 RECORDING: Columns[Mapping[str, object]] = (
     Column("State", itemgetter("meaning")),
     Column("Code", itemgetter("code")),
@@ -146,12 +147,14 @@ class Curves:
         self._view, self.job = view, job
         self._names: list[str] = []
         self._rows: quality.Rows = []
+        self._milestones = quality.NO_MILESTONES
         with card():
             with tag("div", "", "row"):
                 self._title = Region[str](lambda text: tag("h2", text))
                 with tag("div", "", "row row-end") as self._menus:
                     self._metric = Field("Metric", kind="select", on_value=self._redraw)
                     self._across = axis_field(self._redraw)
+                    self._scale = scale_field(self._redraw)
             self._verdict = Region[str](lambda text: text and tag("strong", text), "stack")
             self._plot = quality.QualityPlot(evaluations.unmeasured(job), "chart-large")
             self._note = Region[str](lambda text: text and tag("p", text, "note"), "stack")
@@ -164,7 +167,9 @@ class Curves:
 
     async def refresh(self) -> None:
         """Read the measurements again."""
-        self._rows = await quality.read_curve(self._view.api, self.job, CURVE_POINTS)
+        api = self._view.api
+        self._rows = await quality.read_curve(api, self.job, CURVE_POINTS)
+        self._milestones = await quality.read_milestones(api, self.job.name, self._milestones)
         headline = self.job.headline
         self._names = quality.without_baselines(
             figure_text.ordered(by_metric(self._rows), headline)
@@ -181,7 +186,9 @@ class Curves:
 
     def _redraw(self, _: str = "") -> None:
         metric = self._metric.value
-        self._plot.draw(self._rows, metric, self._across.value, self.job)
+        shown = self._rows, metric, self._across.value, self.job, self._milestones
+        drawn = quality.quality_chart(*shown, is_whole=self._scale.value == ALL_VALUES)
+        self._plot.draw(f"{metric} of {self.job.name}", *drawn)
         note = evaluations.curve_note(self._rows, self.job.newest_evaluation)
         self._note.show(note if metric in self._names[:1] else "")
 
@@ -189,6 +196,12 @@ class Curves:
 def axis_field(on_value: Callable[[str], object]) -> Field:
     """Return the menu of what curves are drawn over."""
     return Field("Over", TIME, kind="select", options=list(ACROSS.items()), on_value=on_value)
+
+
+def scale_field(on_value: Callable[[str], object]) -> Field:
+    """Return the menu of which values a chart's scale must hold."""
+    options = [(FITTED, "trained versions"), (ALL_VALUES, "all values")]
+    return Field("Scale", FITTED, kind="select", options=options, on_value=on_value)
 
 
 async def build(view: View) -> None:

@@ -23,6 +23,7 @@ from hetertrain_cloud.console.elements import (
     with_code,
 )
 from hetertrain_cloud.console.forms import Dialog, Field, focus_faulty
+from hetertrain_cloud.console.screens.jobs import is_training
 from hetertrain_cloud.console.specification import (
     BASICS,
     SECTIONS,
@@ -44,6 +45,7 @@ from hetertrain_cloud.console.specification import (
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.option_kinds import Applies, Section
 from hetertrain_cloud.schemas.job_specification import JobSpecification
+from hetertrain_cloud.text.job_text import state_word
 
 KINDS = {
     "choice": "select",
@@ -52,6 +54,7 @@ KINDS = {
     "lines": "textarea",
     "pairs": "textarea",
 }
+STATE_PHRASES = {"completed": "has completed", "failed": "has failed", "silent": "does not respond"}
 FORM, TOML = "Form", "TOML"
 CODE = ("task", "package", "initial_model")
 """The options that name a job's code, and only work together."""
@@ -344,10 +347,13 @@ async def build_edit(view: View) -> None:
     form = await form_of(view.api, name)
     crumbs(("Jobs", "/jobs"), (name, path), here="edit")
     view.head(f"Edit {name}")
-    is_running = job.wanted == "running"
+    is_running = is_training(job)
+    text = "Changes take effect when you start it."
     if is_running:
         text = "Changes take effect as soon as you save them; each option says how."
-        callout("This job is running.", text)
+    elif not job.can_continue:
+        text = "Its privacy plan has ended, so it cannot train again."
+    callout(f"This job {STATE_PHRASES.get(job.state) or f'is {state_word(job)}'}.", text)
     kept = without_defaults(as_sent(job.specification), form.options)
     written = SpecificationForm(form, kept, is_running=is_running, is_new=False)
 

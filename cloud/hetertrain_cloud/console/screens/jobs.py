@@ -42,9 +42,14 @@ def state_pill(state: str) -> None:
     pill(state, TONES.get(state, "quiet"))
 
 
+def is_training(job: JobShown) -> bool:
+    """Tell whether a job is meant to run. A completed job keeps the ``wanted`` state running."""
+    return job.wanted == "running" and job.state != "completed"
+
+
 def actions_of(job: JobShown) -> tuple[str, ...]:
     """Return what can be done to a job as it is."""
-    if job.wanted == "running" and job.state != "completed":
+    if is_training(job):
         # A failed job is tried again by itself, less and less often: a start does so at once.
         return (*(("start",) if job.state == "failed" else ()), "pause", "stop")
     start = ("start",) if job.can_continue else ()
@@ -135,8 +140,7 @@ def rollback_of(job: JobShown) -> str:
     version = job.rollback_to
     if version is None:
         return ""
-    is_running = job.wanted == "running" and job.state != "completed"
-    when = "within seconds" if is_running else "when it is started"
+    when = "within seconds" if is_training(job) else "when it is started"
     return f"continues from version {version:,} {when}"
 
 

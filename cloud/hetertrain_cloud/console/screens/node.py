@@ -33,9 +33,9 @@ from hetertrain_cloud.console.elements import (
 )
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Action, Column, Columns, List, buttons
+from hetertrain_cloud.console.rollout_card import VEHICLE_TONES
 from hetertrain_cloud.console.screens.node_work import NodeWork
 from hetertrain_cloud.console.screens.nodes import cell_cell, last_seen
-from hetertrain_cloud.console.screens.releases import VEHICLE_TONES
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.schemas.jobs import RefusalPage
 from hetertrain_cloud.schemas.nodes import (
@@ -185,7 +185,7 @@ def groups(node: NodeShown) -> dict[str, dict[str, Any]]:
         found["Training"] = {
             "Job": "none yet" if live.job == NO_JOB else to_job,
             "Jobs declined": "; ".join(f"{j}: {why}" for j, why in live.refused_jobs.items()),
-            "Version": "none yet" if live.version < 0 else f"{live.version:,}",
+            "Training version": "none yet" if live.version < 0 else f"{live.version:,}",
             "Steps": live.steps and f"{live.steps:,} ({step} each)",
             "Local metrics": metrics,
             "Training failed": live.train_failures and failed,
@@ -365,7 +365,7 @@ class OneNode:
         return Page(items=fold_tiers(page.items), next_cursor=page.next_cursor)
 
     async def _read_releases(self) -> None:
-        if self._node.live is not None:
+        if self._node.live or self._node.seen_at:  # An offline depot's vehicle has no heartbeat.
             page = await self._view.api.send(routes.list_node_releases(self._name))
             self._releases.show(page.items)
 

@@ -10,6 +10,8 @@ from typing import Any
 
 from nicegui.events import GenericEventArguments
 
+from hetertrain.ota.standing import Standing
+from hetertrain.text import first_of
 from hetertrain.url_paths import url_path
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.client import routes
@@ -81,14 +83,26 @@ def version_of(node: NodeShown) -> int | None:
     return live.version if live and live.version >= 0 else None
 
 
+def release_cell(node: NodeShown) -> dict[str, str] | None:
+    """Link to the release that a vehicle runs, and name those of its other models."""
+    if node.releases is None or node.role != "vehicle":
+        return None
+    names = [each.name for each in node.releases if each.state != Standing.UNDISCLOSED]
+    if not names:
+        return {"text": "undisclosed" if node.releases else "none reported"}
+    others = first_of(names[1:], 2)
+    return link_cell("releases", names[0]) | {"note": others and f"also {others}"}
+
+
 COLUMNS: Columns[NodeShown] = (
     Column("Node", lambda node: node_cell(node.name), "link", sort="name"),
     Column("Status", status, "pill"),
+    Column("Release", release_cell, "link"),
     Column("Bandwidth class", lambda node: node.live and node.live.tier),
     Column("Connected to", lambda node: node.live and cell_cell(node.live.cell), "link"),
     Column("Labels", lambda node: words.label_texts(node.labels), "labels", phone=False),
     Column("Software", lambda node: node.software, phone=False),
-    Column("Version", version_of, "number", sort="version", phone=False),
+    Column("Training version", version_of, "number", sort="version", phone=False),
     Column(
         "Updates",
         lambda node: node.live and node.live.updates,

@@ -102,7 +102,7 @@ class JobCard:
         rows = await quality.read_curve(self._view.api, job, CURVE_POINTS)
         if name := next(iter(figure_text.ordered(by_metric(rows, TIME), job.headline)), ""):
             self._metric.show(evaluations.metric_title(name, job.headline))
-            self._plot.draw(rows, name, TIME, job)
+            self._plot.draw(f"{name} of {job.name}", *quality.quality_chart(rows, name, TIME, job))
 
 
 def show_fleet(counts: Fleet) -> None:

@@ -5,6 +5,7 @@ can be printed for an auditor.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import cast
 
@@ -16,22 +17,22 @@ from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import evaluations, field_card, words
 from hetertrain_cloud.console.alert_box import Details, Remedy, alert_box
 from hetertrain_cloud.console.elements import (
+    Menu,
     Region,
     Tone,
+    button,
     callout,
     card,
-    empty,
     facts,
     link,
     moment,
     pill,
-    shares,
     tag,
-    with_code,
 )
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.group_table import show_groups
-from hetertrain_cloud.console.list_screen import Action, Column, Columns, List, Table, buttons
+from hetertrain_cloud.console.list_screen import Column, Columns, List, Table
+from hetertrain_cloud.console.rollout_card import VEHICLE_TONES, RolloutCard
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.versions import privacy_facts, share_cell
 from hetertrain_cloud.console.shadow_card import show_comparisons
@@ -42,7 +43,6 @@ from hetertrain_cloud.schemas.releases import (
     Origin,
     ReleaseShown,
     ReleaseStory,
-    StageEnded,
     VehicleShown,
 )
 from hetertrain_cloud.schemas.versions import Group
@@ -61,25 +61,13 @@ TONES: dict[str, Tone] = {
     Phase.TAKEN_BACK: "bad",
     Phase.FAILED: "bad",
 }
-VEHICLE_TONES: dict[str, Tone] = {
-    "offered": "quiet",
-    Standing.DOWNLOADING: "busy",
-    Standing.READY: "busy",
-    Standing.WAITING: "warning",
-    Standing.SHADOW: "busy",
-    Standing.NO_SHADOW: "quiet",
-    Standing.IN_USE: "good",
-    Standing.UNDISCLOSED: "quiet",
-    Standing.DAMAGED: "bad",
-    Standing.REPLACED: "quiet",
-    Standing.TAKEN_BACK: "bad",
-    Standing.REFUSED: "bad",
-}
 
 
 def state_cell(release: ReleaseShown) -> dict[str, str]:
     """Return a release's state in a word."""
     state = release.state
+    if field_card.is_replaced(release):
+        return {"text": field_card.state_text(release), "tone": "quiet"}
     if state == Phase.COMPLETE and release.field.state == "decayed":
         return {"text": "degraded", "tone": "warning"}
     if state == Phase.COMPLETE and release.unchecked and not release_text.num_passed(release):
@@ -98,16 +86,35 @@ def recent_text(vehicle: VehicleShown) -> str:
     return field_text.value_text(vehicle.recent.value) if vehicle.recent else ""
 
 
-def production_cell(release: ReleaseShown) -> dict[str, str]:
-    """Return a release's production error, and which vehicles it is of."""
-    return field_card.cell(release.field) if release.field.vehicles else {"text": "none reported"}
+def production_cell(release: ReleaseShown) -> dict[str, str] | None:
+    """Return a release's production error, or else its last one, and which vehicles it is of."""
+    field = release.field
+    if field.vehicles:
+        return field_card.cell(field)
+    if last := release.last_field:
+        text = f"{field.metric} {field_text.value_text(last.value)}".strip()
+        return {"text": text, "note": f"last figure, of {words.many(last.vehicles, 'vehicle')}"}
+    if field.state == "ended":
+        return {"text": "no longer monitored"} if release.vehicles else None
+    return {"text": "no figure yet"} if release.state in OFFERED else None
 
 
-def stage_text(release: ReleaseShown) -> str:
-    """Say how much of the vehicles a release is offered to."""
-    if release.state not in (Phase.SHADOW, *OFFERED):
-        return ""
-    return f"{release_text.stage_share(release.shares[release.stage])}: {release.num_vehicles:,}"
+def offer_cell(release: ReleaseShown) -> dict[str, str] | None:
+    """Say which vehicles a release is offered to now."""
+    if release.state not in (Phase.SHADOW, *OFFERED) or field_card.is_replaced(release):
+        return None
+    if release.state == Phase.COMPLETE:  # Its count is that of its last stage's end.
+        return {"text": "all target vehicles"}
+    share = release_text.stage_share(release.shares[release.stage])
+    note = ": ".join(filter(None, (field_card.stage_text(release), share)))
+    return {"text": words.many(release.num_vehicles, "vehicle"), "note": note}
+
+
+def vehicle_cell(vehicle: VehicleShown) -> dict[str, str]:
+    """Return a release's state in a vehicle. It is not good while the vehicle has no result."""
+    is_open = vehicle.state == Standing.IN_USE and vehicle.is_good is None
+    tone = "busy" if is_open else VEHICLE_TONES.get(vehicle.state, "quiet")
+    return {"text": words.label(vehicle.state), "tone": tone}
 
 
 def verdict_cell(vehicle: VehicleShown) -> dict[str, str] | None:
@@ -117,43 +124,27 @@ def verdict_cell(vehicle: VehicleShown) -> dict[str, str] | None:
 
 
 VERDICT_TONES = {"passed": "good", "unchecked": "warning", "failed": "bad"}
-VERDICTS: Columns[ReleaseShown | StageEnded] = (
-    Column("Passed", release_text.num_passed, "number"),
-    Column("Unchecked", lambda each: each.unchecked, "number"),
-    Column("Failed", lambda each: each.worse, "number"),
-)
 COLUMNS: Columns[ReleaseShown] = (
     Column("Release", lambda each: link_cell("releases", each.name), "link"),
     Column("State", state_cell, "pill"),
     Column("In production", production_cell, "figure"),
     Column("Job", lambda each: link_cell("jobs", each.job), "link"),
     Column("Version", lambda each: each.version, "number"),
-    Column("Offered to", stage_text),
-    *VERDICTS,
+    Column("Offered to", offer_cell, "link"),
+    Column("Passed", release_text.num_passed, "number"),
+    Column("Unchecked", lambda each: each.unchecked, "number"),
+    Column("Failed", lambda each: each.worse, "number"),
     Column("Created", lambda each: each.created_at, "ago"),
 )
 VEHICLES: Columns[VehicleShown] = (
     Column("Vehicle", lambda each: node_cell(each.name), "link"),
     Column("Recent value", recent_text),
-    Column(
-        "State",
-        lambda each: {
-            "text": words.label(each.state),
-            "tone": VEHICLE_TONES.get(each.state, "quiet"),
-        },
-        "pill",
-    ),
+    Column("State", vehicle_cell, "pill"),
     Column("Result", verdict_cell, "pill"),
     Column("Ratio", release_text.vehicle_ratio),
     Column("Reason", lambda each: each.why),
     Column("Reports", lambda each: each.reports, "number"),
     Column("Mean of all reports", lambda each: figure_text.listed(each.metrics)),
-)
-STAGES: Columns[StageEnded] = (
-    Column("Offered to", lambda stage: release_text.stage_share(stage.share)),
-    Column("Vehicles", lambda each: each.num_vehicles, "number"),
-    *VERDICTS,
-    Column("Ended", lambda each: each.ended_at, "date"),
 )
 CONTRIBUTORS: Columns[tuple[str, float]] = (
     Column("Node", lambda row: node_cell(row[0]), "link"),
@@ -248,35 +239,19 @@ async def take_back(view: View, changed: Callable[[], Awaitable[object]], name: 
     dialog.buttons("Roll back", do, "button-bad")
 
 
-def release_actions(
-    view: View, changed: Callable[[], Awaitable[object]]
-) -> list[Action[ReleaseShown]]:
-    """Return what the viewer may do to a release."""
-
-    async def approve(release: ReleaseShown) -> None:
-        request = routes.approve_release(release.name)
-        await view.order(request, f"{release.name} is rolling out.", changed)
-
-    if not view.may("releases:write"):
-        return []
-    return [
-        Action("Approve", approve, lambda release: release.state == Phase.WAITING_FOR_APPROVAL),
-        Action(
-            "Roll back",
-            lambda release: take_back(view, changed, release.name),
-            lambda release: release.state not in ENDED,
-            rare=True,
-        ),
-    ]
-
-
-def show_vehicles(vehicles: Mapping[str, int]) -> None:
-    """Count a release's vehicles by state."""
-    parts = [(words.label(s), vehicles.get(s, 0), tone) for s, tone in VEHICLE_TONES.items()]
-    if any(count for _, count, _ in parts):
-        shares(parts, "Vehicles by state")
-    else:
-        empty("No vehicle yet", "Vehicles appear here when the release is offered to them.")
+def show_actions(
+    view: View, changed: Callable[[], Awaitable[object]], release: ReleaseShown
+) -> None:
+    """Show the buttons for what the viewer may do to a release."""
+    name = release.name
+    if not view.may("releases:write") or release.state in ENDED:
+        return
+    if release.state == Phase.WAITING_FOR_APPROVAL:
+        request = routes.approve_release(name)
+        button("Approve", lambda: view.order(request, f"{name} is rolling out.", changed))
+    # Rolling back a replaced release only takes a fallback away, so that is no remedy to offer.
+    with Menu(f"More: {name}") if field_card.is_replaced(release) else nullcontext():
+        button("Roll back", partial(take_back, view, changed, name), "button-bad")
 
 
 def show_news(view: View, release: ReleaseStory) -> None:
@@ -295,18 +270,9 @@ def show_news(view: View, release: ReleaseStory) -> None:
         by = f"{promotion.by} promoted" if promotion else f"{release.created_by} created"
         text = f"{by} the release. Another user must approve it."
         callout("Awaiting approval.", text, "warning")
-    elif state == Phase.SHADOW:
-        command = f"`hetertrain release promote {release.name}`"
-        with_code(
-            "p",
-            f"The shadow runs beside the active model until a publisher runs {command}.",
-            "note",
-        )
     elif release.is_stalled:
         advice = "The table of vehicles shows each reason. Fix the cause, or roll the release back."
         _alert(view, "Release stalled", f"The rollout is stalled: {release.waiting_for}.", advice)
-    elif release.waiting_for:
-        tag("p", words.sentence(release.waiting_for), "note")
     if (num := release.unchecked) and release.watch and Standing.IN_USE in release.vehicles:
         who = words.many(num, "vehicle keeps", "vehicles keep")
         text = "The rule compares with `current`, but they have not measured an earlier release."
@@ -356,11 +322,6 @@ def show_warnings(warnings: Sequence[str]) -> None:
         callout(words.sentence(warning), tone="warning")
 
 
-def stage_rows(stages: Sequence[StageEnded]) -> list[StageEnded]:
-    """Return each stage once. The last ends a second time if a complete release is rolled back."""
-    return list({stage.share: stage for stage in stages}.values())
-
-
 def show_held_out(origin: Origin) -> None:
     """Show the metrics from a release's creation, in smaller type than its production error."""
     evaluation = origin.evaluation
@@ -379,7 +340,6 @@ def show_facts(release: ReleaseStory) -> None:
     """Show what a release is, and who answers for it."""
     job, version = release.job, release.version
     origin, address = release.origin, to(url_path("jobs", job, "versions", version))
-    labels = ", ".join(words.label_texts(release.labels)) or "all vehicles"
     parent, package = origin.parent, origin.package
     facts(
         {
@@ -387,7 +347,6 @@ def show_facts(release: ReleaseStory) -> None:
             "Model name": release.model,
             "Initial weights": parent and (lambda: link(parent, to(url_path("releases", parent)))),
             **input_facts(release.input),
-            "Target vehicles": labels,
             "Download": "; ".join(map(figure_text.download, origin.downloads)),
             "Rule": release.watch or "none: vehicles keep the release",
             "Created": lambda: moment(release.created_at, ago=False),
@@ -420,39 +379,34 @@ async def build_one(view: View) -> None:
         head.show(now, key=(now.state, state_cell(now)))
         news.show(now, key=_news_key(now))
         compared.show(now, key=(now.shadow, now.canary, now.origin.promotion))
-        standing.show(now.vehicles)
+        rollout.show(now)
         warnings.show(now.warnings)
-        stages.show(stage_rows(now.stages))
-        ended.set_visibility(bool(now.stages))
         terms = now.origin, now.labels, now.watch, now.input, now.model
         about.show(now, key=(terms, now.publisher, now.approved_by))
         await field.refresh(now)
         await vehicles.refresh()
 
-    actions = release_actions(view, refresh)
-
     def show_head(shown: ReleaseShown) -> None:
         show_state(shown)
-        buttons(actions, shown, name)
+        show_actions(view, refresh, shown)
 
     with view.head(name):
         head = Region(show_head, "row")
     news = Region[ReleaseStory](partial(show_news, view), "stack")
+    rollout = RolloutCard()
     if release.state == Phase.COMPLETE:  # What is live comes first.
         field, compared = field_card.FieldCard(view), Region(show_comparisons, "stack")
     else:
         compared, field = Region(show_comparisons, "stack"), field_card.FieldCard(view)
     warnings = Region(show_warnings, "stack")
-    with card("Vehicles"):
-        standing = Region(show_vehicles)
-    with card("", "card-flush"):
+    with card("Vehicles", "card-flush"):
         vehicles = List(
             view,
             "Vehicles that have the release",
             view.api.reader(routes.list_vehicles(name)),
             VEHICLES,
             key=lambda each: each.name,
-            nothing=("No reports yet", "Vehicles report the release's status here."),
+            nothing=("No vehicle is listed", "Vehicles report the release's status here."),
         )
     with card():
         show_held_out(origin)
@@ -462,8 +416,6 @@ async def build_one(view: View) -> None:
         with card(f"On the nodes' own data, by label{beside}", "card-flush"):
             earlier = groups_of(other.groups) if other else []
             show_groups(groups, earlier, release.worse_groups, headline=origin.headline)
-    with card("Stages", "card-flush") as ended:
-        stages = Table("Completed stages", STAGES, key=lambda each: each.ended_at)
     with card("Details"):
         about = Region(show_facts)
     with card("Contributors", "card-flush"):

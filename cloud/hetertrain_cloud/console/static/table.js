@@ -1,10 +1,12 @@
 // A table of what the server sends: each kind of cell is written in one place, as text and never as
-// markup. On a phone each row is a few lines: its name and state, then the rest.
+// markup. On a phone each row is a heading, of its name and state, above labelled values.
 import Menu from "/console/static/menu.js";
 import { bytes, number, prose, seconds, time } from "/console/static/format.js";
 
 const { h } = Vue;
 const noted = (shown, { note }) => [shown, note ? h("span", { class: "note" }, prose(note)) : null];
+// On a phone, a text of more characters than this gets a line of its own.
+const SHORT = 24;
 const CELLS = {
   text: prose,
   number,
@@ -63,7 +65,9 @@ export default {
     },
     cell({ label, kind, phone }, value, index) {
       const isAbsent = value === null || value === "" || value.length === 0;
-      const classes = [`kind-${kind}`, { "is-first": !index, "is-absent": isAbsent, "is-wide": !phone }];
+      const isState = index > 0 && index === this.columns.findIndex((each) => each.kind === "pill");
+      const isLong = !isAbsent && ["text", "code", "link"].includes(kind) && String(value.text ?? value).length > SHORT;
+      const classes = [`kind-${kind}`, { "is-first": !index, "is-state": isState, "is-long": isLong, "is-absent": isAbsent, "is-wide": !phone }];
       return h("td", { class: classes, "data-label": label }, h("span", { class: "cell" }, isAbsent ? "–" : CELLS[kind](value)));
     },
     button(action, key) {

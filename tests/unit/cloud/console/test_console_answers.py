@@ -10,7 +10,6 @@ from hetertrain.core.results.evaluation import Result
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import field_card, group_table, quality
 from hetertrain_cloud.console.client import ApiClient
-from hetertrain_cloud.console.list_screen import Table
 from hetertrain_cloud.console.screens import (
     alerts,
     job,
@@ -26,13 +25,13 @@ from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence,
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.schemas.nodes import Happening
-from hetertrain_cloud.schemas.releases import ReleaseShown, StageEnded
+from hetertrain_cloud.schemas.releases import ReleaseShown
 from hetertrain_cloud.schemas.system import AlertShown
 from hetertrain_cloud.schemas.versions import Group
 from hetertrain_cloud.store.code_record import CODES_NOTE
 from hetertrain_cloud.text.figure_text import number
 from tests.support.builders import note_metrics, note_results, note_text, note_version
-from tests.support.cloud.console import text_of, visit
+from tests.support.cloud.console import cells_of, text_of, visit
 from tests.support.cloud.control import TASK, control_plane, enrol, say
 
 MARKED = {"name": "fleet", "best": 2, "released": [1]}
@@ -63,9 +62,9 @@ def chart_of(values, marks=MARKED, **more):
     ("more", "baseline"), [({}, 9), ({"naive_mae": 4}, 4), ({"mae_bus": 4}, 9)]
 )
 def test_one_chart_has_the_metric_its_baseline_and_both_marks(more, baseline):
-    series, _ = chart_of({0: 9, 1: 3, 2: 1}, **more)
+    series, _ = chart_of({0: 9, 1: 5, 2: 1}, **more)
     assert series["baseline"] == [[version, baseline] for version in range(3)]
-    assert (series["released"], series["best"]) == ([[1, 3]], [[2, 1]])
+    assert (series["released"], series["best"]) == ([[1, 5]], [[2, 1]])
 
 
 @pytest.mark.parametrize(("baseline", "where"), [(9, "above"), (0.01, "below")])
@@ -179,14 +178,6 @@ def test_a_nodes_page_has_its_recordings_and_contribution_before_its_log(bench):
     assert sorted(parts, key=text.index) == list(parts)
 
 
-def cells_of(page, caption):
-    """Return the rows of a table, each by its columns' heads."""
-    tables = (each.props for each in page.content.descendants() if isinstance(each, Table))
-    table = next(each for each in tables if each["caption"] == caption)
-    heads = [column["label"] for column in table["columns"]]
-    return [dict(zip(heads, row["cells"], strict=True)) for row in table["rows"]]
-
-
 def test_results_have_a_column_for_each_metric_under_its_own_name(bench):
     folder, metrics = bench.plane.jobs_directory / "fleet", {"minADE": 0.5, "miss_rate": 0.25}
     note_version(folder, 1)
@@ -285,11 +276,5 @@ def test_a_job_that_was_stopped_on_purpose_is_no_error(bench, order):
 def test_a_release_without_a_field_error_says_so_in_every_state(state):
     release = {"state": state, "field": {"vehicles": 0, "state": "unknown"}}
     assert field_card.absence(parse(ReleaseShown, release), has_history=False)[0].startswith(
-        "No reports"
+        ("No figure", "No longer monitored")
     )
-
-
-def test_a_stage_that_ended_twice_is_listed_once():
-    stages = [{"share": 0.1, "worse": 0}, {"share": 1, "worse": 0}, {"share": 1, "worse": 1}]
-    stages = parse(list[StageEnded], stages)
-    assert releases.stage_rows(stages) == stages[::2]

@@ -6,12 +6,12 @@ import pytest
 
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain_cloud.client.parsing import parse
-from hetertrain_cloud.console import charts, evaluations
+from hetertrain_cloud.console import evaluations
 from hetertrain_cloud.console.screens import compare, job, jobs, releases
 from hetertrain_cloud.control.findings.diagnosis import explain
 from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
 from hetertrain_cloud.schemas.evaluations import EvaluationShown
-from hetertrain_cloud.schemas.jobs import JobShown, Measurement
+from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.schemas.releases import ReleaseShown
 from hetertrain_cloud.schemas.versions import Group, ResultShown, VersionShown
@@ -121,13 +121,6 @@ def test_the_clouds_figures_are_labelled():
     )
 
 
-def test_version_0_is_not_cut_off_as_an_outlier():
-    rows = [{"version": n, "metrics": {"wh": 10 - n / 100 if n else 90}} for n in range(50)]
-    rows = parse(list[Measurement], rows)
-    chart = charts.lines(charts.by_metric(rows), visible=charts.initial(rows, "wh"))
-    assert chart["yAxis"]["max"] is None
-
-
 def test_a_failed_release_does_not_hide_the_complete_one():
     found = [{"state": state} for state in ("failed", "taken_back", "complete", "complete")]
     found = parse(list[ReleaseShown], found)
@@ -234,4 +227,7 @@ def test_a_release_prints_its_basis_and_caveat(printed, more, text):
 
 def test_a_stage_says_what_its_share_is_of_and_keeps_a_small_one():
     sent = {"state": "rolling_out", "stage": 0, "shares": [0.004, 1], "num_vehicles": 12}
-    assert releases.stage_text(parse(ReleaseShown, sent)) == "0.4% of the target vehicles: 12"
+    assert releases.offer_cell(parse(ReleaseShown, sent)) == {
+        "text": "12 vehicles",
+        "note": "stage 1 of 2: 0.4% of the target vehicles",
+    }

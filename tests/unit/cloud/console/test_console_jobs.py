@@ -290,7 +290,7 @@ def test_a_few_values_that_are_far_off_do_not_make_a_flat_line_of_the_others() -
     steady = [(at, 0.9 + 0.1 * at / 100) for at in range(100)]
     begun = [(0, -1.7), (1, 0.2), *steady[2:]]
     assert ends({"r2": steady}) == everything
-    assert ends({"r2": begun[:19]}) == everything, "with few, none is an outlier"
+    assert ends({"r2": [*steady[:18], (18, -1.7)]}) == everything, "with few, none is an outlier"
     found = ends({"r2": begun})
     assert found["max"] is None
     assert found["min"] is not None
