@@ -87,6 +87,6 @@ def ask(model: Released, vehicle: VehicleSettings) -> Rows:
     case: Case = import_module(vehicle.task.partition(":")[0]).case(node)
     session = onnxruntime.InferenceSession(model.path / GRAPH)
     (outputs,) = session.run(None, {session.get_inputs()[0].name: case.inputs.numpy()})
-    title = f"Version {model.version} running in {vehicle.node}, on data that it never trained on"
+    title = f"Version {model.version} is released to {vehicle.node}, and runs there on unseen data"
     rows = [("predicted", *case.read(outputs)), ("actual", *case.truths)]
     return title, (case.question, *(str(i + 1) for i in range(len(case.truths)))), rows

@@ -119,6 +119,7 @@ class References:
             summaries=summaries,
             unmixed=found[POOLED].obstacle if POOLED in found else "",
             warnings=tuple(warnings),
+            stopped_early=frozenset(name for name, each in found.items() if each.stopped),
         )
 
     def measure(

@@ -31,11 +31,12 @@ from hetertrain.wire import topics
 from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.demo.at_work import ask, put_to_work
+from hetertrain_lab.demo.ending import equal_steps, held_out_of, show_ending, verdict
 from hetertrain_lab.demo.fleet import SLOWDOWN_MAX, Fleet, FleetPlan
 from hetertrain_lab.demo.machine import MachineWatch
 from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_lab.demo.references import References
-from hetertrain_lab.page import Rows, terminal_table
+from hetertrain_lab.page import Rows
 from hetertrain_lab.reports.live import FleetView
 from hetertrain_lab.reports.report import (
     POOLED,
@@ -43,7 +44,6 @@ from hetertrain_lab.reports.report import (
     Run,
     check_report_files,
     evaluation_warnings,
-    summary_table,
     write_report,
 )
 from hetertrain_vehicle.training.trainer_process import node_of
@@ -60,16 +60,19 @@ START_SECONDS_MAX = 300.0
 CLOUD_END_SECONDS = 120.0
 """For the aggregator's last files. They take some twenty syncs, of seconds each on a worn disk."""
 REFRESH_SECONDS = 0.25
-LABELS = {"sap": "SAP-SGD", "fedavg": "synchronous FedAvg"}
+LABELS = {"sap": "Heter-Train", "fedavg": "FedAvg"}
+REFERENCE_SECONDS_MIN = 30.0
+"""A reference gets as long as the fleet for its steps, and at least this."""
 NOTES = (
     "Both runs are real processes over a real broker on one machine, one after the other, "
     "with the same data, seeds, speeds, links and gateways. Steps are padded to each "
     "vehicle's speed, and each link is throttled to its bandwidth class in both directions.",
-    "The synchronous baseline is FedAvg over all vehicles, dense float32 both ways, "
+    "FedAvg has synchronous rounds of all vehicles, uncompressed models both ways, and "
     f"{SYNC_PRESETS['fedavg'].pace_steps} local steps a round. It shows what waiting and "
     "bytes cost in this fleet; it does not generalise to other fleets, links or baselines.",
-    "A vehicle alone trains 1,500 steps and the pooled model 3,000, unslowed, or as many as fit "
-    "in 12 s. As for the fleet, the results are those of the best averaged model.",
+    "Pooled training makes as many steps as all of Heter-Train's vehicles together, and a vehicle "
+    "alone as many as their mean. Every result is that of the best averaged model, and the same "
+    "held-out data selects and scores it.",
     "A level counts as reached when the mean of three consecutive evaluations meets it.",
 )
 
@@ -146,19 +149,21 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
         dense_bytes_per_update=sum(4 * tensor.size for tensor in tensors.values()),
         notes=NOTES,
         slowed_by=machine.verdict(),
+        held_out=held_out_of(runs[0]),
     )
     report = _with_references(report, plan, console, interrupted)
+    report = replace(report, advice=verdict(report)[:1])  # The notes give the terms.
     page = write_report(report, settings.directory)
-    console.print(summary_table(report))
     model = plan.aggregator().final_model
-    console.print(f"report      {page.resolve()}")
-    console.print(f"checkpoint  {model.resolve() if model.exists() else 'none'}")
     answers: Rows | None = None
-    if model.exists() and not interrupted.is_set():
-        vehicle = plan.vehicles()[0]
-        version = int(metadata_of(model)["version"])
-        answers = ask(put_to_work(vehicle, model, version), vehicle)
-        console.print(terminal_table(answers))
+    try:
+        if model.exists() and not interrupted.is_set():
+            vehicle = plan.vehicles()[0]
+            version = int(metadata_of(model)["version"])
+            with console.status(f"Releasing the model to {vehicle.node}"):
+                answers = ask(put_to_work(vehicle, model, version), vehicle)
+    finally:
+        show_ending(console, report, answers, page, model)
     name, fleet, last = report.metric, runs[0], runs[-1]
     return {
         "versions": fleet.versions,
@@ -195,10 +200,20 @@ def _with_references(
     report: Report, plan: FleetPlan, console: Console, interrupted: threading.Event
 ) -> Report:
     nodes = tuple(map(node_of, plan.vehicles()))
-    references = References(task=plan.task, nodes=nodes, seed=plan.seed, headline=report.headline)
+    pooled_steps, alone_steps = equal_steps(report.runs[0])
+    references = References(
+        task=plan.task,
+        nodes=nodes,
+        seed=plan.seed,
+        headline=report.headline,
+        pooled_steps=pooled_steps,
+        alone_steps=alone_steps,
+        seconds_max=max(report.runs[0].seconds, REFERENCE_SECONDS_MIN),
+    )
     if not interrupted.is_set() and (found := references.measure(console, interrupted)):
         return references.add_to(report, found)
-    return replace(report, notes=(*NOTES, "The run was interrupted, so these results are partial."))
+    partial = "The run was interrupted, so these results are partial."
+    return replace(report, warnings=(*report.warnings, partial))
 
 
 def plan_fleet(settings: DemoSettings, policy: str) -> FleetPlan:
@@ -227,6 +242,7 @@ def run_fleet(
     view = FleetView(
         f"{label} · {settings.task}", settings.seconds, find_task(plan.task).headline_metric
     )
+    console.print(f"Training with {label} for {settings.seconds:g} s.", highlight=False)
     with ExitStack() as ends:
         broker = ends.enter_context(EmbeddedBroker(plan.directory / "broker"))
         monitor = ends.enter_context(Monitor(broker.host, broker.port, plan.job))
@@ -234,11 +250,7 @@ def run_fleet(
         ends.callback(fleet.stop, cloud_seconds=CLOUD_END_SECONDS)
         fleet.start()
         ends.enter_context(machine.over(plan.directory, fleet.pids))
-        if not (console.is_terminal or settings.is_quiet):
-            ends.callback(console.line)  # Outside a terminal, Live leaves its last line open.
-        live = ends.enter_context(
-            Live(console=console, auto_refresh=False, transient=settings.is_quiet)
-        )
+        live = ends.enter_context(Live(console=console, auto_refresh=False, transient=True))
 
         def show(elapsed: float) -> None:
             if not settings.is_quiet:

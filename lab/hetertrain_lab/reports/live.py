@@ -6,11 +6,10 @@ shown as text, never as markup or as a control sequence of the terminal.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import deque
 from math import isfinite
 
 from rich import box
-from rich.columns import Columns
 from rich.console import Group, RenderableType
 from rich.panel import Panel
 from rich.progress_bar import ProgressBar
@@ -25,7 +24,6 @@ from hetertrain.wire.reports import AggregatorStatus
 
 _LEVELS = "▁▂▃▄▅▆▇█"
 SPARK_POINTS = 32
-LAGS_SHOWN = 8
 
 
 class FleetView:
@@ -59,8 +57,8 @@ class FleetView:
         share = min(elapsed_seconds, self._total_seconds)
         clock = f"{elapsed_seconds:4.0f} of {self._total_seconds:.0f} s"
         progress.add_row(ProgressBar(self._total_seconds, share), clock)
-        top = Columns([self._job(), self._lags(), self._bytes()], expand=True, equal=False)
-        return Panel(Group(progress, top, self._table()), title=plain(self._title), box=box.ROUNDED)
+        parts = Group(progress, self._job(), self._table())
+        return Panel(parts, title=plain(self._title), box=box.ROUNDED)
 
     def _job(self) -> RenderableType:
         grid = Table.grid(padding=(0, 2))
@@ -87,36 +85,9 @@ class FleetView:
             return f"sync {status.sync} in progress, at most {status.sync_in_seconds:.1f} s left"
         return f"in {status.sync_in_seconds:.0f} s"
 
-    def _lags(self) -> RenderableType:
-        grid = Table.grid(padding=(0, 1))
-        lags = {} if self._cloud is None else self._cloud.updates_by_lag
-        binned: dict[int, int] = defaultdict(int)
-        for lag, count in lags.items():
-            binned[min(lag, LAGS_SHOWN - 1)] += count
-        most = max(binned.values(), default=1)
-        grid.add_row("staleness", "updates")
-        for lag in range(min(LAGS_SHOWN, max(binned, default=0) + 1)):
-            name = f"{lag}+" if lag == LAGS_SHOWN - 1 else str(lag)
-            bar = "█" * round(12 * binned[lag] / most)
-            grid.add_row(name, Text(f"{bar or '▏'} {binned[lag]}", style="cyan"))
-        return grid
-
-    def _bytes(self) -> RenderableType:
-        grid = Table.grid(padding=(0, 2))
-        up: dict[str, int] = defaultdict(int)
-        down: dict[str, int] = defaultdict(int)
-        for state in self._nodes.values():
-            if state.role == "vehicle":
-                up[state.tier] += state.bytes_up
-                down[state.tier] += state.bytes_down
-        grid.add_row("bandwidth", "up", "down")
-        for tier in sorted(up):
-            grid.add_row(plain(tier), human_bytes(up[tier]), human_bytes(down[tier]))
-        return grid
-
     def _table(self) -> RenderableType:
-        table = Table(box=box.SIMPLE_HEAD, expand=True, padding=0, pad_edge=False)
-        for name, width in (("node", 12), ("data", 9), ("link", 6), ("cell", 9)):
+        table = Table(box=box.SIMPLE_HEAD, expand=True, padding=0, show_edge=False)
+        for name, width in (("node", 12), ("data", 10), ("link", 6), ("cell", 9)):
             table.add_column(name, no_wrap=True, max_width=width)
         for name in ("ms/step", "version", "updates", "up / down"):
             table.add_column(name, justify="right", no_wrap=True)

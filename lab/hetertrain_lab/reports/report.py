@@ -15,8 +15,6 @@ from math import inf, isfinite, nan
 from pathlib import Path
 from typing import Any
 
-from rich.console import RenderableType
-
 from hetertrain.core.messages import NodeState
 from hetertrain.core.results.evaluation import Headline, Result, Summary, choose_headline
 from hetertrain.core.results.metrics import EXAMPLES
@@ -70,6 +68,11 @@ class Run:
     versions: int = 0
     updates_by_lag: dict[int, int] = field(default_factory=dict)
     vehicles: tuple[NodeState, ...] = ()
+
+    @property
+    def steps(self) -> int:
+        """The training steps of all vehicles."""
+        return sum(vehicle.steps for vehicle in self.vehicles)
 
     @property
     def bytes_up(self) -> int:
@@ -130,6 +133,10 @@ class Report:
     """Whose results these are, such as ``300 vehicles``."""
     ranks: bool = True
     """Whether the run is long enough to call one model better than another."""
+    stopped_early: frozenset[str] = frozenset()
+    """The references that made fewer steps than planned."""
+    held_out: str = ""
+    """The one data set that scored every model; empty: each figure names its own basis."""
 
     @property
     def goal(self) -> Headline:
@@ -155,7 +162,7 @@ class Report:
         """Return a metric's value and what it rests on, for each run and kind of reference."""
 
         def basis(summary: Summary | None) -> str:
-            return "" if summary is None else summary.basis(metric)
+            return "" if summary is None else self.held_out or summary.basis(metric)
 
         found = {run.label: (run.final.get(metric), basis(run.summary)) for run in self.runs}
         values = {name: each[metric] for name, each in self.references.items() if metric in each}
@@ -389,12 +396,6 @@ def draw_training(runs: Mapping[str, TrainingCurves], unit: tuple[str, float]) -
     return draw(paint, (8.6, 3.0), columns=2)
 
 
-def summary_table(report: Report) -> RenderableType:
-    """Return the demo's summary for a terminal."""
-    parts = (Part(_outcome(report), _advice(report)), Part(_speed(report)))
-    return Overview(parts, _warnings(report)).terminal()
-
-
 def overview(report: Report) -> Overview:
     """Return a trial's results, without its methods and its vehicles."""
     counts = tuple(note for part in _by_vehicle(report) for note in part.notes)
@@ -489,21 +490,19 @@ def _speed(report: Report) -> Rows:
     for share in LEVELS if gain else ():
         level = scores[0] + share * gain
         times = [seconds_to(curve, level) for curve in curves]
-        ratio = f"{times[-1] / times[0]:.1f} ×" if times[0] and times[-1] else "–"
-        shown = ("not reached" if time is None else f"{time / unit_seconds:.1f}" for time in times)
+        shown = ["not reached" if time is None else f"{time / unit_seconds:.1f}" for time in times]
+        if len(times) > 1 and times[0] and times[-1]:
+            shown[0] += f" ({times[-1] / times[0]:.1f} × as fast)"
         name = f"{unit} to {report.metric} {format_number(score(level))} ({share:.0%} of the gain)"
-        rows.append((name, *shown, ratio))
+        rows.append((name, *shown))
     figures = {
         "versions": [str(run.versions) for run in report.runs],
         "updates": [str(sum(run.updates_by_lag.values())) for run in report.runs],
         "uploaded": [human_bytes(run.bytes_up) for run in report.runs],
         "downloaded": [human_bytes(run.bytes_down) for run in report.runs],
     }
-    rows += [(name, *values, "") for name, values in figures.items()]
-    header = ("", *(run.label for run in report.runs), "speed-up")
-    # Without a baseline there is nothing to be faster than.
-    num_columns = len(header) - (len(report.runs) == 1)
-    return "Training time and traffic", header[:num_columns], [row[:num_columns] for row in rows]
+    rows += [(name, *values) for name, values in figures.items()]
+    return "Training time and traffic", ("", *(run.label for run in report.runs)), rows
 
 
 def _vehicles(report: Report) -> Rows:

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from hetertrain import Node, Task
 from hetertrain.errors import TrainError
 from hetertrain_lab.demo.references import References
-from hetertrain_lab.reports.report import POOLED, Report, Run, summary_table
+from hetertrain_lab.reports.report import POOLED, Report, Run, _advice
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.sim.pooling import pool_data
 
@@ -177,7 +177,7 @@ def test_the_report_says_beside_the_figure_that_batches_were_not_mixed():
     report = baseline.add_to(empty, baseline.pooled())
 
     assert report.figures("error")[POOLED][1].endswith("batches not mixed")
-    assert "the task has local tensors" in str(summary_table(report).renderables[1])
+    assert "the task has local tensors" in _advice(report)[0]
 
 
 class Killed(Ranges):

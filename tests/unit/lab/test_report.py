@@ -19,8 +19,9 @@ from hetertrain_lab.reports.report import (
     Report,
     Run,
     _draw_metric,
+    _speed,
+    overview,
     seconds_to,
-    summary_table,
     write_report,
 )
 
@@ -41,7 +42,7 @@ VEHICLE = NodeState(
 )
 RISE = tuple((float(t), t / 10) for t in range(11))
 FLEET = Run(
-    label="SAP-SGD",
+    label="Heter-Train",
     curve=RISE,
     final={"r2": 0.97, "r2_bus": 0.9},
     seconds=10.0,
@@ -77,15 +78,15 @@ def test_a_report_is_one_file_without_external_parts_and_escapes_what_nodes_say(
 
 @pytest.mark.slow
 def test_a_report_of_a_run_that_was_interrupted_at_once_is_still_written(tmp_path: Path) -> None:
-    empty = replace(RECORD, runs=(Run(label="SAP-SGD"),), references={})
+    empty = replace(RECORD, runs=(Run(label="Heter-Train"),), references={})
     assert write_report(empty, tmp_path).exists()
-    assert render(summary_table(empty))
+    assert render(overview(empty).terminal())
 
 
 def test_a_machine_that_was_too_slow_is_named_beside_the_results(tmp_path: Path) -> None:
     slowed = replace(RECORD, slowed_by="This machine <was> slow.")
     assert "This machine &lt;was&gt; slow." in write_report(slowed, tmp_path).read_text()
-    assert slowed.slowed_by in render(summary_table(slowed))
+    assert slowed.slowed_by in render(overview(slowed).terminal())
 
 
 def test_a_level_counts_as_reached_only_where_it_holds() -> None:
@@ -94,11 +95,16 @@ def test_a_level_counts_as_reached_only_where_it_holds() -> None:
     assert seconds_to(((0, 0.0), (1, 1.0), (2, 0.0)), 0.9) is None
 
 
-def test_the_summary_says_how_many_times_faster_only_where_both_got_there() -> None:
+def test_the_report_says_how_many_times_faster_only_where_both_got_there() -> None:
     slow = replace(FLEET, label="slow", curve=tuple((t * 4, v) for t, v in RISE))
-    assert "4.0 ×" in render(summary_table(replace(RECORD, runs=(FLEET, slow))))
-    assert "not reached" in render(summary_table(RECORD))
-    assert "×" not in render(summary_table(replace(RECORD, runs=(FLEET,))))
+    for runs, cells in (
+        ((FLEET, slow), ("9.0 (4.0 × as fast)", "36.0")),
+        (RECORD.runs, ("9.0", "not reached")),
+        ((FLEET,), ("9.0",)),
+    ):
+        _, header, rows = _speed(replace(RECORD, runs=runs))
+        assert rows[0][1:] == cells
+        assert all(len(row) == len(header) and all(row) for row in rows)
 
 
 def test_the_live_view_renders_before_any_message_and_shows_hostile_names_as_text() -> None:
@@ -123,6 +129,7 @@ def test_the_live_view_renders_before_any_message_and_shows_hostile_names_as_tex
     shown = render(view.render(9.0, {"": make_state(node="[red]n0", label="[x]")}, status))
     for text in ("[red]n0", "[x]", "in 4 s", "1/3 received", "quarantined 2", "0.500"):
         assert text in shown
+    assert not re.search("staleness|bandwidth", shown), "they are in the report"
     both = replace(status, metrics={"r2": 0.5, "mae": 7.0})
     assert "7.000" in render(FleetView("test", 60.0, "mae").render(9.0, {}, both))
 
@@ -181,7 +188,7 @@ def test_axis_and_levels_of_an_error_come_from_its_values() -> None:
     axes = Figure().subplots()
     _draw_metric(axes, report)
     assert axes.get_ylim()[0] < 2 < 110 < axes.get_ylim()[1]
-    assert re.search(r"seconds to mae 20\.000 .* 7\.0", render(summary_table(report)))
+    assert _speed(report)[2][0] == ("seconds to mae 20.000 (90% of the gain)", "7.0")
 
 
 @pytest.mark.slow
