@@ -6,15 +6,19 @@ that table. It is plain SVG, which is the same on every machine and follows the 
 
 from __future__ import annotations
 
+import re
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from html import escape
 from pathlib import Path
 
 FLEET = "mixed"
 COLUMNS = ("fleet", "side", "seconds", "MB")
-WIDTH, TOP, ROW_HEIGHT, BAR_HEIGHT, BAR_WIDTH_MAX = 820, 66, 30, 20, 210
-TIME_X, TRAFFIC_X = 250, 535
+WIDTH, TOP, ROW_HEIGHT, BAR_HEIGHT, BAR_WIDTH_MAX = 900, 66, 30, 20, 160
+MODELS_X, TIME_X, TRAFFIC_X = 300, 430, 660
+MODELS = {"Heter-Train": "compressed", "FLARE": "quantised"}
+"""How a side sends its models, by its first word. All others send them uncompressed."""
+SAFER_RATIO = re.compile(r"^\| the same, if FLARE's rounds[^|]*\| ([\d.]+) \|", re.MULTILINE)
 STYLE = """
     svg { --text: #1f2328; --card: #fff; --other: #aab4bf; --ours: #3b6fb6; }
     @media (prefers-color-scheme: dark) {
@@ -59,6 +63,25 @@ def read_results(page: str) -> list[Result]:
     return sorted(results, key=lambda result: _number(result.seconds))
 
 
+def without_overhead(results: list[Result], page: str) -> Result:
+    """Return FLARE's result at the page's safer ratio to ours, with which the README leads.
+
+    Raises:
+        ValueError: the page does not give that ratio.
+    """
+    if (ratio := SAFER_RATIO.search(page)) is None:
+        raise ValueError("no table has the ratio against FLARE without its overhead")
+    sides = {_first_word(each.side): each for each in results}
+    seconds = float(ratio[1]) * _number(sides["Heter-Train"].seconds)
+    return replace(
+        sides["FLARE"], side="FLARE, without overhead (estimate)", seconds=f"{seconds:.0f}"
+    )
+
+
+def _first_word(side: str) -> str:
+    return side.partition(",")[0]
+
+
 def _number(text: str) -> float:
     return float(text.replace(",", ""))
 
@@ -74,6 +97,8 @@ def _bar(x: int, value: str, unit: str, column: list[str]) -> str:
 def chart(page: str) -> str:
     """Return the SVG for the text of the experiment's page."""
     results = read_results(page)
+    results.append(without_overhead(results, page))
+    results.sort(key=lambda result: _number(result.seconds))
     times, traffic = [each.seconds for each in results], [each.megabytes for each in results]
     height = TOP + ROW_HEIGHT * len(results) + 4
     title = "Eight unequal nodes reach the target accuracy on Fashion-MNIST (less is better)"
@@ -83,14 +108,17 @@ def chart(page: str) -> str:
         f"<style>{STYLE}  </style>",
         f'<rect class="card" width="{WIDTH}" height="{height}" rx="6"/>',
         f'<text class="title" x="12" y="24">{title}</text>',
+        f'<text x="{MODELS_X}" y="{TOP - 10}">models</text>',
         f'<text x="{TIME_X}" y="{TOP - 10}">time</text>',
         f'<text x="{TRAFFIC_X}" y="{TOP - 10}">traffic</text>',
     ]
     for index, result in enumerate(results):
         kind = "ours" if result.side.startswith("Heter-Train") else "other"
+        models = MODELS.get(_first_word(result.side), "uncompressed")
         lines.append(
             f'<g class="{kind}" transform="translate(0 {TOP + ROW_HEIGHT * index})">'
             f'<text x="12" y="15">{escape(result.side)}</text>'
+            f'<text x="{MODELS_X}" y="15">{models}</text>'
             f"{_bar(TIME_X, result.seconds, 's', times)}"
             f"{_bar(TRAFFIC_X, result.megabytes, 'MB', traffic)}</g>"
         )

@@ -71,13 +71,18 @@ def test_the_complete_task_of_the_guide_learns_the_sample_data(tmp_path, monkeyp
 
 @pytest.mark.slow
 def test_the_fleet_beats_a_vehicle_alone_as_the_readme_shows(tmp_path):
-    _activate, new, simulate = Page("../README.md").commands
+    _install, _activate, new, simulate = Page("../README.md").commands
     with ExitStack() as ends:
         terminal = Terminal(tmp_path, ends)
         terminal.check(new)
         said = terminal.check(simulate, "--skip-export")
     fleet, _pooled, _own, alone = re.findall(r"[\d.]+", re.search(r"│ mae .*", said)[0])
     assert float(fleet) < float(alone) / 2
+
+
+def test_the_readme_installs_as_the_manual_does_with_the_extra_of_its_example():
+    install = Page("../README.md").commands[0]
+    assert install.replace("[lab]", "[vehicle]") in Page("how-to/production.md").commands
 
 
 def test_the_readme_quotes_the_generated_task():
