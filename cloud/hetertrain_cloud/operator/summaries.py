@@ -68,11 +68,22 @@ def _state(job: JobShown) -> str:
     return state_word(job)
 
 
+def num_vehicles(job: JobShown) -> int:
+    """Count a job's eligible vehicles. An older cloud has only the count that includes gateways."""
+    return job.vehicles_eligible if "vehicles_eligible" in as_sent(job) else job.nodes_eligible
+
+
+def _nodes(job: JobShown) -> str:
+    gateways = job.nodes_eligible - (vehicles := num_vehicles(job))
+    kinds = f" ({many(vehicles, 'vehicle')} and {many(gateways, 'gateway')})" * (gateways > 0)
+    return f"{job.nodes_online:,} online, {job.nodes_eligible:,} eligible{kinds}"
+
+
 def _job_lines(job: JobShown) -> Iterator[Line]:
     state, waits = _state(job), job.waiting_for
     if state != "starting" or waits.code not in ("aggregator_starting", f"job_{job.state}"):
         yield "Waiting for" if waits.code in ("updates", "flush") else "Status", waits.text
-    yield "Nodes", f"{job.nodes_online:,} online, {job.nodes_eligible:,} eligible"
+    yield "Nodes", _nodes(job)
     yield from (("" if place else "Split", text) for place, text in enumerate(split_lines(job)))
     yield "Activity", counts(job.nodes_by_doing)
     yield from _libraries(job)
@@ -180,7 +191,7 @@ def _job_step(job: JobShown) -> str:
         return f"job start {name}"
     if state == "completed" or job.wanted != "running":
         return f"version list {name}"
-    if not job.nodes_eligible:
+    if not num_vehicles(job):
         labels = job.specification.eligible_labels.items()
         return shlex.join(["enrolment-token", "create", *(f"--label={k}={v}" for k, v in labels)])
     is_idle = code in (

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from hetertrain.errors import SettingsError
 from hetertrain.text import size as size_text
 from hetertrain_cloud.client.parsing import as_sent
+from hetertrain_cloud.operator.summaries import num_vehicles
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.jobs import JobShown
@@ -38,8 +39,7 @@ def traffic_lines(job: JobShown, size: int | None, package_bytes: int = 0) -> li
     from hetertrain_cloud.forecast.costs import estimate
     from hetertrain_cloud.options import JobOptions
 
-    # An older cloud has only the count that includes gateways.
-    vehicles = job.vehicles_eligible if "vehicles_eligible" in as_sent(job) else job.nodes_eligible
+    vehicles = num_vehicles(job)
     if job.specification.privacy is not None:
         return ["traffic: not estimated for a private job"]
     if size is None:

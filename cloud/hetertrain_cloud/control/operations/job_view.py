@@ -75,7 +75,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
     of_best, of_newest = map(history.evaluations(versions).get, versions)
     rounds = history.newest_evaluations("nodes", 3)
     on_nodes = next((each for each in rounds if each.is_complete), None)
-    version, num_eligible = history.newest(), census.num_eligible(job)
+    version, num_vehicles = history.newest(), census.num_vehicles(job)
     cost = None
     if version is not None and history.subject is not None:
         cost = history.costs([version]).get(version)
@@ -134,7 +134,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
             *filter(None, (standing.problem, standing.loss)),
             *([blocked] if blocked else cautions),
             *(budget_warnings(job, census) if is_unspent else ()),
-            *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
+            *(() if version else privacy_warnings(job, num_vehicles, plane.key_holders)),
             *history.warnings(plane.key_holders),
             *_pending(job, history),
             *collapse_warnings(
@@ -159,8 +159,8 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
             if status and status.waiting_code == code
             else text,
         ),
-        nodes_eligible=num_eligible,
-        vehicles_eligible=census.num_vehicles(job),
+        nodes_eligible=census.num_eligible(job),
+        vehicles_eligible=num_vehicles,
         nodes_online=nodes.online,
         split=split,
         nodes_by_doing=most(nodes.by_doing),

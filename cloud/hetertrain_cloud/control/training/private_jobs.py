@@ -168,7 +168,7 @@ def budget_warnings(job: Job, census: Census) -> list[str]:
     privacy = privacy_of(job)
     if privacy is None or not (num := census.num_short_of(job, privacy.epsilon or math.inf)):
         return []
-    who = f"{num:,} of the {census.num_eligible(job):,} eligible vehicles"
+    who = f"{num:,} of the {census.num_vehicles(job):,} eligible vehicles"
     has = "has" if num == 1 else "have"
     if privacy.epsilon is None:
         return [f"{who} {has} a privacy budget, and will refuse a job without epsilon"]

@@ -79,6 +79,7 @@ def test_job_create_counts_the_vehicles_that_cannot_afford_it_also_parked_ones(b
     client, left = bench.client(), {"rich": 4.0, "poor": 3.9, "parked": 0.0, "unlimited": None}
     enrol(bench, client, list(left), labels={"kind": "car"})
     enrol(bench, client, ["truck"])
+    enrol(bench, client, ["gateway"], role="edge", labels={"kind": "car"})
     for name, epsilon in (left | {"truck": 0.0}).items():
         said = {"epsilon_spent": 2.0, "epsilon_left": epsilon, "is_online": name != "parked"}
         bench.plane.live.see(private(name=name, **said))
@@ -89,6 +90,7 @@ def test_job_create_counts_the_vehicles_that_cannot_afford_it_also_parked_ones(b
         return " ".join(made.json()["warnings"])
 
     assert "2 of the 4 eligible vehicles have less than ε = 4" in warnings("noise", epsilon=4)
+    assert "a version needs 20 vehicles; 4 are eligible" in warnings("small")
     assert "3 of the 4 eligible vehicles have a privacy budget" in warnings("masks")
     live = client.get("/api/v1/nodes/poor").json()["live"]
     assert (live["epsilon_spent"], live["epsilon_left"]) == (2, 3.9)
