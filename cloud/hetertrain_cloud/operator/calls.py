@@ -179,7 +179,10 @@ def show(a: argparse.Namespace, row: Row) -> None:
 
 
 def _lines(value: object) -> list[str]:
-    """Format a field. A mapping that contains mappings gets one line for each entry."""
+    """Format a field. A mapping or a list that contains mappings gets one line for each entry."""
+    if isinstance(value, list) and any(isinstance(each, dict) for each in value):
+        more = len(value) - ENTRIES_SHOWN
+        return [*map(_text, value[:ENTRIES_SHOWN]), *[f"and {more:,} more"] * (more > 0)]
     if isinstance(value, dict) and any(isinstance(each, dict) for each in value.values()):
         return [f"{key}: {_text(each)}" for key, each in value.items() if each not in (None, "")]
     return [_text(value)]

@@ -353,7 +353,7 @@ QUESTION_COMMANDS = (
     ),
     listing(
         "query list",
-        "list the querys of stats and version evaluate, newest first",
+        "list the queries of stats and version evaluate, newest first",
         routes.list_questions,
         rows.question_row,
     ),

@@ -174,6 +174,19 @@ def test_job_status_ends_with_the_next_step_even_for_an_older_cloud(printed, cha
     assert text.endswith(f"Next: hetertrain {step}\n")
 
 
+def test_job_status_does_not_take_gateways_for_vehicles(printed):
+    text = printed("job status", "energy", OLDER_JOB | {"best": None, "vehicles_eligible": 0})
+    assert "3 online, 3 eligible (0 vehicles and 3 gateways)" in text
+    assert "Next: hetertrain enrolment-token create" in text
+
+
+def test_shard_show_gives_each_gateway_a_line(printed):
+    gateways = [{"job": f"job-{n}", "is_up": True} for n in range(22)]
+    lines = printed("shard show", "depot", {"name": "depot", "gateways": gateways}).splitlines()
+    assert [line.count("job=") for line in lines if "job=" in line] == [1] * 20
+    assert any("and 2 more" in line for line in lines)
+
+
 LISTED = {"name": "r-1", "stage": 0, "shares": [0.3, 1], "good": 0, "worse": 0}
 LISTED |= {"state": "complete", "vehicles": {}}
 BLANK = dict.fromkeys(
