@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from decimal import ROUND_UP, Context
 from functools import partial
 from html import escape
 from pathlib import Path
@@ -43,7 +44,8 @@ LOST_SHARE = 0.2
 NOTES = (
     "A private job trains with SGD. Without noise it has as many reports, but may end sooner, "
     "because no vehicle must sit out. The plain job trains "
-    "with the task's own optimiser, for the same days rounded up, or until a limit of steps.",
+    "with the task's own optimiser, for the same days rounded up. It is cut short after as many "
+    "steps as all private runs together, or at a fixed limit.",
     "A private result is that of the last version, with the best options tried, and the plain one "
     "that of the best version. The held-out data also selects them. Tuning is not charged to ε, so "
     "use data that need no protection.",
@@ -62,6 +64,8 @@ class Outcome:
     days: float
     megabytes: float
     """A mean vehicle's traffic in these days, in both directions."""
+    is_cut_short: bool = False
+    """The simulation ended before the job's days did, so the whole job may be better."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,6 +147,17 @@ class PrivacyReport:
         return "\n".join(lines)
 
     @property
+    def bounds(self) -> tuple[float, float] | None:
+        """A range for the private evaluation: from 0 to at least twice the best run's extreme
+        values, or to 1 for a score. None: that run has no value.
+        """
+        if (figure := self.noisy.summary.figures.get(self.headline.name)) is None:
+            return None
+        is_score = self.headline.direction == "max" and figure.most <= 1 and figure.least >= -1
+        low, high = _round_up(-2 * figure.least), 1.0 if is_score else _round_up(2 * figure.most)
+        return (-low if low else 0.0), (high if low or high else 1.0)
+
+    @property
     def traffic(self) -> str:
         """What a vehicle sends, for people."""
         size = human_bytes(WORD.itemsize * self.size)
@@ -192,6 +207,7 @@ class PrivacyReport:
             "megabytes": self.noisy.megabytes,
             "plain_days": self.plain and self.plain.days,
             "plain_megabytes": self.plain and self.plain.megabytes,
+            "plain_is_cut_short": self.plain and self.plain.is_cut_short,
             "basis": self.noisy.summary.basis(name),
             "epsilon": self.options.epsilon and self.noisy.epsilon,
             "privacy": self.options.model_dump(),
@@ -215,6 +231,11 @@ class PrivacyReport:
             "report_bytes": WORD.itemsize * self.size,
             "warnings": self.all_warnings(),
         }
+
+
+def _round_up(value: float) -> float:
+    """Round up to one significant digit, and a negative value to 0."""
+    return float(Context(prec=1, rounding=ROUND_UP).create_decimal(str(max(value, 0.0))))
 
 
 def privacy_overview(report: PrivacyReport) -> Overview:
@@ -297,9 +318,9 @@ def _draw(axes: Any, report: PrivacyReport) -> None:
     for run, colour in zip(report.runs, (BLUE, ORANGE), strict=False):
         shown += run.curve.values()
         axes.plot(list(run.curve), list(run.curve.values()), "o-", color=colour, label=run.label)
-    if (plain := report.value(report.plain)) is not None:
+    if report.plain and (plain := report.value(report.plain)) is not None:
         shown.append(plain)
-        axes.axhline(plain, color=GREEN, linestyle=":", label="plain job")
+        axes.axhline(plain, color=GREEN, linestyle=":", label=report.plain.label)
     if (untrained := report.untrained.metrics.get(name)) is not None:
         shown.append(untrained)
         axes.axhline(untrained, color=GREY, linestyle="--", label="untrained")

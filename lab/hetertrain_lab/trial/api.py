@@ -76,7 +76,7 @@ def try_task(
         explain: find out why the fleet is behind the pooled model.
         equal_hardware: give all vehicles the same step time and link.
         epsilon: compare a private job that has this budget with a plain job.
-        secure_aggregation: compare a private job with a plain job, also without ``epsilon``.
+        secure_aggregation: compare a job that has masks but no noise with a plain job.
         privacy: other keys of a job's ``[privacy]``. Any key makes the job private.
         seed: the seed of the simulation.
         skip_export: do not check the model's export.
@@ -95,6 +95,11 @@ def try_task(
     if isinstance(task, str) and task.startswith("__main__:"):  # No other process can import it.
         task, parallel = getattr(sys.modules["__main__"], task.partition(":")[2], task), False
     _check_call(task, parallel=parallel)
+    if secure_aggregation and (epsilon is not None or (privacy or {}).get("epsilon") is not None):
+        raise SettingsError(
+            "use --epsilon or --secure-aggregation: a job with epsilon has masks too, and its "
+            "trial also shows the result without noise"
+        )
     from hetertrain_lab.trial.process_state import importable, restored_state
 
     trips = {"minutes_a_day": minutes_a_day, "trips_a_day": trips_a_day}

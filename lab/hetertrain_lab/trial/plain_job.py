@@ -21,11 +21,16 @@ from hetertrain_lab.trial.timing import DAYS_STEP_SECONDS_MIN
 from hetertrain_lab.trial.turns import TurnLoop
 
 STEPS_MAX = 100_000
-"""A large fleet's run ends early, after about as many steps as one private run computes."""
+"""No run is longer: about as many steps as one private run of a large fleet computes."""
 
 
 def run_plain_job(
-    probe: Probe, vehicles: int, days: float, headline: Headline, judges: Collection[str]
+    probe: Probe,
+    vehicles: int,
+    days: float,
+    headline: Headline,
+    judges: Collection[str],
+    steps_max: int = STEPS_MAX,
 ) -> Outcome:
     """Simulate a default job's turns, with all data present from the start as in the private job.
 
@@ -35,6 +40,7 @@ def run_plain_job(
         days: how long the job runs, which is rounded up.
         headline: the metric that selects the best model.
         judges: the ids of the vehicles that evaluate; empty: the cloud does.
+        steps_max: the job is cut short after the turn that reaches so many steps.
 
     Raises:
         TaskError, TrainError: the task fails, or this fleet would not take turns.
@@ -56,7 +62,8 @@ def run_plain_job(
         costs = estimate(work, probe.settings.seed)
         if costs.trains_continuously:
             raise TaskError("so small a fleet trains continuously: run try without privacy")
-        for seconds, model in loop.run(work, costs.days[: ceil(days)], STEPS_MAX, inf, on_progress):
+        planned = costs.days[: ceil(days)]
+        for seconds, model in loop.run(work, planned, min(steps_max, STEPS_MAX), inf, on_progress):
             lesson, ran = loop.lesson, seconds / DAY_SECONDS
             results = (
                 unpooled(lesson.results(model, judges)) if judges else [lesson.in_cloud(model)]
@@ -69,7 +76,14 @@ def run_plain_job(
     num_bytes = sum(
         day.num_bytes * min(ran - n, 1) for n, day in enumerate(costs.days[: ceil(ran)])
     )
-    return Outcome(label="plain job", summary=best, days=ran, megabytes=num_bytes / 1e6)
+    is_cut_short = ran < len(planned)
+    return Outcome(
+        label="plain job" + ", cut short" * is_cut_short,
+        summary=best,
+        days=ran,
+        megabytes=num_bytes / 1e6,
+        is_cut_short=is_cut_short,
+    )
 
 
 def unpooled(results: list[Result]) -> list[Result]:

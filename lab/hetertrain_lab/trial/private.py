@@ -7,10 +7,10 @@ run is shown beside the same job without noise, and beside a plain job.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
-from warnings import catch_warnings, filterwarnings
 
 import numpy as np
 from pydantic import ValidationError
@@ -24,9 +24,11 @@ from hetertrain.privacy.accounting import DELTA
 from hetertrain.privacy.records import explain
 from hetertrain.task import Node
 from hetertrain.task.private import examine
-from hetertrain.text import many
+from hetertrain.text import many, printable
+from hetertrain_cloud.forecast.costs import rounded
 from hetertrain_cloud.privacy_options import PrivacyOptions, length_warnings
-from hetertrain_lab.reports.privacy_report import PrivacyReport, PrivateRun
+from hetertrain_lab.reports.privacy_report import Outcome, PrivacyReport, PrivateRun
+from hetertrain_lab.reports.report import format_number
 from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
 from hetertrain_lab.sim.private_fleet import JOB, PrivateFleet
 from hetertrain_lab.sim.step_log import StepLog
@@ -80,6 +82,9 @@ class PrivateTrial:
     seed: int
     _trainers: list[Trainer] = field(init=False, default_factory=list)
     _runs: list[PrivateRun] = field(init=False, default_factory=list)
+    _runs_max: int = field(init=False, default=0)
+    _num_steps: int = field(init=False, default=0)
+    """Computed by all private runs so far."""
     _has_cloud_data: bool = field(init=False)
     _headline: Headline = field(init=False)
 
@@ -118,12 +123,7 @@ class PrivateTrial:
                 "the highest possible server rate has won, so longer steps may be better: try "
                 f"--privacy clip={3 * best.options.clip:g}"
             )
-        judges = {each.node.id for each in self._judges()}
-        try:
-            plain = run_plain_job(probe, vehicles, best.days, self._headline, judges)
-        except (TaskError, TrainError) as error:
-            plain = None
-            warnings.append(f"the plain job has no result: {error}")
+        plain = self._plain(probe, vehicles, best, warnings)
         return PrivacyReport(
             title=f"{probe.settings.title}: {vehicles:,} vehicles",
             headline=self._headline,
@@ -145,10 +145,40 @@ class PrivateTrial:
         Raises:
             TaskError: the task fails on a vehicle.
         """
-        runs = self._single_steps(options) if self.steps in (None, 1) else []
-        if (steps := self.steps or options.steps) > 1:
+        has_single, steps = self.steps in (None, 1), self.steps or options.steps
+        # Noise adds a run without it to each search and to the comparison; single steps add a clip.
+        searches, has_noise = has_single + (steps > 1), options.epsilon is not None
+        self._runs_max = searches * RATES_MAX + has_noise * (searches + 1) + has_single
+        runs = self._single_steps(options) if has_single else []
+        if steps > 1:
             runs.append(self._tune_rate(self._tune_clip(options, steps), steps))
         return max(runs, key=self._rank)
+
+    def _plain(
+        self, probe: Probe, vehicles: int, best: PrivateRun, warnings: list[str]
+    ) -> Outcome | None:
+        """Run the plain job for the private runs' steps at most, and add to ``warnings``.
+
+        A job that is cut short can show that privacy has a cost, but not that it has none.
+        """
+        judges, headline = {each.node.id for each in self._judges()}, self._headline
+        try:
+            plain = run_plain_job(probe, vehicles, best.days, headline, judges, self._num_steps)
+        except (TaskError, TrainError) as error:
+            warnings.append(f"the plain job has no result: {error}")
+            return None
+        if not plain.is_cut_short:
+            return plain
+        own, private = (each.summary.metrics.get(headline.name) for each in (plain, best))
+        is_ahead = private is None or (
+            own is not None and headline.score(own) > headline.score(private)
+        )
+        meaning = "privacy may cost more than is shown" if is_ahead else "it has no result"
+        warnings.append(
+            f"the plain job was cut short after {rounded(plain.days)} of {math.ceil(best.days)} "
+            f"days to save time, so {meaning}: run try without privacy to see a whole one"
+        )
+        return plain if is_ahead else None
 
     def _obstacles(self, options: PrivacyOptions) -> list[str]:
         """Say what ``job create`` would refuse. The trial goes on, and shows the harm.
@@ -218,18 +248,18 @@ class PrivateTrial:
         every, name = math.ceil(options.schedule().versions / EVALUATIONS), self._headline.name
         last, summaries = self.task.initial, {}
         log = self.task.log = StepLog()
-        with (
-            track(f"Training: {label}, {many(steps, 'step')}, rate {rate:g}", 1.0) as on_progress,
-            catch_warnings(),
-        ):
-            # A task's scheduler belongs to its own optimiser, which a private job never steps.
-            filterwarnings("ignore", "Detected call of `lr_scheduler.step")
+        title = f"Private run {len(self._runs) + 1} of at most {self._runs_max}"
+        with track(title, 1.0) as on_progress:
             for last in fleet.run(on_progress):
                 log.place(last.version - 1, last.version)
                 if last.version % every == 0:
                     summaries[last.version] = self._evaluate(last)
         if last.version not in summaries:
             summaries[last.version] = self._evaluate(last)
+        self._num_steps += steps * len(fleet.norms)
+        value = format_number(summaries[last.version].metrics.get(name))
+        tried = f"{label}, {many(steps, 'step')}, clip {options.clip:g}, rate {rate:g}"
+        sys.stderr.write(f"{title}: {printable(name)} {value} ({tried})\n")
         training = log.curves()  # It has the rates of the task's optimiser, which SGD has replaced.
         rates = tuple((at, options.learning_rate) for at, _ in training.learning_rate)
         run = PrivateRun(

@@ -176,7 +176,7 @@ def _run_private(
     page = write_privacy_report(cost, settings.directory)
     curves = _curves({name: list(run.curve.items())}, run.training)
     details: dict[str, Any] = (
-        cost.results() | _outputs(page, probe, data, None) | {"curves": curves}
+        cost.results() | _outputs(page, probe, data, None, cost.bounds) | {"curves": curves}
     )
     return TrialResult(
         vehicles=details["vehicles"],
@@ -342,7 +342,11 @@ def _curves(metrics: Curves, training: TrainingCurves) -> Curves:
 
 
 def _outputs(
-    page: Path, probe: Probe, data: TrialData, following: TrialSettings | None
+    page: Path,
+    probe: Probe,
+    data: TrialData,
+    following: TrialSettings | None,
+    bounds: tuple[float, float] | None = None,
 ) -> dict[str, object]:
     """Return the paths of the outputs, and the command for the ``following`` trial or the job."""
     settings, sample = (
@@ -352,7 +356,7 @@ def _outputs(
     return {
         "report": str(page.resolve()),
         "model": str((settings.directory / MODEL_FILE).resolve()),
-        "next": job_command(settings, sample) if following is None else try_command(following),
+        "next": try_command(following) if following else job_command(settings, sample, bounds),
     }
 
 

@@ -102,7 +102,9 @@ def try_command(settings: TrialSettings) -> str:
     return _command(("try", settings.task), flags)
 
 
-def job_command(settings: TrialSettings, sample: Path | None) -> str:
+def job_command(
+    settings: TrialSettings, sample: Path | None, bounds: tuple[float, float] | None = None
+) -> str:
     """Return the command that starts a job from a trial's model, with one vehicle's data."""
     flags = {
         "task": settings.task,
@@ -111,6 +113,7 @@ def job_command(settings: TrialSettings, sample: Path | None) -> str:
         "skip_export": not settings.exports,
         # No privacy budget covers what a trial's model has learnt.
         "initial_model": not settings.privacy and settings.directory / MODEL_FILE,
+        "bounds": bounds and f"{bounds[0]:g}:{bounds[1]:g}",
         "start": True,
     }
     file = ("job.toml",) * bool(settings.options or settings.privacy)
@@ -125,6 +128,8 @@ def _command(start: Iterable[str], flags: Mapping[str, object]) -> str:
         flag = f"--{name.replace('_', '-')}"
         if isinstance(value, Mapping):
             words += [word for key in value for word in (flag, f"{key}={value[key]}")]
+        elif str(value).startswith("-"):  # As a word of its own, it would be taken for a flag.
+            words.append(f"{flag}={value}")
         elif value:
             words += [flag] if value is True else [flag, str(value)]
     return " ".join(map(shell_word, words))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import warnings
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -29,6 +30,7 @@ SUITABILITY_KEY = "hetertrain-suitability"
 STEPS, LEARNING_RATE = 2, 1e-3
 """Of the training that shows which tensors change."""
 NAMES_SHOWN = 4
+_UNSTEPPED = "Detected call of `lr_scheduler.step"
 _STATISTICS = ("running_mean", "running_var")
 _COUNTER = "num_batches_tracked"
 """Of a normalisation layer; only its statistics depend on it."""
@@ -96,9 +98,16 @@ def with_frozen(
 
 
 def private_sgd(model: nn.Module, layout: ParameterLayout, rate: float) -> torch.optim.Optimizer:
-    """Return the optimiser that replaces the task's; ``layout`` is from ``with_frozen``."""
+    """Return the optimiser that replaces the task's; ``layout`` is from ``with_frozen``.
+
+    The task's scheduler stays with an optimiser that is never stepped, so PyTorch's warning of that
+    is ignored from now on.
+    """
     import torch
 
+    # Each change of the filters would repeat the warnings that have been shown.
+    if not any(getattr(text, "pattern", "") == _UNSTEPPED for _, text, *_ in warnings.filters):
+        warnings.filterwarnings("ignore", _UNSTEPPED)
     return torch.optim.SGD([p for n, p in _parameters(model) if n not in layout.frozen], lr=rate)
 
 

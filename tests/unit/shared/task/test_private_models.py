@@ -125,7 +125,7 @@ def test_malformed_findings_in_a_model_file_are_refused():
 
 
 def warnings_of_trial(task):
-    with patch("hetertrain_lab.trial.private.run_plain_job"):
+    with patch("hetertrain_lab.trial.private.run_plain_job", side_effect=TaskError("skipped")):
         return PrivateTrial(fleet_task(task), [SAMPLE], 1, 0).compare(OPTIONS, Mock()).warnings
 
 
