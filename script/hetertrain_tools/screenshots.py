@@ -36,6 +36,7 @@ WAIT_SECONDS, POLL_SECONDS = 600.0, 2.0
 SETTLE_MS = 1500
 """Charts are drawn by then."""
 COLOURS = 256
+CRUMBS_PIXELS = 50
 RELEASED_MAE = 1.5
 """The release comes before the job has converged, so that the best version is a later one."""
 
@@ -125,6 +126,10 @@ class Studio:
         self.page.get_by_role("heading", level=1).wait_for()
         self.page.locator(".loading").wait_for(state="detached")
 
+    def scroll_to_heading(self) -> None:
+        """Scroll the breadcrumbs away, so that a chart at the bottom is seen whole."""
+        self.page.evaluate(f"scrollTo(0, {CRUMBS_PIXELS})")
+
     def keep(self, path: Path) -> None:
         """Write what is seen, in few colours."""
         check_file(path, _is_screenshot)
@@ -137,6 +142,7 @@ class Studio:
         """Take the pictures of a fleet that is well."""
         self.open("/jobs/battery")
         self.page.get_by_label("Over", exact=True).select_option("version")
+        self.scroll_to_heading()
         self.keep(directory / "job.png")
         for name, path in (("node", "/nodes/car-1"), ("users", "/users")):
             self.open(path)
@@ -154,6 +160,7 @@ class Studio:
         self.open("/", "dark")
         self.keep(directory / "overview-dark.png")
         self.open("/releases/battery-1")
+        self.scroll_to_heading()
         self.keep(directory / "release.png")
 
 
