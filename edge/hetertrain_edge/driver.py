@@ -70,6 +70,7 @@ from hetertrain.wire.reports import AggregatorStatus
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_edge.following import Following
 from hetertrain_edge.private.private_cell import PrivateCell
+from hetertrain_edge.relay.saved_evaluation import SavedEvaluation
 from hetertrain_edge.reporting import Reporting
 from hetertrain_edge.updates.backlog import INBOX_BYTES_MAX, Loaded
 from hetertrain_edge.updates.cell_versions import CellVersions
@@ -154,6 +155,7 @@ class GatewayDriver:
         self._updates_by_lag: Counter[int] = Counter()
         self._works_offline, self._explained = works_offline, ("", False)
         self._reporting = Reporting()
+        self._evaluation = SavedEvaluation(directory / "evaluation", uplink.evaluation, log)
         self._following = Following(self._north, self.cell, works_offline=works_offline)
 
     def recover(self, now: float, writer: Writer | None = None) -> None:
@@ -175,6 +177,10 @@ class GatewayDriver:
         model = None if machine is None else self._versions.recover(machine, now)
         if model is not None:
             self.uplink.hold(model)
+        if self._works_offline:
+            self._evaluation.load()
+            self._offer_plan(now)
+            self.cell.evaluation.note(self.uplink.evaluation.unsent.values())
         if self._relays_orders:  # Its cell's broker may have restarted too, without the cloud.
             self._north.recall_order(now)
         self.store.start(writer, now)
@@ -328,6 +334,8 @@ class GatewayDriver:
         if self._may_forward_reports:
             self.private.tick(now)
         self._stores.newest.tick(now)
+        if self._works_offline:
+            self._evaluation.save(self.store, now)
         self._explain_offline_work()
 
     def _explain_offline_work(self) -> None:
@@ -362,6 +370,7 @@ class GatewayDriver:
 
     def _fail(self, error: StoreError, now: float) -> None:
         self._stores.fail(error, now)
+        self._evaluation.interrupt()
         self.private.let_go(now)
         self.cell.limit(0)
 
@@ -398,7 +407,6 @@ class GatewayDriver:
 
     def _take_cell(self, event: CellEvent, now: float) -> None:
         if isinstance(event, EvaluationReport):
-            # Kept in memory only: after a restart the cell is asked again.
             for result in event.results:
                 self.uplink.evaluation.deliver(result)
             self.cell.acknowledge(event, now)
@@ -452,8 +460,13 @@ class GatewayDriver:
         downlink.codec, downlink.broadcaster.tensors = self.uplink.codec, fetched.tensors
         if fetched.description is not None and not self._stores.failure:
             self._versions.on_layout(fetched.description.layout)
+        self._offer_plan(now)
+
+    def _offer_plan(self, now: float) -> None:
+        fetched = self.uplink.evaluation
         if fetched.plan is not None and fetched.lacks is None:
             self.cell.evaluation.offer(fetched.plan, fetched.blobs)
+            self._evaluation.offered(fetched.plan, fetched.blobs)
             self.cell.tick(now)
 
     def _relay_moments(self) -> None:
@@ -721,4 +734,6 @@ class GatewayDriver:
 
     def close(self, now: float) -> None:
         """Write what is left, and close the store."""
+        if self._works_offline:
+            self._evaluation.save(self.store, now, is_last=True)
         self._stores.close(now)

@@ -3,9 +3,9 @@ and history, without thread, clock or socket.
 
 The service drives it with a real connection, the simulator with a virtual clock. What is accepted
 is durable in the journal before its sender hears so; a version goes out as soon as it is written.
-At each synchronisation, and every ``CHECKPOINT_CUTS`` cuts, a checkpoint is written and the journal
-cut short. After a crash the newest whole checkpoint and the journal give the same open version with
-the same sums.
+A checkpoint is written, and the journal cut short, at each synchronisation, after a gateway's
+chain, and every ``CHECKPOINT_CUTS`` cuts. After a crash the newest whole checkpoint and the journal
+give the same open version with the same sums.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from math import inf
 from pathlib import Path
 
 from hetertrain.core.aggregation.server_step import try_strategy
-from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator, Event, NewVersion, Ready
 from hetertrain.core.batch_norm.watch import Mode, Status
 from hetertrain.core.description import ModelDescription
@@ -579,7 +579,7 @@ class JobDriver:
             self._note_batch_norm()
         if new_version.decision is not None:
             self._follow_decision(now)
-        save = self._take_snapshot(model, now)
+        save = self._take_snapshot(new_version, now)
         announce = partial(self.cell.announce, model)
 
         def note(now: float) -> None:
@@ -608,11 +608,12 @@ class JobDriver:
             oldest = self.versions.checkpoints.oldest_version()
             self.store.write(lambda database: forget_before(database, oldest), can_wait=True)
 
-    def _take_snapshot(self, model: Model, now: float) -> Callable[[], None] | None:
+    def _take_snapshot(self, made: NewVersion, now: float) -> Callable[[], None] | None:
         """Return what writes a checkpoint of a version that was just cut; None: it is not due."""
-        checkpoint, machine = model.checkpoint, self.machine
+        model, checkpoint, machine = made.model, made.model.checkpoint, self.machine
         num_cuts = checkpoint.version - self._saved_version
-        is_due = model.sync is not None or num_cuts >= CHECKPOINT_CUTS
+        # A chain can hold a day's work, and the next version may be another day away.
+        is_due = model.sync is not None or num_cuts >= CHECKPOINT_CUTS or bool(made.shares)
         is_due &= now >= self._save_at or num_cuts >= CHECKPOINT_CUTS_MAX
         if self._is_saving or not num_cuts or not (is_due or self._has_failed_to_save):
             return None

@@ -117,7 +117,8 @@ def _find(store: FileStore, folders: Iterable[str], version: int) -> Path:
     paths = (store.fetch(_name(folder, version)) for folder in folders)
     found = next(filter(None, paths), None)
     if found is None:
-        raise not_found("version", f"{version} whose model is still available")
+        advice = "A job saves only some versions, and its newest when it stops"
+        raise not_found("version", f"{version} whose model is still available. {advice}")
     return found
 
 

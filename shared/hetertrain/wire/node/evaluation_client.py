@@ -2,7 +2,7 @@
 
 All of it is in memory, so evaluating writes nothing to a vehicle's flash. After a restart the
 aggregator asks again for what it has not stored. An evaluated model stays for a while, because the
-next round asks for the best one again.
+next round asks for the best one again. A gateway that works offline saves its state itself.
 """
 
 from __future__ import annotations
@@ -123,6 +123,18 @@ class EvaluationClient:
         self.unsent[key_of(result)] = result
         if len(self.unsent) > UNSENT_MAX:
             del self.unsent[next(iter(self.unsent))]
+
+    def restore(self, plan: EvaluationPlan, read: Callable[[str], bytes]) -> None:
+        """Begin with a plan that a gateway has saved; ``read`` returns a blob by its name.
+
+        Raises:
+            FrameError, LayoutError: a blob is damaged. It is fetched again with those after it.
+        """
+        self.plan = plan
+        while (name := self.lacks) is not None:
+            blob = Blob(self.new_memory(self.description.layout.size if self.description else 0))
+            blob.append(read(name))
+            self._complete(Download(name), blob, plan, -inf)
 
     def resume(self) -> None:
         """Repeat at once what may have been lost with a connection."""
