@@ -284,7 +284,8 @@ class Batches:
         fleet = {*self._accounts, *others}
         if len(fleet) < self.size:
             advice = (
-                "add vehicles, or create a job with fewer privacy.vehicles or a lower batch_min"
+                "add vehicles, or create a job with fewer privacy.vehicles or a lower batch_min. "
+                "A vehicle behind a gateway reports only while that gateway's uplink is up"
             )
             return Waiting(
                 "fleet_small", f"{text}, and the job knows only {len(fleet)} vehicles: {advice}"

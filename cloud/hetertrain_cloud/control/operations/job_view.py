@@ -34,6 +34,7 @@ from hetertrain_cloud.control.training.job_libraries import count_libraries
 from hetertrain_cloud.control.training.job_state import job_state
 from hetertrain_cloud.control.training.private_jobs import (
     budget_warnings,
+    depot_warnings,
     privacy_of,
     privacy_warnings,
 )
@@ -99,6 +100,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
     cautions = caution(coverage) if version and is_doubtful and code != "coverage" else []
     with plane.database.read() as transaction:
         replaced_by = replacement_of(transaction, job)
+        about_depots = [] if version else depot_warnings(transaction, job)
     return JobShown.of(
         job,
         coverage=coverage,
@@ -135,6 +137,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
             *([blocked] if blocked else cautions),
             *(budget_warnings(job, census) if is_unspent else ()),
             *(() if version else privacy_warnings(job, num_vehicles, plane.key_holders)),
+            *about_depots,
             *history.warnings(plane.key_holders),
             *_pending(job, history),
             *collapse_warnings(

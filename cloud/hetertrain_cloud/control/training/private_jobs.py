@@ -15,7 +15,7 @@ from hetertrain.logging import get_logger
 from hetertrain.privacy.accounting import mu_of
 from hetertrain.privacy.plan import NOISE_MAX, read_plan
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
-from hetertrain_cloud.control.db.tables import Job, Node
+from hetertrain_cloud.control.db.tables import Cell, Job, Node
 from hetertrain_cloud.control.nodes.fleet import Census
 from hetertrain_cloud.key_holders import OWN, KeyHolders
 from hetertrain_cloud.options import DEADLINE_DAYS
@@ -159,6 +159,17 @@ def _schedule_warnings(privacy: PrivacyOptions, num_eligible: int, days: float |
             f"trips a day need about {needed:.2g} days for its {schedule.versions} versions"
         )
     return found
+
+
+def depot_warnings(transaction: Session, job: Job) -> list[str]:
+    """Warn that a private job may never hear the vehicles behind the fleet's depots."""
+    depots = select(Cell.name).where(Cell.is_depot).limit(1)
+    if job.specification.get("privacy") is None or transaction.scalar(depots) is None:
+        return []
+    return [
+        "a vehicle behind a depot reports only while the depot's uplink is up: leave those that "
+        "are never there at such a time out of privacy.vehicles"
+    ]
 
 
 def budget_warnings(job: Job, census: Census) -> list[str]:

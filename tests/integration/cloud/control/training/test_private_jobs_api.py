@@ -10,6 +10,7 @@ from hetertrain_cloud.aggregator.service import AggregatorSettings
 from hetertrain_cloud.console import specification as form
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.schemas.job_specification import JobSpecification
+from tests.support.cloud.centre import Centre
 from tests.support.cloud.control import code, enrol
 from tests.support.cloud.private_jobs import OPTIONS, TASK, bench, create
 from tests.support.simulation.private_world import JOB, World
@@ -31,6 +32,14 @@ def test_job_create_warns_of_a_small_fleet_of_poisoning_and_of_a_trusted_cloud(b
     assert "too short" in "; ".join(create(client, "short", versions=8).json()["warnings"])
     assert "poisoning" in large
     assert "can still read single updates" in "; ".join(create(client, "masks").json()["warnings"])
+
+
+def test_job_create_warns_that_a_depots_vehicles_report_only_with_its_uplink(bench):
+    centre = Centre(bench)
+    centre.enrol("depot")
+    assert "uplink" not in str(create(centre.admin, "before").json()["warnings"])
+    centre.check_in("depot", is_depot=True)
+    assert "uplink" in str(create(centre.admin, "after").json()["warnings"])
 
 
 def test_a_job_keeps_the_fleet_size_and_the_privacy_of_its_creation(bench):
