@@ -260,8 +260,8 @@ class ControlPlane:
             return "the embedded broker has no access rights, so the node can still use it"
         if self.live.has_cell_brokers:
             return (
-                "a gateway's own broker locks the node out only once `hetertrain broker renew` "
-                "there has reached the control plane"
+                "a shard, a depot or a gateway's own broker locks the node out only once it has "
+                "next reached the control plane"
             )
         return ""
 

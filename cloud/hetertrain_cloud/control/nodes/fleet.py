@@ -194,6 +194,7 @@ class Counts:
     )
     """Vehicles by labels, and by their codes for each job, or one code for all jobs."""
     online: int = 0
+    vehicles_online: int = 0
     online_not_active: int = 0
     """Nodes that are heard and should not be: revoked, unknown."""
     certificates_expiring: int = 0
@@ -248,6 +249,7 @@ class Counts:
         self.by_doing[doing] += 1
         self.by_software[software] += 1
         if role != GATEWAY_ROLE:
+            self.vehicles_online += is_online
             self.recording[labels, _recording_of(seen)] += 1
         else:
             self.gateway_labels[labels] += 1

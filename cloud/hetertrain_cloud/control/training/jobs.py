@@ -424,11 +424,11 @@ def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if status is None:
         text = f"the aggregator has not responded for {STATUS_SECONDS_MAX:g} seconds"
         return "aggregator_starting", text
-    nodes, num_eligible = census.job(job.name), census.num_eligible(job)
-    if not num_eligible:
+    nodes = census.job(job.name)
+    if not census.num_eligible(job):  # A gateway may train too.
         return "no_eligible_nodes", "no node has the labels that the job asks for"
     own, elsewhere = census.num_assigned(job)
-    counts = _in_words(nodes, num_eligible)
+    counts = _in_words(nodes, census.num_vehicles(job))
     if elsewhere:
         counts += f", {own} assigned to it and {elsewhere} to other jobs"
     if declined := census.total.declined.get(job.name):
@@ -465,14 +465,14 @@ def _why_idle(job: Job, census: Census, counts: str) -> tuple[str, str]:
         return "nodes_held", text
     if all(census.num_assigned(job)):  # It has its share, whatever the other vehicles do.
         return "no_active_nodes", text
-    if not nodes.online and job.name in census.total.declined:
+    if not nodes.vehicles_online and job.name in census.total.declined:
         return "nodes_decline", text
-    others = {name: each.online for name, each in census.by_job.items() if each.online}
-    if nodes.online or not others:
+    others = {name: num for name, each in census.by_job.items() if (num := each.vehicles_online)}
+    if nodes.vehicles_online or not others:
         return "no_active_nodes", text
     other = max(others, key=lambda name: others[name])
-    num = many(others[other], "node is", "nodes are")
-    return "nodes_elsewhere", f"{text}; {num} online, but set to job {other}"
+    who = many(others[other], "node is", "nodes are")
+    return "nodes_elsewhere", f"{text}; {who} online, but set to job {other}"
 
 
 def _after_completion(job: Job) -> str:
@@ -489,8 +489,8 @@ def _next_start(job: Job) -> str:
 
 
 def _in_words(nodes: Counts, num_eligible: int) -> str:
-    """Say how many nodes may work on a job, how many do, and what holds the others."""
-    text = f"{num_eligible} eligible, {nodes.online} online"
+    """Say how many vehicles may work on a job, how many do, and what holds the others."""
+    text = f"{num_eligible} eligible, {nodes.vehicles_online} online"
     held = {"blocked by a rule": nodes.not_eligible, "with a closed link": nodes.links_closed}
     for what, rules in held.items():
         if rules:

@@ -379,3 +379,15 @@ def test_a_job_says_that_its_vehicles_wait_for_recordings(bench):
     text = client.get("/api/v1/jobs/fleet").json()["waiting_for"]["text"]
 
     assert text.endswith("1 online, 1 waiting for enough recordings")
+
+
+def test_a_job_without_nodes_counts_no_gateways(bench: Bench) -> None:
+    client = bench.client()
+    client.post("/api/v1/jobs", json=JOB)
+    client.post("/api/v1/jobs/fleet/start")
+    enrol(bench, client, ["car-1", "car-2"])
+    enrol(bench, client, ["depot"], role="edge")
+    say(bench, "depot", role="edge")
+    bench.plane.live.on_status(make_status(active=0))
+    text = client.get("/api/v1/jobs/fleet").json()["waiting_for"]["text"]
+    assert text == "no node works on the job: 2 eligible, 0 online"
