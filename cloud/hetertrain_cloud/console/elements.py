@@ -33,6 +33,7 @@ _PICTURES: dict[Tone, str] = {
     "bad": "error",
     "quiet": "info",
 }
+WIDE_NOTE_CHARACTERS = 80
 CODE = re.compile(r"`([^`]+)`")
 _FLAG = re.compile(r"(--[a-z-]{1,24})")
 _PROSE = re.compile(r"(?=\S{24})\S*\w\.[^\W\d_]|\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
@@ -187,7 +188,7 @@ def stats(rows: Sequence[Stat]) -> None:
     """Show the figures that matter."""
     with tag("div", "", "stats"):
         for name, value, note in rows:
-            with tag("div", "", "stat"):
+            with tag("div", "", "stat" + " stat-wide" * (len(note) > WIDE_NOTE_CHARACTERS)):
                 tag("div", name, "note")
                 tag("strong", value)
                 tag("div", note, "note")
