@@ -87,7 +87,8 @@ def reach(transaction: Transaction, release: Release) -> Reach | None:
     each = select(_STATE, _PART.label("part")).select_from(Node).outerjoin(ReleaseVerdict, is_own)
     kinds = each.where(IS_VEHICLE, *fits).subquery().c
     target, running, others = 0, Counter[str](), dict[str, int]()
-    for state, part, num in transaction.execute(select(*kinds, func.count()).group_by(*kinds)):
+    counted = select(kinds.state, kinds.part, func.count()).group_by(*kinds)
+    for state, part, num in transaction.execute(counted):
         target += num
         if part:
             running[part] += num
