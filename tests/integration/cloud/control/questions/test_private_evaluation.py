@@ -10,7 +10,7 @@ from hetertrain.ota.release import Manifest
 from hetertrain.task.private import Suitability
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import evaluations
-from hetertrain_cloud.console.charts import metric_curve
+from hetertrain_cloud.console.quality import quality_chart
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.operations import jobs
 from hetertrain_cloud.control.questions import evaluations as drafting
@@ -147,7 +147,9 @@ def test_the_metric_and_its_interval_are_shown_wherever_metrics_are(fleet, run):
     assert evaluations.headline_stats(parse(JobShown, job))[0][2] == basis
     (row,) = get(f"{PATH}/metrics", params={"points": 10}).json()
     assert get(f"{PATH}/metrics", params={"after": 2}).json() == [row]
-    assert len(metric_curve(parse(list[Measurement], [row]), "mae", "version")["series"]) == 2
+    chart, _ = quality_chart([parse(Measurement, row)], "mae", "version", parse(JobShown, job))
+    (bar,) = (each["data"] for each in chart["series"] if each["name"] == "95 % interval")
+    assert [end for _, end in bar] == pytest.approx([mean["low"], mean["high"]], rel=1e-3)
     assert tracking._figures(parse(Measurement, row))["mae/high"] == mean["high"]
     gauges = get("/metrics").text
     assert f'hetertrain_job_metric{{job="{JOB}",metric="mae"}} {mean["value"]}' in gauges
