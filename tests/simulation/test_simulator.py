@@ -88,6 +88,19 @@ def test_an_accepted_update_survives_the_versions_that_a_power_cut_skips():
     assert simulate(random_scenario(674, tuple(drops.split())), 674).versions > 32
 
 
+def test_a_vehicle_may_roam_before_its_first_start():
+    cars = {"count": 3, "joins_within_seconds": 4.0, "roam_seconds": 0.5}
+    scenario = {"name": "late", "seconds": 6.0, "vehicles": [cars], "gateways": {"count": 2}}
+
+    assert simulate(parse_scenario(scenario), 1).versions > 0
+
+
+def test_a_random_scenario_that_crashes_says_how_to_replay_it(monkeypatch):
+    monkeypatch.setattr(fuzz, "simulate", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError, match="replay: hetertrain simulate --fuzz 1 --seed 7"):
+        fuzz_one(7)
+
+
 def test_an_update_that_is_admitted_too_late_is_found(monkeypatch):
     add = Aggregator._add
 

@@ -224,8 +224,12 @@ class Failure:
 
 def fuzz_one(seed: int, drops: tuple[str, ...] = ()) -> Failure | None:
     """Run one random scenario, and the hostile values that some seeds have."""
-    failure, (number, rest) = _run_scenario(seed, drops), divmod(seed + 1, HOSTILE_EVERY)
-    return failure if failure or rest else _send_hostile_values(seed, number)
+    try:
+        failure, (number, rest) = _run_scenario(seed, drops), divmod(seed + 1, HOSTILE_EVERY)
+        return failure if failure or rest else _send_hostile_values(seed, number)
+    except Exception as error:
+        error.add_note(f"replay: {Failure(seed, drops, '').replay}")
+        raise
 
 
 def _run_scenario(seed: int, drops: tuple[str, ...]) -> Failure | None:

@@ -147,7 +147,7 @@ class Vehicle(Process):
         fleet = self.fleet
         if fleet.is_calm:
             return
-        if self.driver.may_move(fleet.clock.now):
+        if not self.is_up or self.driver.may_move(fleet.clock.now):
             others = [cell for cell in fleet.cells if cell != self.cell]
             self.cell = fleet.rng.choice(others)
             self.cells.add(self.cell)
