@@ -13,7 +13,7 @@ from hetertrain.cli import INTERRUPTED, OUTPUT_CLOSED
 from hetertrain.doctor.run import EXIT_CODES
 from hetertrain_cloud.operator.release_commands import NOTHING_TO_RELEASE_EXIT_CODE
 from hetertrain_cloud.text.refusal_help import EXPLANATIONS
-from hetertrain_tools.reference.markdown import code, prose, table
+from hetertrain_tools.reference.markdown import code, codes, prose, table
 from hetertrain_tools.reference.source import Function, calls, texts
 
 INTRODUCTION = f"""# Errors and exit codes
@@ -29,11 +29,11 @@ if there is [nothing to release](evaluation.md#conditional-releases)."""
 PROBLEMS = """## API problem codes
 
 The API refuses a request with `application/problem+json` (RFC 9457). Programs should act on its
-`code`, which is stable; `detail` is for people. The CLI reports a refusal as a `ControlError`.
-Capitals stand for values: `KIND_unknown` is `job_unknown`, `node_unknown` and so on."""
-PLAIN_WORDS_MIN = 3
-Problem = tuple[str, str, list[str]]
-"""Code, HTTP status and details."""
+`code`, which is stable. Its `detail` tells people the cause, and usually the remedy.
+The CLI reports a refusal as a `ControlError`. `KIND_unknown` stands for `job_unknown`,
+`node_unknown` and so on."""
+Problem = tuple[str, str]
+"""A code and its HTTP status."""
 
 
 def page() -> Iterator[str]:
@@ -56,23 +56,14 @@ def page() -> Iterator[str]:
         ((code(name), prose(e.text), prose(e.advice)) for name, e in EXPLANATIONS.items()),
     )
     yield PROBLEMS
-    found: dict[tuple[str, str], set[str]] = {}
-    for name, status, details in problems():
-        found.setdefault((name, status), set()).update(details)
+    found = set(problems())
     yield table(
-        ("Code", "Status", "Examples of `detail`"),
+        ("Status", "Codes"),
         (
-            (code(name), status, "<br>".join(map(prose, sorted(filter(_is_readable, details)))))
-            for (name, status), details in sorted(found.items())
+            (status, codes(sorted(name for name, own in found if own == status)))
+            for status in sorted({status for _, status in found})
         ),
     )
-
-
-def _is_readable(detail: str) -> bool:
-    """Tell whether a detail says something without the values that its placeholders stand for."""
-    words: list[str] = re.findall(r"\w+|…", detail)
-    plain = sum(word.islower() for word in words)
-    return plain == len(words) or plain >= PLAIN_WORDS_MIN
 
 
 def _classes() -> Iterator[tuple[str, ...]]:
@@ -102,14 +93,12 @@ def problems_in(tree: ast.AST) -> Iterator[Problem]:
         if isinstance(scope, Function) and scope.name != "conflict":
             for name, call in calls(scope, "ProblemError", "conflict"):
                 implied = [ast.Constant(409)] if name == "conflict" else []
-                yield from _problems_of(scope, *[*implied, *call.args][:3])
+                yield from _problems_of(scope, *[*implied, *call.args][:2])
 
 
-def _problems_of(
-    scope: Function, status: ast.expr, problem: ast.expr, detail: ast.expr
-) -> list[Problem]:
+def _problems_of(scope: Function, status: ast.expr, problem: ast.expr) -> list[Problem]:
     number = str(status.value) if isinstance(status, ast.Constant) else "other"
-    found = [(name, number, texts(detail, scope)) for name in texts(problem, scope)]
+    found = [(name, number) for name in texts(problem, scope)]
     found = found or list(_looked_up(scope, number))
     if not found:
         raise ValueError(f"cannot tell the problem codes of {scope.name}")
@@ -120,9 +109,9 @@ def _looked_up(scope: Function, status: str) -> Iterator[Problem]:
     """Yield the codes that a function picks from rows of code, text and condition, or by status."""
     for node in ast.walk(scope):
         match node:
-            case ast.Tuple(elts=[ast.Constant(value=str(name)), ast.Constant(value=str(text)), _]):
-                yield name, status, [text]
+            case ast.Tuple(elts=[ast.Constant(value=str(name)), ast.Constant(value=str()), _]):
+                yield name, status
             case ast.Dict():
-                yield from ((name, str(key), []) for key, name in ast.literal_eval(node).items())
+                yield from ((name, str(key)) for key, name in ast.literal_eval(node).items())
             case ast.Call(func=ast.Attribute(attr="get"), args=[_, ast.Constant(value=str(name))]):
-                yield name, status, []
+                yield name, status

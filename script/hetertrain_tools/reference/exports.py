@@ -22,6 +22,22 @@ Import these names from `hetertrain`, unless a section names another module. The
 The guides show the API in use: [tasks](../how-to/task.md),
 [your own training loop](../how-to/client.md), [strategies](../how-to/strategies.md),
 [tables](../how-to/data.md#tables) and [releases](../how-to/rollout.md)."""
+GUIDES = {
+    "join": "client.md",
+    "LightningTask": "lightning.md#write-the-task",
+    "load_model": "task.md#load-the-result",
+    "predictions": "inference.md#get-predictions",
+    "read_frames": "data.md#camera-frames",
+    "read_table": "data.md#tables",
+    "read_trips": "data.md#logs",
+    "runner": "inference.md#run-a-model-on-any-inputs",
+    "SignalTask": "task.md#train-on-signals",
+    "site.data_parallel": "sites.md#data-parallelism",
+    "site.join": "sites.md#a-pipeline",
+    "site.pipeline": "sites.md#a-pipeline",
+    "Task": "task.md#a-complete-task",
+}
+"""By name, the guide whose example replaces that of the docstring."""
 
 
 def page() -> Iterator[str]:
@@ -53,7 +69,10 @@ def _section(
     source, _ = public.parse(definition.module)
     heading = "###" if "." in name else "##"
     yield f"{heading} {code(name)}"
-    yield _signature(definition.node, source)
+    if isinstance(definition.node, ast.FunctionDef):
+        yield _signature(definition.node, source)
+    elif bases := [each for each in map(ast.unparse, definition.node.bases) if each != "ABC"]:
+        yield f"Subclass of {codes(bases)}."
     if not is_exported:
         yield f"Defined in {code(definition.module)}."
     yield from _docstring(name, definition.node, repeats)
@@ -61,13 +80,26 @@ def _section(
         (code(_declaration(attribute, node, source)), prose(text))
         for attribute, node, text in definition.attributes()
     ]
+    properties = list(filter(_is_plain_property, definition.methods()))
+    attributes += map(_property_row, properties)
     if attributes:
         yield table(("Attribute", "Description"), attributes)
-    for each in definition.methods():
+    for each in (method for method in definition.methods() if method not in properties):
         yield f"{heading}# {code(f'{name}.{each.name}')}"
         overridden = _overridden(definition, each)
         yield f"Overrides {link(overridden)}." if overridden else _signature(each, source)
         yield from _docstring(f"{name}.{each.name}", each, repeats)
+
+
+def _is_plain_property(method: ast.FunctionDef) -> bool:
+    """Tell whether a method is a property whose docstring fits a table's cell."""
+    is_property = "property" in map(ast.unparse, method.decorator_list)
+    return is_property and ":\n" not in (ast.get_docstring(method) or "")
+
+
+def _property_row(method: ast.FunctionDef) -> tuple[str, str]:
+    annotation = f": {ast.unparse(method.returns)}" if method.returns else ""
+    return code(method.name + annotation), prose(ast.get_docstring(method) or "")
 
 
 def _overridden(owner: public.Definition, method: ast.FunctionDef) -> str:
@@ -90,7 +122,7 @@ def _declaration(name: str, node: public.Attribute, source: str) -> str | None:
     return f"{name}: {ast.unparse(node.annotation)}" if isinstance(node, ast.AnnAssign) else name
 
 
-def _signature(node: ast.ClassDef | ast.FunctionDef, source: str) -> str:
+def _signature(node: ast.FunctionDef, source: str) -> str:
     """Quote the lines up to the docstring, without comments and the project's own decorators."""
     first = min(each.lineno for each in (node, *node.decorator_list))
     lines = source.splitlines()[first - 1 : node.body[0].lineno - 1]
@@ -115,7 +147,9 @@ def _docstring(
             yield "\n".join([*(f"- {code(name)}: {meaning}" for name, meaning in rows), *referred])
         else:
             yield f"**Returns:** {prose(body)}" if title == "Returns" else prose(paragraph)
-    if example:
+    if section in GUIDES:
+        yield f"[The guide](../how-to/{GUIDES[section]}) has an example."
+    elif example:
         yield "**Example:**"
         # Docstrings have one blank line before a definition, and the formatter wants two.
         example = re.sub(r"\n\n(?=def |class )", "\n\n\n", example)

@@ -37,7 +37,9 @@ which they are signed. A default is the value of a field that is left out, and n
 A field without one is required. The payload follows the header, and is not part of its map. A
 nested structure is a map, without a frame.
 
-`signature` and `certificate` are explained under [signatures](../protocol.md#signatures)."""
+The fields of a *signed* message end with two that its table leaves out: `signature`
+(`bin ≤ 128`) and `certificate` (`bin ≤ 2048`). Both are empty by default, and are explained under
+[signatures](../protocol.md#signatures)."""
 TYPES = """## Types
 
 `bool`, `int`, `float`, `str`, `bin` and `nil` are MessagePack's. `[a, b]` is an array of two,
@@ -149,6 +151,7 @@ ALIASES: dict[str, object] = {
     "raw metrics": messages.RawMetrics,
     "statistics": messages.EncodedStatistics,
 }
+SIGNED = ("signature", "certificate")
 SIGNS = {"ge": "≥", "gt": ">", "min_length": "≥", "le": "≤", "lt": "<", "max_length": "≤"}
 
 
@@ -225,6 +228,9 @@ def _structure(kind: type, described: list[type]) -> Iterator[str]:
         yield f"It has the fields of {code(base.__name__)}{', and then these' if fields else ''}."
     elif not fields:
         yield "Its header is an empty map."
+    if tuple(f.name for f in fields if f.name != frames.PAYLOAD)[-2:] == SIGNED:
+        fields = [each for each in fields if each.name not in SIGNED]
+        yield "It is signed."
     hints, meanings = typing.get_type_hints(kind, include_extras=True), _meanings(kind)
     nested: list[type] = []
     rows = [

@@ -59,7 +59,7 @@ def test_the_metrics_read_from_the_source_are_those_that_are_served(tmp_path: Pa
 
 
 def test_problem_codes_are_found_however_the_source_chooses_them() -> None:
-    found = {(code, status) for code, status, _ in errors.problems()}
+    found = set(errors.problems())
     assert found >= {
         ("job_exists", "409"),
         ("credential_missing", "401"),
@@ -89,6 +89,10 @@ def test_a_message_is_listed_with_its_types_limits_defaults_and_meanings() -> No
         *("integers", "covers", "moments", "progress", "saved_on", "batch_norm", "payload"),
     ]
     assert "| `sync` | `count or nil` | `nil` | The synchronisation that this flushes" in update
+    sync = page.partition("### Sync\n")[2].partition("\n#")[0]
+    assert "It is signed." in sync
+    assert "`certificate`" not in sync
+    assert "It is signed." not in update
     assert "| `count` | `int ≥ 0, < 2^62` |" in page
     assert "| `cut_seconds` | `float > 0, ≤ 2^40` | `2.0` |" in page
     assert "| `mode` | `short text` |  | A [`Mode`](#mode). |" in page
@@ -122,10 +126,18 @@ def test_an_override_refers_to_the_signature_of_its_base() -> None:
     assert "### `SignalTask.trips`\n\n```python\ndef trips(" in page
 
 
-def test_a_detail_of_mere_placeholders_is_left_out_but_its_code_is_listed() -> None:
-    page = "\n\n".join(errors.page())
-    assert "| `other_interface` | 409 |  |" in page
-    assert "| `claim_expired` | 403 | expired |" in page
+def test_a_property_is_listed_with_the_attributes_unless_it_raises() -> None:
+    page = "\n\n".join(exports.page())
+    assert "| `order_seed: int` | A random seed" in page
+    assert "`Node.order_seed`" not in page
+    assert "### `SignalTask.signal_input`" in page
+
+
+def test_problem_codes_are_listed_by_their_status() -> None:
+    rows = dict(re.findall(r"(?m)^\| (\d{3}) \| (.*) \|$", "\n\n".join(errors.page())))
+    assert "`claim_expired`" in rows["403"]
+    assert "`changed_meanwhile`" in rows["409"]
+    assert rows["412"] == "`changed_meanwhile`"
 
 
 def test_texts_from_the_source_are_not_read_as_markup() -> None:
