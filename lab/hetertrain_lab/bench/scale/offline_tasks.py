@@ -31,7 +31,7 @@ ENGINE_SENSORS = (6, 7, 8, 11, 12, 13, 15, 16, 17, 18, 19, 21, 24, 25)
 """The columns of FD001 that are not constant."""
 WINDOW_CYCLES, LIFE_CYCLES_MAX, TRAINING_ENGINES = 30, 125, 85
 AIRCRAFT_FLIGHTS_MIN = 40
-POOLED_STEPS, POOLED_BATCH_EXAMPLES, POOLED_CANDIDATES = 4000, 128, 40
+POOLED_STEPS_MIN, POOLED_PASSES, POOLED_BATCH_EXAMPLES, POOLED_CANDIDATES = 4000, 8, 128, 40
 POOLED_RATE_FACTORS = (0.3, 1, 3, 10)
 Name = Literal[
     "images", "images_batch_norm", "engines", "engines_batch_norm", "fuel", "charging", "flights"
@@ -138,11 +138,15 @@ class OfflineTask(BuiltInTask):
         return {"error": error.item(), "examples": len(targets)}
 
 
-def pooled_error(name: Name, path: str, cars: int, seed: int, steps: int = POOLED_STEPS) -> float:
-    """Train on all data of these cars at several rates; return the best checkpoint's error."""
+def pooled_error(name: Name, path: str, cars: int, seed: int, steps: int | None = None) -> float:
+    """Train on all data of these cars at several rates; return the best checkpoint's error.
+
+    By default, the number of ``steps`` at each rate grows with the cars' data.
+    """
     torch.set_num_threads(1)
     rows, errors = torch.cat(_deal(name, path, seed, 1, cars)), list[float]()
     inputs, targets = (each[rows] for each in load_problem(name, path).training)
+    steps = steps or max(POOLED_STEPS_MIN, POOLED_PASSES * len(rows) // POOLED_BATCH_EXAMPLES)
     for factor in POOLED_RATE_FACTORS:
         task = make_task(OfflineTask, {"name": name, "path": path, "rate_factor": factor})
         model = build_model(task, None, seed)

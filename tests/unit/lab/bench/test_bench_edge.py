@@ -29,6 +29,22 @@ def test_pooled_training_counts_with_its_best_rate(monkeypatch):
     assert error(0, 10, 1e20) == error(10) < 0.5 < error(0)
 
 
+def test_pooled_training_makes_more_steps_on_more_data(monkeypatch):
+    steps = []
+
+    def anneal(_task, _model, _batches, count, _candidates):
+        steps.append(count)
+        return []
+
+    monkeypatch.setattr(offline_tasks, "POOLED_RATE_FACTORS", (1,))
+    monkeypatch.setattr(offline_tasks, "anneal", anneal)
+    for cars in (12, 600, 1200):
+        offline_tasks.pooled_error("charging", "", cars, seed=1)
+
+    assert steps[0] == offline_tasks.POOLED_STEPS_MIN < steps[1]
+    assert steps[2] // 2 == steps[1]
+
+
 def test_the_cars_row_has_the_pooled_error_beside_the_fleets(tmp_path, monkeypatch):
     def simulate(case, path, way, seed, real=offline.simulate):
         return real(case, path, way, seed) if way == "pooled" else {"error": 2.0, "steps": 1}
