@@ -256,10 +256,14 @@ def activity(doing: str) -> str:
 
 
 def show_node(a: argparse.Namespace, node: NodeShown) -> None:
-    """Print all fields of a node, with plain words for the API's identifiers."""
+    """Print the fields of a node, with plain words for the API's identifiers."""
     fields = _in_words(as_sent(node))
     if live := fields.get("live"):
         fields["live"] = _in_words(live)
+    # A dash would read as "none" where the answer merely lacks these. The long one comes last.
+    for key in ("releases", "inventory"):
+        if (value := fields.pop(key, None)) is not None:
+            fields[key] = value
     show(a, fields)
 
 

@@ -122,7 +122,7 @@ class NodeShown(Body):
     releases: list[NodeRelease] | None = Field(
         None,
         description="those that it last reported running, or does not disclose, newest first; "
-        "null: not `GET /nodes`, or you lack `releases:read`",
+        "null: not `GET /nodes` or `GET /nodes/NAME`, or you lack `releases:read`",
     )
     revision: int
     doing: str = Field(

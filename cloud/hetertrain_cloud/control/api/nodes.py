@@ -66,11 +66,14 @@ def list_nodes(caller: Caller, plane: Plane, wanted: Annotated[NodeQuery, Query(
 
 
 @router.get("/nodes/{name}", dependencies=READ)
-def show_node(name: NodeName, plane: Plane, response: Response) -> NodeShown:
+def show_node(name: NodeName, caller: Caller, plane: Plane, response: Response) -> NodeShown:
     """Show a node."""
-    node = plane.database.find(Node, name)
+    with plane.database.read() as transaction:
+        node = find(transaction, Node, name)
+        running = in_use.installed(transaction, [name]) if "releases:read" in caller.rights else {}
     set_etag(response, node.revision)
-    return _shown(plane, node).model_copy(update={"inventory": machine_of(node.inventory)})
+    shown = _shown(plane, node, running.get(name))
+    return shown.model_copy(update={"inventory": machine_of(node.inventory)})
 
 
 @router.get("/nodes/{name}/explanation", dependencies=[needs("nodes:read", "jobs:read")])

@@ -26,6 +26,14 @@ def add_jobs(bench, count):
         assert client.post("/api/v1/jobs", json=JOB | {"name": f"job-{n}"}).is_success
 
 
+def test_a_nodes_libraries_come_last_and_unknown_releases_are_left_out(printed):
+    node = {"inventory": {"python": "3.11.2"}, "releases": None, "doing": "train_failed"}
+    text = printed("node show", "car", node)
+    assert text.index("train failed") < text.index("python=3.11.2")
+    assert "releases" not in text
+    assert json.loads(printed("node show", "car --json", node)) == node
+
+
 def test_a_long_field_counts_its_other_entries(printed):
     node = {"labels": [f"entry-{n}" for n in range(25)]}
     assert "entry-19 and 5 more" in " ".join(printed("node show", "car", node).split())

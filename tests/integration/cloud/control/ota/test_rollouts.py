@@ -47,6 +47,8 @@ def test_the_database_counts_how_far_a_release_has_come(any_bench):
     assert cloud.client.get("/api/v1/fleet/models").json()["items"][0]["reporting"] == 1
     nodes = cloud.client.get("/api/v1/nodes").json()["items"]
     assert [each["name"] for each in nodes if each["releases"]] == ["car-0", "car-1", "car-2"]
+    (own,) = cloud.client.get("/api/v1/nodes/car-0").json()["releases"]
+    assert (own["name"], own["state"]) == ("slope-1", "in_use")
 
 
 def test_verdicts_count_after_completion(cloud):
