@@ -123,6 +123,8 @@ def prepare(
         elif found.failure:
             way_out = ". To train it although it cannot be released, give --skip-export"
             raise TaskError(found.failure + way_out * found.trains)
+        if sample is None:
+            sys.stderr.write("warning: without --sample, the task was not tried on any data\n")
         if not exports:
             sys.stderr.write("warning: the export was not checked, so a release may fail\n")
         suits_older = not fetched and package.stat().st_size <= OLDER_BYTES_MAX

@@ -187,6 +187,7 @@ def test_wrong_inputs_and_a_rate_of_zero_are_warned_of_without_data(plan, create
     said = capsys.readouterr().err
     assert "warning: the learning rate of weight, bias was 0" in said
     assert "warning: no release will work" in said
+    assert "warning: without --sample, the task was not tried on any data" in said
     assert place in said
 
 
