@@ -448,8 +448,9 @@ def _by_vehicle(report: Report) -> list[Part]:
     )
     leads = [lead for lead, _ in rows if lead > -inf]
     note = (
-        f"Against training alone, the fleet's model is better on {sum(x > 0 for x in leads)} of "
-        f"{len(leads)} vehicles, and worse on {sum(x < 0 for x in leads)}."
+        "On a vehicle's own data, the fleet's model beats training alone on "
+        f"{sum(x > 0 for x in leads)} of {len(leads)} vehicles, and is worse on "
+        f"{sum(x < 0 for x in leads)}."
     )
     return [Part(table, (note,) * bool(leads))] * bool(rows)
 

@@ -27,7 +27,8 @@ before = state()
 AFTER = """
 changed = [pair for pair in zip(before, state()) if pair[0] != pair[1]]
 assert not changed, changed
-assert os.listdir() == ["best.safetensors"]
+assert sorted(os.listdir()) == ["best.safetensors", "data"]
+assert sorted(os.listdir("data")) == ["country", "motorway", "town"]
 assert not result.warnings, result.warnings
 assert result.metrics["val_mae"] < result.baselines["alone_mean"] / 2
 held_out = DataLoader(torch.tensor(trips[["speed", "litres"]].to_numpy("float32"))[::5], 64)
