@@ -71,6 +71,19 @@ def test_cars_on_short_trips_complete_a_job():
     assert min(usage.starts for usage in result.vehicles.values()) > 1
 
 
+@pytest.mark.slow
+def test_cars_that_change_cells_faster_than_their_idle_heartbeats_complete_a_job():
+    changes = {
+        "seconds": 300,
+        "pace_seconds": 2,
+        "vehicles": [{"count": 16, "roam_seconds": 20}],
+        "gateways": {"count": 2},
+        "privacy": PRIVACY | {"versions": 16, "reports": 2},
+    }
+    result = simulate(parse_scenario(CALM | changes), 3, is_checked=False)
+    assert result.versions == result.privacy.batches_planned
+
+
 @pytest.mark.parametrize("part", [slice(3), pytest.param(slice(3, 15), marks=pytest.mark.soak)])
 @pytest.mark.slow
 def test_random_private_jobs_break_no_promise(part):

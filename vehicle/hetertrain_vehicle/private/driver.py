@@ -197,6 +197,7 @@ class PrivateDriver(Driver):
         """Go over to another cell. The cloud counts a report once, however many cells have it."""
         self._log.info("cell_changed", before=self.uplink.state.cell, cell=cell)
         self.machine.moved()
+        self._said = None  # The next cell's call may have the number of the last one.
         self.report()
         self.upstream.apply(self.uplink.move(cell, now), now)
 
