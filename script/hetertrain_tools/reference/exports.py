@@ -124,7 +124,7 @@ def _declaration(name: str, node: public.Attribute, source: str) -> str | None:
 
 def _signature(node: ast.FunctionDef, source: str) -> str:
     """Quote the lines up to the docstring, without comments and the project's own decorators."""
-    first = min(each.lineno for each in (node, *node.decorator_list))
+    first = (node.decorator_list[0] if node.decorator_list else node).lineno
     lines = source.splitlines()[first - 1 : node.body[0].lineno - 1]
     text = re.sub(r"  # .*|@\w+\..*\n", "", "\n".join(line[node.col_offset :] for line in lines))
     return f"```python\n{text.removesuffix(':')}\n```"
