@@ -12,7 +12,16 @@ from pathlib import Path
 from tests.support.paths import ROOT
 
 FIXTURES = ROOT / "tests" / "compat" / "fixtures"
-RELEASES = ("9092b99", "9600e20", "2f97f46", "6a62d9e", "4dcaa275", "c47eadba", "33e40674")
+RELEASES = (
+    "9092b99",
+    "9600e20",
+    "2f97f46",
+    "6a62d9e",
+    "4dcaa275",
+    "c47eadba",
+    "33e40674",
+    "4e4f76e8",
+)
 OLDEST = RELEASES[0]
 
 
