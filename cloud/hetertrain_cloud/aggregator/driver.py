@@ -48,6 +48,11 @@ from hetertrain.wire.reports import AggregatorStatus
 from hetertrain.wire.server.broadcast import IDLE_SECONDS
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.journal import new_machine, repeat, restored, write_record
+from hetertrain_cloud.aggregator.machine_options import (
+    adapt_weights,
+    apply_options,
+    batch_norm_status,
+)
 from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.run_id import is_plausible, later_run_id
 from hetertrain_cloud.aggregator.versions import JobVersions
@@ -246,17 +251,16 @@ class JobDriver:
     def _apply_rules(self, mode: Mode, *, shares_moments: bool) -> None:
         """Apply the options ``fix_batch_norm`` and ``shared_moment``, and tell nodes of them."""
         machine, watch, files = self.machine, self.machine.batch_norm, self.versions.files
-        machine.shares_moments = shares_moments
-        if not shares_moments:
-            machine.moments = machine.moments.withdrawn(machine.checkpoint.version + 1)
         if not machine.checkpoint.version or mode == "on":
             self.store.note(AUTO_NOTE, "yes")
-        if mode == "auto" and not self.store.noted(AUTO_NOTE):
+        if is_older := mode == "auto" and not self.store.noted(AUTO_NOTE):
             watch.status = Status(
                 None, 'the job began before 0.8.0; fix_batch_norm = "on" fixes them'
             )
-        elif machine.policy.awaits_merge:
-            watch.begin(mode, machine.checkpoint, read_status(self.store.noted(STATUS_NOTE)))
+        noted = read_status(self.store.noted(STATUS_NOTE))
+        apply_options(
+            machine, None if is_older else mode, shares_moments=shares_moments, before=noted
+        )
         description = replace(
             files.description,
             keeps_own_moments=not shares_moments,
@@ -268,8 +272,7 @@ class JobDriver:
     @property
     def batch_norm(self) -> Status | None:
         """Whether BatchNorm's statistics are fixed; None without such layers, or without sap."""
-        watch = self.machine.batch_norm
-        return watch.status if watch.layers and self.machine.policy.awaits_merge else None
+        return batch_norm_status(self.machine)
 
     def _note_batch_norm(self) -> None:
         if (text := write_status(self.batch_norm)) != (self.store.noted(STATUS_NOTE) or ""):
@@ -553,14 +556,8 @@ class JobDriver:
                 self._note_refusal(notice)
 
     def _adapt_weights(self) -> None:
-        machine, weights = self.machine, self._weights
-        machine.is_apart = self.turns.is_apart
-        if machine.is_apart:
-            weights = machine.turn_weights(weights)
-        if weights != machine.weights and (
-            config := machine.adopt(machine.policy, weights, machine.gate.run_id)
-        ):
-            self._inbox.append([write_record(config)], machine.checkpoint.version)
+        if config := adapt_weights(self.machine, self._weights, is_apart=self.turns.is_apart):
+            self._inbox.append([write_record(config)], self.machine.checkpoint.version)
 
     def _release_version(self, new_version: NewVersion, now: float) -> None:
         """Announce a version once it is written: a restart makes the same one again. After a power

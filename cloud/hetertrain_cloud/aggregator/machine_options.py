@@ -1,0 +1,56 @@
+"""Applies to a job's machine the options that ``new_machine`` does not take.
+
+The job's driver and the turns of ``hetertrain try`` both call these functions, so an option has the
+same effect in both.
+"""
+
+from __future__ import annotations
+
+from hetertrain.core.aggregator import Aggregator
+from hetertrain.core.batch_norm.watch import Mode, Status
+from hetertrain.core.events import ConfigRecord
+from hetertrain.core.policy import WeightPolicy
+
+
+def apply_options(
+    machine: Aggregator, mode: Mode | None, *, shares_moments: bool, before: Status | None = None
+) -> None:
+    """Apply the options ``fix_batch_norm`` and ``shared_moment``.
+
+    Args:
+        machine: the job's machine, which is new or recovered.
+        mode: the value of ``fix_batch_norm``, or None to leave BatchNorm unwatched.
+        shares_moments: whether the fleet pools its optimisers' second moments.
+        before: the status of BatchNorm that was noted before a restart.
+    """
+    machine.shares_moments = shares_moments
+    if not shares_moments:
+        machine.moments = machine.moments.withdrawn(machine.checkpoint.version + 1)
+    if mode is not None and machine.policy.awaits_merge:
+        machine.batch_norm.begin(mode, machine.checkpoint, before)
+
+
+def batch_norm_status(machine: Aggregator) -> Status | None:
+    """Say whether BatchNorm's statistics are fixed; None without such layers, or without sap."""
+    watch = machine.batch_norm
+    return watch.status if watch.layers and machine.policy.awaits_merge else None
+
+
+def adapt_weights(
+    machine: Aggregator, usual: WeightPolicy, *, is_apart: bool
+) -> ConfigRecord | None:
+    """Choose the weights for the next update. Call this before the machine gets that update.
+
+    Args:
+        machine: the job's machine.
+        usual: the job's weights for a fleet that trains together.
+        is_apart: whether all work comes in turns.
+
+    Returns:
+        The record that a journal needs before the update, or None if the weights stay.
+    """
+    machine.is_apart = is_apart
+    weights = machine.turn_weights(usual) if is_apart else usual
+    if weights == machine.weights:
+        return None
+    return machine.adopt(machine.policy, weights, machine.gate.run_id)
