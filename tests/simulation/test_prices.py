@@ -78,4 +78,4 @@ def test_a_gateway_names_the_tensor_of_an_update_that_it_refuses(tmp_path):
     }
     fleet = ExplainedFleet(parse_scenario(scenario), 0, tmp_path, is_checked=False)
     fleet.run()
-    assert "in tensor 'bias' is over 1024" in fleet._evidence["too_large"].worst.detail
+    assert "in tensor 'bias' is over 1024" in fleet.refusals.by_reason["too_large"].worst.detail

@@ -278,8 +278,8 @@ def test_a_loop_that_ends_on_its_first_day_promises_no_more_than_it_has_seen(run
     assert run(flags, forecasts=True)["forecast"]["level"] > 0.01  # The least possible error.
 
 
-def test_a_server_optimiser_gets_no_days_from_turns_that_lack_it(run):
-    found = run(f"{SHORT} --never-together --option strategy=fedadam --json", forecasts=True)
+def test_an_option_that_turns_lack_gets_no_days_from_them(run):
+    found = run(f"{SHORT} --never-together --option compression=off --json", forecasts=True)
     assert found["forecast"]["days_to_95_percent"] is None
     assert "only --days simulates" in found["forecast"]["notes"][-1]
 

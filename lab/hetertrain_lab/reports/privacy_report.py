@@ -66,6 +66,8 @@ class Outcome:
     """A mean vehicle's traffic in these days, in both directions."""
     is_cut_short: bool = False
     """The simulation ended before the job's days did, so the whole job may be better."""
+    warnings: tuple[str, ...] = ()
+    """About the updates that were refused or clamped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""A simulated fleet that can say why its cloud refused updates, and for which tensor."""
+"""Says why a simulated cloud refused updates, whose they were, and for which tensor."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ import numpy as np
 
 from hetertrain import codec
 from hetertrain.core.frames import carries, unpack_as
-from hetertrain.core.layout import Role
+from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.core.messages import Outcome, Reason, Update, Verdict
 from hetertrain_cloud.text.refusal_help import explanation
-from hetertrain_lab.sim.fleet import Result
 from hetertrain_lab.sim.simulator import SimulatedFleet
 
 NAMES_SHOWN = 3
@@ -36,6 +35,57 @@ class _Evidence:
     worst: Verdict | None = None
 
 
+@dataclass(slots=True)
+class Refusals:
+    """The refused updates of one run."""
+
+    layout: ParameterLayout
+    by_reason: dict[str, _Evidence] = field(default_factory=dict)
+
+    def note(self, update: Update, verdict: Verdict, name: str) -> None:
+        """Examine an update if it was refused. Warnings call its vehicle by this ``name``."""
+        if not verdict.is_refusal:
+            return
+        found = self.by_reason.setdefault(verdict.reason, _Evidence())
+        found.nodes[name] += 1
+        if found.worst is None or (verdict.measured or 0) > (found.worst.measured or 0):
+            found.worst = verdict
+        if verdict.reason == Reason.TOO_LARGE:
+            values = codec.decode(update.payload, self.layout.size)
+            found.tensors[self.layout.name_at(int(np.abs(values).argmax()))] += 1
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """How many updates were refused, by reason."""
+        return {reason: found.nodes.total() for reason, found in sorted(self.by_reason.items())}
+
+    def warnings(self, num_merged: int) -> list[str]:
+        """Say for each reason how many updates were refused, whose, why, and what to do."""
+        total, warnings = num_merged + sum(self.counts.values()), []
+        for reason, count in self.counts.items():
+            found, meaning = self.by_reason[reason], explanation(reason)
+            worst = found.worst
+            is_resent = worst is not None and worst.outcome is Outcome.REJECTED
+            if meaning.is_usual or (is_resent and count <= RESENT_SHARE_MAX * total):
+                continue
+            whose = _listed([name for name, _ in found.nodes.most_common()])
+            cause = f"{meaning.text} {meaning.advice}"
+            if found.tensors and worst is not None:
+                cause = self._too_large([name for name, _ in found.tensors.most_common()], worst)
+            warnings.append(
+                f"{count} of {total} updates were refused ({reason}), from {whose}: {cause}"
+            )
+        return warnings
+
+    def _too_large(self, tensors: list[str], worst: Verdict) -> str:
+        is_buffer = any(p.name == tensors[0] and p.role is Role.BUFFER for p in self.layout.places)
+        return (
+            f"tensor {_listed([repr(name) for name in tensors])} changed by up to "
+            f"{worst.measured or 0:,.0f}, and the limit was {worst.limit or 0:,.0f}. Their work is "
+            f"lost. {BUFFER_ADVICE if is_buffer else PARAMETER_ADVICE}"
+        )
+
+
 class ExplainedFleet(SimulatedFleet):
     """Examines each update that its vehicle hears was refused."""
 
@@ -46,8 +96,9 @@ class ExplainedFleet(SimulatedFleet):
         return {}
 
     @cached_property
-    def _evidence(self) -> dict[str, _Evidence]:
-        return {}
+    def refusals(self) -> Refusals:
+        """The refusals that vehicles have heard of."""
+        return Refusals(self.layout)
 
     def update_stored(self, content: bytes) -> None:
         """Keep a vehicle's update until its verdict."""
@@ -65,47 +116,13 @@ class ExplainedFleet(SimulatedFleet):
         if update is None or update.seq != verdict.seq:
             return
         del self._in_flight[verdict.node]
-        if not verdict.is_refusal:
-            return
-        found = self._evidence.setdefault(verdict.reason, _Evidence())
-        found.nodes[verdict.node] += 1
-        if found.worst is None or (verdict.measured or 0) > (found.worst.measured or 0):
-            found.worst = verdict
-        if verdict.reason == Reason.TOO_LARGE:
-            values = codec.decode(update.payload, self.layout.size)
-            found.tensors[self.layout.name_at(int(np.abs(values).argmax()))] += 1
+        name = self.scenario.learning.names.get(verdict.node, verdict.node)
+        self.refusals.note(update, verdict, name)
 
     @property
     def refused(self) -> dict[str, int]:
         """How many updates were refused, by reason."""
-        return {reason: found.nodes.total() for reason, found in sorted(self._evidence.items())}
-
-    def refusal_warnings(self, result: Result) -> list[str]:
-        """Say for each reason how many updates were refused, whose, why, and what to do."""
-        total, warnings = result.updates + sum(self.refused.values()), []
-        for reason, count in self.refused.items():
-            found, meaning = self._evidence[reason], explanation(reason)
-            worst = found.worst
-            is_resent = worst is not None and worst.outcome is Outcome.REJECTED
-            if meaning.is_usual or (is_resent and count <= RESENT_SHARE_MAX * total):
-                continue
-            names = self.scenario.learning.names
-            whose = _listed([names.get(node, node) for node, _ in found.nodes.most_common()])
-            cause = f"{meaning.text} {meaning.advice}"
-            if found.tensors and worst is not None:
-                cause = self._too_large([name for name, _ in found.tensors.most_common()], worst)
-            warnings.append(
-                f"{count} of {total} updates were refused ({reason}), from {whose}: {cause}"
-            )
-        return warnings
-
-    def _too_large(self, tensors: list[str], worst: Verdict) -> str:
-        is_buffer = any(p.name == tensors[0] and p.role is Role.BUFFER for p in self.layout.places)
-        return (
-            f"tensor {_listed([repr(name) for name in tensors])} changed by up to "
-            f"{worst.measured or 0:,.0f}, and the limit was {worst.limit or 0:,.0f}. Their work is "
-            f"lost. {BUFFER_ADVICE if is_buffer else PARAMETER_ADVICE}"
-        )
+        return self.refusals.counts
 
 
 def _listed(names: list[str]) -> str:

@@ -57,8 +57,8 @@ SIZE_NOTE = (
     "model makes as many steps as this fleet, and the sample's lone vehicles share as many."
 )
 TURNS_NOTE = (
-    "The fleet's turns have real gradients and a job's merging rules, but no messages, compression "
-    "or stale updates. Data arrives as if a vehicle recorded its sample in one month."
+    "The fleet's turns have real gradients and a job's own aggregator, but no messages, "
+    "compression or stale updates. Data arrives as if a vehicle recorded its sample in one month."
 )
 NOTES = (
     "The fleet's clock is virtual, and its gradients are real. Unless the hardware is equal, links "
@@ -124,7 +124,7 @@ class FleetRun:
     arrived: float = 1.0
     """The share of the sample's data that the fleet had at the end."""
     is_in_turns: bool = False
-    """Whether ``turns`` has simulated it. Its updates and traffic are then those of the sample."""
+    """Whether ``turns`` has simulated it. Its traffic is then that of the sample."""
 
     @property
     def is_sample(self) -> bool:

@@ -152,7 +152,8 @@ def _estimate(run: FleetRun, vehicles: int) -> Costs:
     # A task that fails on a part of its data is reported when its turns are simulated.
     with memory_directory() as folder, suppress(HetertrainError):
         share = 1 / (MONTH_DAYS * work.schedule.trips_a_day)
-        work = replace(work, first_examples=TurnLoop(run.probe, folder).first_examples(share))
+        loop = TurnLoop(run.probe, folder, work.options)
+        work = replace(work, first_examples=loop.first_examples(share))
     costs = estimate(work, settings.seed)
     # A task that is installed, or cannot be packed, has no package.
     with suppress(OSError, TaskError):

@@ -13,6 +13,7 @@ from hetertrain.errors import TaskError
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import estimate
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
+from hetertrain_cloud.options import JobOptions
 from hetertrain_lab.reports.privacy_report import Outcome
 from hetertrain_lab.sim.fleet_task import Selection
 from hetertrain_lab.sim.simulator import memory_directory
@@ -51,7 +52,7 @@ def run_plain_job(
         None,
     )
     with memory_directory() as folder, track("Training a plain job", 1.0) as on_progress:
-        loop = TurnLoop(probe, folder, has_all_data=True)
+        loop = TurnLoop(probe, folder, JobOptions(), has_all_data=True)
         work = Workload(
             vehicles=vehicles,
             size=loop.lesson.layout.size,
@@ -62,8 +63,8 @@ def run_plain_job(
         costs = estimate(work, probe.settings.seed)
         if costs.trains_continuously:
             raise TaskError("so small a fleet trains continuously: run try without privacy")
-        planned = costs.days[: ceil(days)]
-        for seconds, model in loop.run(work, planned, min(steps_max, STEPS_MAX), inf, on_progress):
+        planned, steps = costs.days[: ceil(days)], min(steps_max, STEPS_MAX)
+        for seconds, model in loop.run(vehicles, planned, steps, inf, on_progress):
             lesson, ran = loop.lesson, seconds / DAY_SECONDS
             results = (
                 unpooled(lesson.results(model, judges)) if judges else [lesson.in_cloud(model)]
@@ -83,6 +84,7 @@ def run_plain_job(
         days=ran,
         megabytes=num_bytes / 1e6,
         is_cut_short=is_cut_short,
+        warnings=loop.job.updates.warnings,
     )
 
 

@@ -167,6 +167,7 @@ class PrivateTrial:
         except (TaskError, TrainError) as error:
             warnings.append(f"the plain job has no result: {error}")
             return None
+        warnings += [f"in the plain job, {text}" for text in plain.warnings]
         if not plain.is_cut_short:
             return plain
         own, private = (each.summary.metrics.get(headline.name) for each in (plain, best))

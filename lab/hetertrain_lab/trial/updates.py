@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from hetertrain_cloud.text.refusal_help import explanation
-from hetertrain_lab.sim.refusals import ExplainedFleet
+from hetertrain_lab.sim.refusals import ExplainedFleet, Refusals
 from hetertrain_lab.sim.simulator import Result
 
 UPDATES_MIN = 3
@@ -61,17 +61,29 @@ def count_updates(fleet: ExplainedFleet, result: Result) -> Updates:
     """Count the updates of a fleet that has run."""
     num_sent = sum(usage.updates for usage in result.vehicles.values())
     num_clamped = sum(vehicle.num_clamped for vehicle in fleet.vehicles)
-    warnings = fleet.refusal_warnings(result)
+    updates = summarise_updates(fleet.refusals, num_sent, result.updates, num_clamped)
+    if result.updates + sum(updates.refused.values()) >= UPDATES_MIN * len(fleet.vehicles):
+        return updates
+    flag = "--days" if fleet.scenario.has_schedule else "--steps"
+    warning = (
+        f"the run merged only {result.updates} updates of {len(fleet.vehicles)} vehicles, "
+        f"too few to show what the fleet learns: use more {flag}"
+    )
+    return replace(updates, warnings=(*updates.warnings, warning))
+
+
+def summarise_updates(
+    refusals: Refusals, num_sent: int, num_merged: int, num_clamped: int
+) -> Updates:
+    """Return a run's counts, with the warnings about its refused and its clamped updates."""
+    warnings = refusals.warnings(num_merged)
     if num_clamped:
         warnings.append(
             f"{num_clamped} of {num_sent} updates were clamped. {CLAMP_CAUSE} {CLAMP_REMEDY}"
         )
-    if result.updates + sum(fleet.refused.values()) < UPDATES_MIN * len(fleet.vehicles):
-        flag = "--days" if fleet.scenario.has_schedule else "--steps"
-        warnings.append(
-            f"the run merged only {result.updates} updates of {len(fleet.vehicles)} vehicles, "
-            f"too few to show what the fleet learns: use more {flag}"
-        )
     return Updates(
-        num_sent=num_sent, num_clamped=num_clamped, refused=fleet.refused, warnings=tuple(warnings)
+        num_sent=num_sent,
+        num_clamped=num_clamped,
+        refused=refusals.counts,
+        warnings=tuple(warnings),
     )

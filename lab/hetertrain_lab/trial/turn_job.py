@@ -1,0 +1,160 @@
+"""A job whose vehicles train one after another, and hand their updates to its real aggregator.
+
+Each turn starts from the newest version, and its exact delta makes the next one. The aggregator
+admits, bounds, weighs and merges it as in the cloud. There is no link, journal or schedule.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+from hetertrain.core import algorithm
+from hetertrain.core.aggregation.relay import plain_integers
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.batch_norm.reports import NO_NEWS
+from hetertrain.core.batch_norm.watch import Status
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.messages import TrainCommand, Trained, Update
+from hetertrain.core.node.large_values import LargeValues
+from hetertrain.core.node.local_model import LocalModel
+from hetertrain.core.recipe import RECIPE
+from hetertrain_cloud.aggregator.journal import new_machine
+from hetertrain_cloud.aggregator.machine_options import (
+    adapt_weights,
+    apply_options,
+    batch_norm_status,
+)
+from hetertrain_cloud.options import JobOptions
+from hetertrain_lab.sim.fleet_task import attributed_to
+from hetertrain_lab.sim.refusals import Refusals
+from hetertrain_lab.trial.updates import Updates, summarise_updates
+from hetertrain_vehicle.training.orders import train_order
+from hetertrain_vehicle.training.schedules import Progress
+from hetertrain_vehicle.training.trainer import Trainer
+
+RUN_ID = ""
+
+
+class TurnJob:
+    """One job's aggregator, and what its vehicles keep between their turns."""
+
+    def __init__(self, layout: ParameterLayout, initial: Checkpoint, options: JobOptions) -> None:
+        self._weights, self._short_steps = options.weight_policy(), options.turn_steps()
+        policy, strategy = options.sync_policy(), options.strategy_config()
+        self._machine = new_machine(layout, initial, policy, self._weights, RUN_ID, strategy)
+        shares_moments = options.shared_moment != "off"
+        apply_options(self._machine, options.fix_batch_norm, shares_moments=shares_moments)
+        self._local = LocalModel()
+        """All vehicles share it, because an exact update leaves nothing behind."""
+        self._progress: dict[str, Progress] = {}
+        self._num_sent, self._num_clamped = Counter[str](), 0
+        self._refusals = Refusals(layout)
+
+    @property
+    def model(self) -> Checkpoint:
+        """The newest version."""
+        return self._machine.checkpoint
+
+    @property
+    def batch_norm(self) -> Status | None:
+        """Whether BatchNorm's statistics are fixed; None if the rule does not concern the job."""
+        return batch_norm_status(self._machine)
+
+    @property
+    def updates(self) -> Updates:
+        """What has become of the updates so far."""
+        num_sent, num_merged = self._num_sent.total(), self.model.version
+        return summarise_updates(self._refusals, num_sent, num_merged, self._num_clamped)
+
+    def take_turn(
+        self, node: str, trainer: Trainer, *, steps: int, examples: int, name: str
+    ) -> bool:
+        """Let a vehicle train on the newest version, and return whether its update was merged.
+
+        Args:
+            node: the vehicle's id in the job.
+            trainer: has its data. Vehicles with the same data may share one.
+            steps: the length of the turn, at least 1.
+            examples: the number of training examples that the vehicle reports.
+            name: what errors and warnings call the vehicle.
+
+        Raises:
+            TaskError, TrainError: the task fails, or its loss or weights are not finite.
+            StrategyError: the job's strategy fails.
+        """
+        machine = self._machine
+        with attributed_to(name):
+            trainer.num_steps, trainer.progress = 0, self._progress.get(node, Progress())
+            trainer.batch_norms.restart()
+            reports = self._train(trainer, steps)
+        self._progress[node] = trainer.progress
+        update = self._make_update(node, reports, examples)
+        adapt_weights(machine, self._weights, is_apart=True)
+        # The machine has no members to wait for, so it cuts at once, and needs no clock.
+        ready = machine.handle(update, 0.0)
+        assert ready.verdict is not None, "each update gets a verdict"
+        self._refusals.note(update, ready.verdict, name)
+        return ready.new_version is not None
+
+    def _train(self, trainer: Trainer, steps: int) -> list[Trained]:
+        """Leave the share of a turn that is sent in the local model; return the orders' reports."""
+        local, model, short = self._local, self.model, min(self._short_steps, steps)
+        local.rebase(model.vector, share=0.0)
+        vector, first = local.vector[:], self._first_order()
+        reports = [train_order(trainer, first, vector, model.vector, skips=False)]
+        later = replace(first, steps=short - 1, is_fresh=False, has_start=False)
+        if later.steps:
+            reports.append(train_order(trainer, later, vector, skips=False))
+        if steps > short:
+            extra = replace(later, steps=steps - short, is_extra=True)
+            short_norm = local.progress_norm()
+            reports.append(train_order(trainer, extra, vector, skips=False))
+            share = algorithm.sent_share(steps, local.progress_norm(), short_norm, RECIPE.schedule)
+            local.scale_progress(share)
+        return reports
+
+    def _first_order(self) -> TrainCommand:
+        """Order one step, as a vehicle does. Its loss is the one that later losses are held to."""
+        machine = self._machine
+        has_moments = machine.policy.awaits_merge and machine.shares_moments
+        return TrainCommand(
+            steps=1,
+            is_fresh=True,
+            has_start=True,
+            integers=plain_integers(self.model.integers),
+            version=self.model.version,
+            proximal_mu=machine.optimizer.config.proximal_mu,
+            reports_batch_norm=machine.batch_norm.mode != "off",
+            moments=machine.moments.summary,
+            moment_gain=RECIPE.second_moment.step_gain * has_moments,
+        )
+
+    def _make_update(self, node: str, reports: list[Trained], examples: int) -> Update:
+        """Encode the local model's progress exactly, and clamp it where a vehicle would."""
+        version, last, large = self.model.version, reports[-1], LargeValues()
+        large.on_version(self._machine.statistics[version])
+        for report in reports:
+            large.on_loss(report.loss)
+        encoded = self._local.make_update(
+            None, returns=False, covers=last.covers, clamp=large.clamp()
+        )
+        self._num_clamped += self._local.was_clamped
+        self._num_sent[node] += 1
+        return Update(
+            node=node,
+            seq=self._num_sent[node],
+            base_version=version,
+            examples=examples,
+            steps=sum(report.steps for report in reports),
+            layout=self._machine.gate.layout,
+            run_id=RUN_ID,
+            integers=last.integers,
+            covers=last.covers,
+            moments=next((each.moments for each in reversed(reports) if each.moments), b""),
+            batch_norm=next(
+                (each.batch_norm for each in reversed(reports) if each.batch_norm != NO_NEWS),
+                NO_NEWS,
+            ),
+            payload=encoded.payload,
+        )
