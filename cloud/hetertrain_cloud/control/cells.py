@@ -54,6 +54,7 @@ from hetertrain_cloud.control.pki.authority import (
 )
 from hetertrain_cloud.control.training.jobs import running_first
 from hetertrain_cloud.schemas.fleet import SILENCE, CellShown
+from hetertrain_cloud.usual_route import Gateways
 
 LOST = timedelta(seconds=120)
 """A cell that is silent for this long leaves the list. Its vehicles have moved on long before."""
@@ -334,6 +335,16 @@ def stored_list(transaction: Transaction) -> CellList | None:
         return None
     cells = tuple(CellAddress(**each) for each in row.cells)
     return CellList(number=row.number, cells=cells, spread_seconds=row.spread_seconds)
+
+
+def known_gateways(transaction: Transaction, expelled: Collection[str]) -> Gateways:
+    """Return what decides vehicles' usual routes, given the names of the ``expelled`` gateways."""
+    found = transaction.scalars(select(Cell))
+    return Gateways(
+        listed=stored_list(transaction) or CellList(number=0),
+        shards={gateway: cell.name for cell in found for gateway in gateway_names(cell)},
+        expelled=frozenset(expelled),
+    )
 
 
 def store_list(transaction: Transaction, now: datetime) -> None:

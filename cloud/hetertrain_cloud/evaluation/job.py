@@ -31,9 +31,11 @@ from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.checkpoints import write_pause_seconds
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.evaluation_record import Record, Source
+from hetertrain_cloud.store.gateways_file import gateways_reader
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.released_file import ReleasedVersions, released_reader
 from hetertrain_cloud.store.survivors import block_reader
+from hetertrain_cloud.usual_route import Gateways
 
 TICK_SECONDS, TICK_NODES = 0.5, 1000
 """Ticks are at least ``TICK_SECONDS`` apart, plus as much again for every ``TICK_NODES`` nodes,
@@ -97,9 +99,11 @@ class JobEvaluation:
             self.standing.count_from(self._code_since)
         self.comparisons = Comparisons(store, self._history, source, self._code_since, wall_seconds)
         self.on_nodes: NodeEvaluation | None = None
+        self._gateways = gateways_reader(files.directory)
         if options.evaluate_on_nodes:
+            gateways = self._poll_gateways()
             self.on_nodes = NodeEvaluation(
-                cell, store, files, self.standing, options, elapsed, self.comparisons
+                cell, store, files, self.standing, options, elapsed, self.comparisons, gateways
             )
         else:
             blob = Blob(tail=files.description.to_bytes())
@@ -138,6 +142,8 @@ class JobEvaluation:
 
     def poll_released(self) -> ReleasedVersions:
         """Read the supervisor's files, and return the releases; a damaged file changes nothing."""
+        if self.on_nodes is not None and (gateways := self._poll_gateways()) is not None:
+            self.on_nodes.rounds.routes.follow(gateways)
         try:
             if self.on_nodes is not None and (groups := self._groups.poll()) is not None:
                 self.on_nodes.sampler.groups = groups
@@ -155,6 +161,14 @@ class JobEvaluation:
         except StoreError as error:
             self._log.error("released_versions_unreadable", error=str(error))
         return self.comparisons.released
+
+    def _poll_gateways(self) -> Gateways | None:
+        """Return what is known of gateways, or None if their file is unchanged or damaged."""
+        try:
+            return self._gateways.poll()
+        except StoreError as error:
+            self._log.error("gateways_unreadable", error=str(error))
+            return None
 
     def take_released(self, released: ReleasedVersions) -> None:
         """Learn which versions are released, so that they are compared with the best one."""

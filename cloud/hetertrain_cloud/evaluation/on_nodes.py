@@ -39,7 +39,7 @@ from hetertrain_cloud.evaluation.rounds import (
     Rounds,
     spacing_seconds,
 )
-from hetertrain_cloud.evaluation.routes import DIRECT, route_of
+from hetertrain_cloud.evaluation.routes import route_of
 from hetertrain_cloud.evaluation.sampling import PLATEAU_SPACING_SECONDS, Sampler, sample_size
 from hetertrain_cloud.evaluation.standing import EvaluationState
 from hetertrain_cloud.evaluation.watch import Watch
@@ -65,6 +65,7 @@ from hetertrain_cloud.store.suspects import (
     write_rollbacks,
     write_suspects,
 )
+from hetertrain_cloud.usual_route import DIRECT, Gateways
 
 SPACING_SECONDS_MIN = 10.0
 SPACING_VALUES_PER_SECOND = 150_000
@@ -96,8 +97,12 @@ class NodeEvaluation:
         options: JobOptions,
         elapsed: Callable[[float], float],
         comparisons: Comparisons | None = None,
+        gateways: Gateways | None = None,
     ) -> None:
-        """Resume the stored round. ``elapsed`` turns the driver's time into the job's."""
+        """Resume the stored round. ``elapsed`` turns the driver's time into the job's.
+
+        The stored results give each node its usual route again, by the rules of ``gateways``.
+        """
         self._cell, self._store, self._files, self._standing = cell, store, files, standing
         self._options, self._elapsed = options, elapsed
         self._comparisons = comparisons or Comparisons(
@@ -114,6 +119,7 @@ class NodeEvaluation:
         self._description = Blob(tail=files.description.to_bytes())
         self._blobs: dict[str, Blob] = {}
         self.rounds = Rounds(is_secured=cell.downlink.check is not None)
+        self.rounds.routes.follow(gateways or Gateways())
         self.sampler = Sampler(self.rounds, sample_size(options.evaluation_nodes))
         self._noted_samples = store.noted(SAMPLES_NOTE) or self.sampler.to_note()
         self._contributors: list[str] = []

@@ -29,8 +29,9 @@ from hetertrain.core.results.comparison import has_same_data
 from hetertrain.core.results.evaluation import Headline, Result, is_better
 from hetertrain.core.results.sample import Sample
 from hetertrain.wire.evaluation import Candidate
-from hetertrain_cloud.evaluation.routes import DIRECT, Routes
+from hetertrain_cloud.evaluation.routes import Routes
 from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT
+from hetertrain_cloud.usual_route import DIRECT, ROUTE_SECONDS
 
 ROSTER_SECONDS = 7 * 86_400.0
 FRESH_SECONDS = 3600.0
@@ -197,7 +198,7 @@ class Rounds:
         used = {each.request for e in self.entries.values() for each in e.results.values()}
         used |= {entry.candidate.request for entry in self.entries.values()}
         self.samples = {n: each for n, each in self.samples.items() if n in used and n < first}
-        self.routes.forget_before(now - ROSTER_SECONDS)
+        self.routes.forget_before(now - ROUTE_SECONDS)
 
     def restore(self, entry: Entry, routes: Mapping[str, tuple[str, bool]]) -> None:
         """Take back a stored entry, with its relayed results' routes and whether they are usual."""

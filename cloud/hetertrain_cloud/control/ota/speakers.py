@@ -1,15 +1,14 @@
 """Decides whether a report on releases is a vehicle's own.
 
 A signed report counts on any route. Once a vehicle has signed, nothing unsigned counts in its name,
-whatever version a heartbeat states. An older agent's report counts only by its *usual route*: the
-direct one once it has used that, or else its first gateway, or the shard that it ranks first.
-Another gateway takes over a week after it first relays the vehicle, unless the usual route is used
-meanwhile. The week does not begin earlier, or one message could speak for all cars on holiday.
+whatever version a heartbeat states. An older agent's report counts only by its *usual route*, which
+``usual_route`` decides. A silent route is never forgotten here, or one message could speak for all
+cars on holiday: another gateway's week begins only when it first relays the vehicle.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -19,18 +18,15 @@ from sqlalchemy import bindparam, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.core.recipe import RECIPE
 from hetertrain.identity.security import is_signed_by
 from hetertrain.ota.signed_states import States, verified, without_signature
 from hetertrain.wire import topics
-from hetertrain.wire.cells import CellList, ranked
 from hetertrain_cloud.control import cells
-from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.nodes.release_news import Heard
 from hetertrain_cloud.control.ota.releases import IS_VEHICLE
+from hetertrain_cloud.usual_route import DIRECT
 
-DIRECT = ""
-ROUTE_TIME = timedelta(seconds=RECIPE.schedule.fleet_seconds)
 CLOCK_LEAD_MAX = timedelta(days=1)
 """A signature's time that is further ahead does not show that the report is new."""
 
@@ -59,8 +55,14 @@ class Statement(NamedTuple):
 class Speakers:
     """The stored sources of a batch of vehicles, which ``own`` updates and ``write`` stores."""
 
-    def __init__(self, transaction: Transaction, names: Collection[str], now: datetime) -> None:
-        """Read those of ``names`` that are active vehicles."""
+    def __init__(
+        self,
+        transaction: Transaction,
+        names: Collection[str],
+        now: datetime,
+        expelled: Collection[str],
+    ) -> None:
+        """Read those of ``names`` that are active vehicles. ``expelled`` names gateways."""
         columns = (getattr(Node, each.name) for each in fields(Speaker))
         query = select(Node.name, Node.certificate, *columns).where(
             IS_VEHICLE, Node.name.in_(names)
@@ -68,12 +70,7 @@ class Speakers:
         self._rows = {row[0]: row for row in transaction.connection().execute(query)}
         self.by_node = {name: Speaker(*row[2:]) for name, row in self._rows.items()}
         self._now = now
-        self._listed = cells.stored_list(transaction) or CellList(number=0)
-        self._shards: Mapping[str, str] = {
-            gateway: shard.name
-            for shard in transaction.scalars(select(Cell))
-            for gateway in cells.gateway_names(shard)
-        }
+        self._gateways = cells.known_gateways(transaction, expelled)
 
     def own(self, heard: Heard) -> Statement | None:
         """Return what a heartbeat says about releases, or None if another may have written it."""
@@ -94,28 +91,25 @@ class Speakers:
             return is_usual
         at = datetime.fromtimestamp(seconds, UTC)
         if is_usual or before is None or at > before:
-            speaker.route, speaker.contested_at = self._shards.get(heard.via, heard.via), None
+            speaker.route, speaker.contested_at = self._gateways.route_of(heard.via), None
             speaker.signed_at = at
         return at == speaker.signed_at
 
     def _is_usual(self, speaker: Speaker, heard: Heard) -> bool:
         """Tell whether a heartbeat came by its vehicle's usual route, and update that route."""
-        route = self._shards.get(heard.via, heard.via)
-        if route not in (DIRECT, speaker.route) and not self._takes_over(speaker, heard, route):
+        gateways, route = self._gateways, self._gateways.route_of(heard.via)
+        has_no_vehicles = heard.state.job == topics.NO_JOB and heard.via not in gateways.shards
+        if has_no_vehicles and route not in (DIRECT, speaker.route):
+            return False
+        contested = (self._now - (speaker.contested_at or self._now)).total_seconds()
+        if not gateways.speaks_for(heard.state.node, heard.via, speaker.route, contested):
+            if heard.is_current:
+                speaker.contested_at = speaker.contested_at or self._now
             return False
         # A retained farewell may be of any age, but it is the best evidence until there is another.
         if heard.is_current or speaker.route is None:
             speaker.route, speaker.contested_at = route, None
         return True
-
-    def _takes_over(self, speaker: Speaker, heard: Heard, route: str) -> bool:
-        if any(shard.name == route for shard in ranked(self._listed, heard.state.node)[:1]):
-            return True
-        if heard.state.job == topics.NO_JOB and heard.via not in self._shards:
-            return False  # Such a gateway has no vehicles.
-        if heard.is_current:
-            speaker.contested_at = speaker.contested_at or self._now
-        return speaker.route is None or self._now - (speaker.contested_at or self._now) > ROUTE_TIME
 
     def changes(self) -> list[dict[str, object]]:
         """Return the argument of ``write``, which is empty if nothing has changed."""

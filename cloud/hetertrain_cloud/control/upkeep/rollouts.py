@@ -77,7 +77,8 @@ class Rollouts:
         names = sorted(news)
         for start in range(0, len(names), BATCH):
             with self._plane.database.read() as transaction:
-                sources = Speakers(transaction, names[start : start + BATCH], self._plane.now())
+                batch = names[start : start + BATCH]
+                sources = Speakers(transaction, batch, self._plane.now(), self._expelled)
             heard = {node: self._after(node, news[node], sources) for node in sources.by_node}
             changed = {n: each for n, each in heard.items() if each != self._records.get(n, {})}
             if (changes := sources.changes()) or changed:

@@ -1,0 +1,30 @@
+"""The file in a job's folder from which its aggregator learns which gateways are shards, and which
+are expelled. The supervisor writes it from the control database, also before each start.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from hetertrain.storage.files import write_whole
+from hetertrain_cloud.store.exclusions_file import FileFollower
+from hetertrain_cloud.usual_route import Gateways
+
+GATEWAYS_FILE = "gateways.json"
+_GATEWAYS = TypeAdapter(Gateways)
+
+
+def write_gateways(directory: Path, gateways: Gateways) -> None:
+    """Replace a job's file atomically.
+
+    Raises:
+        StoreError: the disk is full or broken.
+    """
+    write_whole(directory / GATEWAYS_FILE, [_GATEWAYS.dump_json(gateways)])
+
+
+def gateways_reader(directory: Path) -> FileFollower[Gateways]:
+    """Return what follows the file of the job in a directory."""
+    return FileFollower(directory / GATEWAYS_FILE, _GATEWAYS)
