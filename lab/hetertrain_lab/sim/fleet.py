@@ -9,6 +9,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
+from math import inf
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -18,7 +19,7 @@ from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.errors import HetertrainError, SettingsError, TaskError, TrainError
 from hetertrain.wire import topics
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Trip, plan_trips
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Schedule, Trip, plan_trips
 from hetertrain_cloud.store.checkpoints import BEST, kept_versions
 from hetertrain_lab.sim.ignition import Ignition
 from hetertrain_lab.sim.invariants import ViolationError
@@ -134,6 +135,15 @@ class Result:
         return sum(last) / len(last)
 
 
+def _last_online(schedule: Schedule, count: int, seed: str) -> list[float]:
+    """Return when each vehicle last had a link in the week before the run, in negative seconds."""
+    week, usual = RECIPE.schedule.fleet_seconds, schedule.model_copy(update={"parked_share": 0.0})
+    return [
+        max((trip.end - week for trip in own if trip.link_at is not None), default=-inf)
+        for own in plan_trips(usual, count, week, f"{seed} before")
+    ]
+
+
 class Fleet(World, Generic[C, V]):
     """All processes of a scenario, in one virtual world. A kind of job supplies its cloud, its
     vehicles and its final checks.
@@ -180,16 +190,20 @@ class Fleet(World, Generic[C, V]):
     def _make_vehicles(self, plans: list[NodePlan]) -> list[V]:
         scenario = self.scenario
         trips: list[list[Trip] | None] = []
-        read = cache(TripTable)
+        read, seen_at = cache(TripTable), list[float]()
         for number, group in enumerate(scenario.vehicles):
             seed = f"{self.seed} {number}"
             if group.trips is not None:
                 table = read(group.trips)
                 trips += table.deal(group.count, group.trips_from_day, scenario.seconds, seed)
+                seen_at += table.last_ends
             elif group.schedule is None:
                 trips += [None] * group.count
+                seen_at += [0.0] * group.count
             else:
                 trips += plan_trips(group.schedule, group.count, scenario.seconds, seed)
+                seen_at += _last_online(group.schedule, group.count, seed)
+        self.seen_at = {plan.name: at for plan, at in zip(plans, seen_at, strict=True)}
         return [
             self._make_vehicle(plan, i, own)
             for i, (plan, own) in enumerate(zip(plans, trips, strict=True))

@@ -54,11 +54,14 @@ class Ignition(Vehicle):
 
     def _gain_link(self) -> None:
         self._has_link = True
+        self.fleet.see(self.name, self.cell)
         self.connect()
 
     def _switch_off(self) -> None:
         if self.fleet.is_calm:
             return
+        if self._has_link:
+            self.fleet.see(self.name, self.cell)
         self._is_on = self._has_link = False
         if self.is_up:
             self.die(WILL_SECONDS)

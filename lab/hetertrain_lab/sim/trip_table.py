@@ -35,6 +35,8 @@ class TripTable:
             TableError: the file is unreadable, has no trip, or has an impossible one.
         """
         self._path, self._num_dealt = path, 0
+        self.last_ends: list[float] = []
+        """For each vehicle of the last ``deal``, when its last trip before the run has ended."""
         found = defaultdict[str, set[tuple[float, float]]](set)
         for number, row in enumerate(iter_data_rows(path), 1):
             vehicle, start, seconds = _parse(row, f"{path}, trip {number}")
@@ -61,12 +63,13 @@ class TripTable:
             )
         rng, dealt = random.Random(seed), []  # noqa: S311  # replayed
         stride = WEEK_DAYS if self._days >= 2 * WEEK_DAYS else 1
-        period = self._days * DAY_SECONDS
+        period, self.last_ends = self._days * DAY_SECONDS, []
         for index in range(self._num_dealt, self._num_dealt + count):
             copy, rank = divmod(index, len(self._vehicles))
             zero = self._midnight + (first_day + copy * stride) * DAY_SECONDS
             zero -= rng.random() * DELAY_SECONDS_MAX if copy else 0.0
             once = sorted(((at - zero) % period, length) for at, length in self._vehicles[rank])
+            self.last_ends.append(min(0.0, sum(once[-1]) - period))
             laps = (lap * period for lap in range(math.ceil(seconds / period)))
             spans = ((lap + at, length) for lap in laps for at, length in once)
             dealt.append(_joined(span for span in spans if span[0] < seconds))

@@ -17,7 +17,8 @@ from hetertrain.core.aggregator import Aggregator, NewVersion
 from hetertrain.core.batch_norm.layers import layers_of
 from hetertrain.core.frames import unpack, unpack_as
 from hetertrain.core.messages import Outcome, Update, Verdict
-from hetertrain.core.policy import JobConfig, Statistics
+from hetertrain.core.pacing.roster import is_parked
+from hetertrain.core.policy import JobConfig
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Summary, summarise
 from hetertrain.logging import silent_logger
@@ -111,7 +112,25 @@ class World(ABC):
         self.visited: dict[str, set[str]] = {}
         """The cells that each vehicle has been in."""
         self.enrolled: list[str] = []
-        """The vehicles that a control plane would know as parked: those with a schedule."""
+        """The vehicles that a control plane would know before the job: those with a schedule."""
+        self.seen_at: dict[str, float] = {}
+        """When it would last have heard of each; negative before the job. The default is a day
+        before the job."""
+        self.unreported: dict[str, set[str]] = {}
+        """By gateway without an uplink, the vehicles that have been in its cell meanwhile."""
+
+    def see(self, vehicle: str, cell: str) -> None:
+        """Note that a vehicle is online in a cell. An offline gateway reports that later."""
+        if cell in self.unreported:
+            self.unreported[cell].add(vehicle)
+        else:
+            self.seen_at[vehicle] = self.clock.now
+
+    def parked(self) -> list[str]:
+        """Name the vehicles that a control plane would tell a starting aggregator to expect."""
+        now, rules = self.clock.now, self.recipe.schedule
+        unseen = {name: now - self.seen_at.get(name, -DAY_SECONDS) for name in self.enrolled}
+        return [name for name, seconds in unseen.items() if is_parked(seconds, rules)]
 
     def run_id(self) -> str:
         """Name the run that the cloud would begin now: each lost disk makes another."""

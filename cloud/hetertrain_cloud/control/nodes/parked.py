@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.core.recipe import RECIPE
+from hetertrain.core.pacing.roster import is_parked
 from hetertrain_cloud.control.db.tables import Job, Node
-
-PARKED_SECONDS = 3600.0
-"""A vehicle seen since may be online, and at work on another job."""
 
 
 def parked_nodes(transaction: Session, job: Job, now: datetime) -> tuple[str, ...]:
     """Name the vehicles with a job's labels that were online in the last week, but not lately."""
-    since, until = (
-        now - timedelta(seconds=ago) for ago in (RECIPE.schedule.fleet_seconds, PARKED_SECONDS)
+    query = select(Node.name, Node.labels, Node.seen_at).where(
+        Node.state == "active", Node.role != GATEWAY_ROLE
     )
-    query = select(Node.name, Node.labels).where(
-        Node.state == "active", Node.role != GATEWAY_ROLE, Node.seen_at.between(since, until)
+    return tuple(
+        name
+        for name, labels, seen_at in transaction.execute(query)
+        if seen_at and is_parked((now - seen_at).total_seconds()) and not job.missing(labels)
     )
-    return tuple(name for name, labels in transaction.execute(query) if not job.missing(labels))

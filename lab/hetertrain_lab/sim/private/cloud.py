@@ -60,7 +60,7 @@ class PrivateCloud(Cloud):
     def build(self) -> None:
         """Recover the job from its directory."""
         fleet, self.links = self.fleet, []
-        assembly = assemble(self, parked=fleet.enrolled)
+        assembly = assemble(self, parked=fleet.parked())
         self.driver = PrivateJobDriver(
             key_holder=NamedKeyHolder(name=KEY_HOLDER, port=fleet.key_holder, is_independent=True),
             caller=KeyHolderCalls(self),

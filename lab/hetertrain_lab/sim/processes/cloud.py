@@ -119,7 +119,7 @@ class CloudProcess(Cloud):
 
     def _build_driver(self) -> None:
         fleet = self.fleet
-        assembly = assemble(self, parked=fleet.enrolled if self.num_starts == 1 else ())
+        assembly = assemble(self, parked=fleet.parked())
         self.driver = assembly.plain_driver(
             WatchedJobDriver,
             fleet.clock.now,

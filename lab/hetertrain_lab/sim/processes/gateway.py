@@ -60,11 +60,15 @@ class GatewayProcess(Process):
     def lose_uplink(self, seconds: float) -> None:
         """Lose the link to the cloud, but not the cell's, for this long."""
         self._uplink_outages += 1
+        self.fleet.unreported.setdefault(self.name, set())
         if self.links:
             self.links[0].disconnect("the cloud is out of reach")
 
         def end() -> None:
             self._uplink_outages -= 1
+            if not self._uplink_outages:
+                for vehicle in self.fleet.unreported.pop(self.name):
+                    self.fleet.see(vehicle, self.name)
             self.connect()
 
         self.fleet.clock.at(self.fleet.clock.now + seconds, end)

@@ -8,9 +8,19 @@ from math import inf
 
 from hetertrain.core import algorithm
 from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState
+from hetertrain.core.recipe import RECIPE, Schedule
 
 QUORUM_MAX = 3
 """No single node decides the median or the majority of this many."""
+PARKED_SECONDS = 3600.0
+"""A vehicle that was seen since may be online, and at work on another job."""
+
+
+def is_parked(unseen_seconds: float, rules: Schedule = RECIPE.schedule) -> bool:
+    """Tell whether an aggregator that starts should expect a vehicle, which was last online that
+    long ago: within the last week, but not lately.
+    """
+    return PARKED_SECONDS <= unseen_seconds <= rules.fleet_seconds
 
 
 def quorum_of(fleet: int) -> int:
