@@ -635,6 +635,8 @@ class GatewayDriver:
         self._stores.forwarding.settled(verdict.seq, verdict.outcome)
         self._stores.backlog.outbox.settle()
         self._step(verdict, now)
+        if verdict.reason == Reason.LEFT_OUT:
+            self._versions.drop_discarded(self.machine, now)
 
     def _show_orphans(self, machine: Gateway) -> None:
         """Count and log accepted updates whose run of versions ended before the cloud had them."""

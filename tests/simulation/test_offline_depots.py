@@ -5,8 +5,10 @@ import random
 import numpy as np
 import pytest
 
+from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.recipe import DAY, HOUR
 from hetertrain.logging import silent_logger
+from hetertrain_cloud.store.history import DISCARDED_NOTE
 from hetertrain_lab.bench.scale.offline import Buses, Cars, simulate
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
@@ -74,6 +76,47 @@ def test_a_cells_work_reaches_the_cloud_as_the_model_that_it_has_trained_through
     # The cloud's own momentum also moves that version a little.
     assert np.linalg.norm(cloud.vector - start.vector - moved) < 0.1 * np.linalg.norm(moved)
     assert (served(fleet).version, served(fleet).local) == (cloud.version, 0)
+
+
+@pytest.mark.parametrize("why", ["excluded", "departed"])
+@pytest.mark.parametrize("place", [0, 4])
+def test_a_chain_is_cut_before_a_car_that_was_left_out_during_the_outage(depot, why, place):
+    fleet = depot()
+    start, counted = fleet.cloud.driver.machine.checkpoint, set(fleet.ledger.counted)
+    drive_all(fleet)
+    fleet.gateways[0].crash()
+    left_out = Exclusions(**{why: frozenset({fleet.vehicles[place].name})})
+    fleet.cloud.driver.leave_out(left_out, fleet.clock.now)
+
+    run(fleet, OUTAGE_SECONDS)
+
+    kept = {node for node, _ in fleet.ledger.counted - counted}
+    assert kept == {car.name for car in fleet.vehicles[:place]}
+    assert fleet.cloud.driver.store.noted(DISCARDED_NOTE) == str(6 - place)
+    assert fleet.gateways[0].driver.backlog == (0, 0)
+    cloud = fleet.cloud.driver.machine.checkpoint
+    assert cloud.version == start.version + bool(place)
+    # The cell must not train on from a local version with that car's work.
+    np.testing.assert_allclose(served(fleet).checkpoint.vector, cloud.vector, atol=0.02)
+
+
+def test_an_aggregator_expects_the_cars_that_a_control_plane_would_name():
+    def expected(schedule, restart_at=0.0):
+        cars = {"count": 6, "schedule": schedule}
+        plain = {"name": "parked", "days": 1, "vehicles": [cars], "gateways": {"count": 1}}
+        with memory_directory() as directory:
+            fleet = SimulatedFleet(parse_scenario(plain), 1, directory)
+            if restart_at:
+                fleet.gateways[0].lose_uplink(DAY - HOUR)
+                for car in fleet.vehicles:
+                    car.join()
+                run(fleet, restart_at)
+            fleet.cloud.start()
+            return fleet.cloud.driver.turns.roster.size
+
+    assert expected({}) == expected({"minutes_a_day": 1}, restart_at=DAY - 2 * HOUR) == 6
+    assert expected({"hours": (23.1, 24)}) == 0
+    assert expected({"minutes_a_day": 1}, restart_at=DAY - HOUR / 2) == 0
 
 
 def test_a_large_models_chain_is_repeated_a_part_at_a_time(depot, monkeypatch):

@@ -28,7 +28,16 @@ from hetertrain.core.events import SkipRecord, SyncOrdered, Tick, Waiting
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, NodeState, PartialSums
+from hetertrain.core.messages import (
+    GATEWAY_ROLE,
+    STANDBY,
+    Bundle,
+    Content,
+    NodeState,
+    PartialSums,
+    Reason,
+    Verdict,
+)
 from hetertrain.core.pacing.period import Period
 from hetertrain.core.pacing.progress import Progress
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
@@ -71,7 +80,7 @@ from hetertrain_cloud.store.checkpoints import (
     write_pause_seconds,
 )
 from hetertrain_cloud.store.code_record import Code
-from hetertrain_cloud.store.history import PROGRESS_NOTE, forget_versions
+from hetertrain_cloud.store.history import DISCARDED_NOTE, PROGRESS_NOTE, forget_versions
 from hetertrain_cloud.store.thinning import Thinning
 
 CHECKPOINT_CUTS = 10
@@ -150,6 +159,8 @@ class JobDriver:
         self._keep_journal, self._max_versions = keep_journal, max_versions
         self._compared: set[str] = set()
         """Nodes whose run was compared with ours."""
+        self._discarded: dict[str, int] = {}
+        """By gateway, the number of its last batch that has lost updates."""
         self._run_id = run_id
         self._on_version = on_version
         self._wall_seconds = wall_seconds
@@ -235,7 +246,8 @@ class JobDriver:
             versions.verify(machine.checkpoint, (each.model.checkpoint for each in cuts))
         checkpoint, run_id = versions.recover(machine.checkpoint, machine.gate.run_id, damaged)
         if versions.rollback is not None:
-            machine = build(checkpoint, policy, weights, run_id)
+            earlier = machine.statistics[machine.checkpoint.version]
+            machine = build(checkpoint, policy, weights, run_id, earlier=earlier)
             self._roll_back(machine, versions.rollback)
         else:
             if self.store.lost_power:
@@ -537,6 +549,7 @@ class JobDriver:
             self._note_progress()
             if verdict.known:
                 self.turns.tell_gateways((node for node, _ in verdict.known), now)
+                self._count_discarded(verdict)
             self.store.then(lambda now: self.cell.answer(verdict, now), now)
         self._report(ready)
         if ready.sync is not None:
@@ -545,6 +558,13 @@ class JobDriver:
         if ready.new_version is not None:
             self._release_version(ready.new_version, now)
         self.cell.pull(ready.pulls, now)
+
+    def _count_discarded(self, verdict: Verdict) -> None:
+        """Count the updates that a gateway must drop; a batch that it repeats counts once."""
+        if verdict.reason == Reason.LEFT_OUT and self._discarded.get(verdict.node) != verdict.seq:
+            self._discarded[verdict.node] = verdict.seq
+            before = int(self.store.noted(DISCARDED_NOTE) or 0)
+            self.store.note(DISCARDED_NOTE, str(before + len(verdict.known)))
 
     def _report(self, ready: Ready) -> None:
         """Tell the operator of refusals within a bundle, and of nodes with copied state."""

@@ -11,6 +11,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 
+from hetertrain.core.aggregation.bound import first_statistics
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.momentum import blocks_of
@@ -23,7 +24,7 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Content
 from hetertrain.core.moments import plan_summary
-from hetertrain.core.policy import SyncPolicy, WeightPolicy
+from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError
@@ -112,8 +113,11 @@ def new_machine(
     run_id: str,
     strategy: StrategyConfig = FEDAVG,
     recipe: Recipe = RECIPE,
+    earlier: Statistics | None = None,
 ) -> Aggregator:
-    """Return a job's machine that goes on from a checkpoint."""
+    """Return a job's machine that goes on from a checkpoint; ``earlier`` is as for
+    ``first_statistics``.
+    """
     sizes = layout.size, layout.integer_size
     gate = Gate(layout.digest, *sizes, policy.max_lag, run_id, layout.name_at)
     buffers = layout.buffers()
@@ -122,6 +126,7 @@ def new_machine(
         policy=policy,
         weights=weights,
         checkpoint=checkpoint,
+        statistics={checkpoint.version: first_statistics(checkpoint.vector, policy, earlier)},
         buffers=buffers,
         recipe=recipe,
         recipes=RECIPES,

@@ -108,12 +108,14 @@ def _rank(metric: str, model: ComparedShown) -> str:
 
 
 def job_notices(job: JobShown) -> list[Notice]:
-    """Return a job's warnings, the nodes that lack a value, and the state of its BatchNorm."""
+    """Return a job's warnings, nodes that lack a value, lost updates and its BatchNorm's state."""
     found: list[Notice] = [("Warning", text, "warning") for text in job.warnings]
     for versions, text in figure_text.job_problems(job).items():
         found.append((f"Missing values in {versions}", text, "warning"))
     if text := figure_text.further_outliers(job):
         found.append(("Further outliers", text, "warning"))
+    if text := figure_text.discarded(job):
+        found.append(("Discarded", text, "quiet"))
     if job.batch_norm is not None:
         found.append(("Model", words.sentence(job.batch_norm.text), "quiet"))
     return found

@@ -154,6 +154,7 @@ def _exclusions(job: JobShown) -> Iterator[Line]:
         what = f"version {version}" + " (untrained)" * (not version)
         command = f"hetertrain version rollback {job.name} {version}"
         yield "Undo", f"{what} predates their updates. If training has suffered: {command}"
+    yield "Discarded", figure_text.discarded(job)
     yield "Included", ", ".join(job.included)
     if why := job.yields:
         yield "Priority", f"other jobs get its vehicles first, because {why_yielding(why)}"

@@ -270,6 +270,11 @@ class JobShown(Body):
     code_since: int = Field(
         0, description="the first version of the job's current code; 0: the code has never changed"
     )
+    discarded_updates: int = Field(
+        0,
+        description="updates in gateways' backlogs that were lost, because they are from an "
+        "excluded or revoked vehicle, or may have built on its work",
+    )
     batch_norm: BatchNormShown | None = Field(
         None, description="null: the model has no BatchNorm, or the job is private or without sap"
     )

@@ -162,6 +162,16 @@ def further_outliers(job: JobShown) -> str:
     return f"{many(more, 'more node')}: the results of a version mark each one"
 
 
+def discarded(job: JobShown) -> str:
+    """Count the updates that gateways' backlogs have lost to exclusions; empty: there are none."""
+    if not job.discarded_updates:
+        return ""
+    return (
+        f"{many(job.discarded_updates, 'update')} in gateways' backlogs, from excluded or revoked "
+        "vehicles or made after their work"
+    )
+
+
 def waiting(evaluation: EvaluationShown | None) -> str:
     """Say whom an evaluation waits for; empty: it is complete."""
     if evaluation is None or evaluation.is_complete:

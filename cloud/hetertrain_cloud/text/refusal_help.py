@@ -35,7 +35,8 @@ EXPLANATIONS: dict[str, Explanation] = {
     ),
     "left_out": Explanation(
         "The update is from a vehicle that is excluded or suspended, or has left the job.",
-        "No action needed. A gateway resends the other vehicles' updates; upgrade it if this is "
+        "No action needed. A gateway resends the other vehicles' updates, except those that may "
+        "have built on that vehicle's; job status counts them. Upgrade the gateway if this is "
         "frequent.",
         is_usual=True,
     ),
@@ -73,7 +74,7 @@ EXPLANATIONS: dict[str, Explanation] = {
         "constants.",
     ),
     "norm": Explanation(
-        "A gateway's partial moves the model further than its listed updates could.",
+        "A gateway's partial lists an update whose norm is impossible.",
         "Update the gateway's software. If it persists, do not trust it: revoke it.",
     ),
     "share": Explanation(

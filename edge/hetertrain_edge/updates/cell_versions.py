@@ -168,6 +168,18 @@ class CellVersions:
 
         self._backlog.load(steps, on_loaded, now, machine.gate.size)
 
+    def drop_discarded(self, machine: Gateway, now: float) -> None:
+        """Replace the local version by one without the updates that the cloud has discarded. If it
+        has discarded them all, no version of the cloud would do that.
+        """
+        self._merge = None
+        if not self._serves_local or self.newest is None:
+            return
+        if not machine.unsettled():
+            self._merge = self._begin(machine, self.newest.version)
+            self._merge.is_whole = True
+        self.make_local(machine, now)
+
     def _serve_local(self, merge: LocalMerge, number: int, now: float) -> None:
         model, made = self.newest, merge.checkpoint
         assert model is not None, "it was received or kept"

@@ -30,8 +30,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
+from hetertrain.core.aggregation.bound import shortening
+from hetertrain.core.aggregation.fleet_step import norm_of
 from hetertrain.core.aggregation.local_merge import LocalMerge
-from hetertrain.core.aggregation.partial_gate import sums_norm_max
 from hetertrain.core.aggregation.relay import bundle_of, group_payloads, sums_of
 from hetertrain.core.aggregation.update import Contribution, Group, Partial
 from hetertrain.core.batch_norm.reports import NO_NEWS
@@ -203,8 +204,8 @@ class Forwarding:
             partial, payloads = _encode_chain(passage.chain, passage.recipe, tensors)
         elif passage.form is Form.ENCODED:
             payloads = self._encode(passage, statistics, budget_bytes, tensors)
-        sums = sums_of(self._node, seq, batch.sync, partial, batch.run_id, payloads)
-        sums = replace(sums, is_chain=passage.chain is not None)
+        terms = self._node, seq, batch.sync, partial, batch.run_id, payloads
+        sums = sums_of(*terms, is_chain=passage.chain is not None)
         moments, progress = (
             tuple(passage.moments.values()),
             tuple(passage.progress[-CELL_NODES_MAX:]),
@@ -310,14 +311,13 @@ class Forwarding:
 def _admissible(
     sums: Vector, items: Collection[Contribution], usual: Statistics, recipe: Recipe
 ) -> Vector:
-    """Limit sums to half of what their updates can give. The cloud refuses more than all of that,
-    and a level of the codec may be a little over what it stands for.
+    """Limit sums to half of what their updates can give. A level of the codec may be a little over
+    what it stands for, and the cloud shortens or refuses more than all of that.
     """
     limit = np.float32(usual.value_limit * len(items) / 2)
     sums = np.clip(sums, -limit, limit)
-    most = sums_norm_max(items, usual, recipe) / 2
-    norm = float(np.square(sums, dtype=np.float64).sum()) ** 0.5
-    return sums * np.float32(most / norm) if norm > most else sums
+    updates = sum(item.mass for item in items) / usual.examples_cap
+    return sums * np.float32(shortening(norm_of(sums), updates / 2, usual, recipe))
 
 
 def _encode_chain(

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.aggregation.bound import first_statistics
 from hetertrain.core.aggregation.momentum import Block
 from hetertrain.core.aggregation.relay import read_partial
 from hetertrain.core.aggregation.server_step import ServerOptimizer
@@ -93,12 +94,14 @@ class Ledger:
 
     def restart(self, start: Checkpoint | None = None) -> None:
         """Begin again: with a rollback's version, or with version 0 as the cloud lost its disk."""
+        earlier = None if start is None else self.statistics[self.checkpoint.version]
         start = start or self.initial
         self.forgiven |= self.stored.keys() | self.counted
         self.counted.clear()
         self.announced.clear()
         self.checkpoint, self.digest = start, start.digest()
-        self.statistics = {start.version: Statistics()}
+        first = first_statistics(start.vector, self.policy, earlier)
+        self.statistics = {start.version: first}
         self.fleet = FleetStatistics()
         self.optimizer = ServerOptimizer(self.strategy, self.buffers, blocks=self.blocks)
 
@@ -159,6 +162,7 @@ class Ledger:
             layers=self.layers,
             decision=self.decisions.pop(version, None),
             shares=self.shares.pop(version, {}),
+            usual=self.statistics[before.version],
         )
         self.statistics[version] = self.fleet.learn(
             partial,

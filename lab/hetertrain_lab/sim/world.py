@@ -227,7 +227,7 @@ class PlainWorld(World):
             run_id=self.run_id(),
             policy=self.policy,
             weights=self.weights,
-            statistics={0: Statistics()},
+            statistics=dict(self.ledger.statistics),
         )
         self.installed = Model(self.initial, config)
 

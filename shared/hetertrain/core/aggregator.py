@@ -15,7 +15,7 @@ sync's version. Nobody is waited for without a deadline. The machine does no IO:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from math import inf
@@ -27,6 +27,8 @@ from numpy.typing import NDArray
 
 from hetertrain import codec
 from hetertrain.core import algorithm
+from hetertrain.core.aggregation.chain_shares import Chain, ChainShares
+from hetertrain.core.aggregation.fleet_step import norm_of
 from hetertrain.core.aggregation.gate import Seen, accept, duplicate, quarantine, reject
 from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.newest_work import NewestWork, Work
@@ -178,6 +180,7 @@ class Aggregator(Collector):
     _evidence: list[Evidence] = field(default_factory=list)
     _copied: list[Verdict] = field(default_factory=list)
     _relayed: Relayed = field(default_factory=Relayed)
+    _chains: ChainShares = field(default_factory=ChainShares)
     _checks_relayed: bool = True
     """It is False only during the replay of an earlier release's journal."""
     _senders: set[str] = field(default_factory=set)
@@ -353,6 +356,7 @@ class Aggregator(Collector):
     def _skip_to(self, version: int) -> None:
         """Have the same model under a later number, and as much known of the fleet."""
         known = self.statistics[self.checkpoint.version]
+        self._chains.skip(self.checkpoint.version, version)
         self.checkpoint = replace(self.checkpoint, version=version)
         oldest = version - self.policy.max_lag
         self.statistics = {v: s for v, s in self.statistics.items() if v >= oldest}
@@ -479,18 +483,23 @@ class Aggregator(Collector):
                 return reject(content, Reason.PARTIAL, detail, base)
         return None
 
-    def _refuse_left_out(self, content: Content, keys: Iterable[tuple[str, int]]) -> Verdict | None:
+    def _refuse_left_out(self, content: Content, keys: Sequence[tuple[str, int]]) -> Verdict | None:
         """Have a gateway drop the updates of nodes that do not count, and send the others again:
         gateways of every release do that with ``known`` ones. So the journal has none of them.
+
+        A chain's later updates partly undo those before, and would overshoot without them. It is
+        therefore cut before its first such update, or dropped if its order is not known.
         """
-        known = tuple(sorted(key for key in keys if key[0] in self.left_out))
-        if not known:
+        own = known = [key for key in keys if key[0] in self.left_out]
+        if not own:
             return None
-        names = ", ".join(dict.fromkeys(node for node, _ in known))
-        refusal = reject(
-            content, Reason.LEFT_OUT, f"it contains updates of excluded nodes: {names}"
-        )
-        return replace(refusal, known=known)
+        if isinstance(content, PartialSums) and content.is_chain:
+            known = list(keys[keys.index(own[0]) :] if content.is_ordered else keys)
+        lost = f"{len(known)} of {len(keys)} updates are discarded"
+        why = "are from, or may have built on," if len(known) > len(own) else "are from"
+        names = ", ".join(sorted({node for node, _ in own}))
+        detail = f"{lost}, because they {why} excluded or revoked nodes: {names}"
+        return replace(reject(content, Reason.LEFT_OUT, detail), known=tuple(sorted(known)))
 
     def _admit_nodes(self, content: Content, nodes: Collection[str]) -> Verdict | None:
         """Let a gateway speak for these nodes, or have it keep their work for the next version.
@@ -520,7 +529,7 @@ class Aggregator(Collector):
         slots = bundle_slots(updates, statistics, self.gate.size)
         works = (Work.of(update, update.run_id) for update in updates)
         refusal = self._refuse_relayed(bundle, slots, caps, works)
-        refusal = refusal or self._refuse_left_out(bundle, ((u.node, u.seq) for u in updates))
+        refusal = refusal or self._refuse_left_out(bundle, [(u.node, u.seq) for u in updates])
         refusal = refusal or self._admit_nodes(bundle, {update.node for update in updates})
         if refusal is not None:
             return refusal
@@ -547,7 +556,7 @@ class Aggregator(Collector):
         partial = examine_partial(sums, self.gate, version, self.statistics, self.recipe)
         if isinstance(partial, Verdict):
             return partial
-        if (refusal := self._refuse_left_out(sums, partial.contributions)) is not None:
+        if (refusal := self._refuse_left_out(sums, list(partial.contributions))) is not None:
             return refusal
         items, saved_on = partial.contributions, {each[:2]: each[2] for each in sums.saved_on}
         known = sorted(key for key in items if self._is_known(sums, items[key], saved_on.get(key)))
@@ -629,10 +638,18 @@ class Aggregator(Collector):
         if self._sync_due_at is not None:
             self._schedule_sync(self._synced_at)
         decision = self.batch_norm.decide(self.checkpoint, self.left_out)
-        shares = {gateway: self._chain_share(gateway) for gateway in sorted(self.open.moves)}
+        chains = map(self._chain_of, sorted(self.open.moves))
+        shares = self._chains.divide(chains, self.checkpoint.version)
         return self._cut(sync, self._attendance(), self.recipe, decision, shares)
 
-    def _chain_share(self, gateway: str) -> float:
+    def _chain_of(self, gateway: str) -> Chain:
+        items, usual = self.open.chained[gateway], self.statistics[self.checkpoint.version]
+        length = min(norm_of(self.open.moves[gateway]), len(items) * usual.norm_limit)
+        base_version = max(item.base_version for item in items)
+        usual_share = usual.norm_median / length if length else 1.0
+        return Chain(gateway, base_version, len(items), self._fleet_share(gateway), usual_share)
+
+    def _fleet_share(self, gateway: str) -> float:
         """Return a cell's share of the fleet's examples, as far as the recent updates show it."""
         cells, cap = self._relayed.cells(), self.statistics[self.checkpoint.version].examples_cap
         masses = {node: mass for node, (mass, _) in self.fleet.mass(cap).nodes.items()}
@@ -698,7 +715,9 @@ class Aggregator(Collector):
             layers=self.batch_norm.layers,
             decision=decision,
             shares=shares,
+            usual=usual,
         )
+        self._chains.note(version + 1, shares)
         self.statistics[version + 1] = self.fleet.learn(
             closed, self.weights, usual, version, self.policy.max_lag, attendance, recipe
         )
@@ -761,6 +780,7 @@ class Aggregator(Collector):
             "refused": dict(self.seen.refused),
             "newest_work": self.newest_work.to_plain(),
             "relayed": self._relayed.to_plain(),
+            "chains": self._chains.to_plain(),
             "moments": self.moments.to_plain(),
             "last_sync": self.last_sync,
             "config": asdict(self._config_record),
@@ -781,6 +801,7 @@ class Aggregator(Collector):
             self.newest_work = NewestWork.up_to(run_id, version, self.seen)
         if "relayed" in snapshot:
             self._relayed = Relayed.from_plain(snapshot["relayed"])
+        self._chains = ChainShares.from_plain(snapshot.get("chains", {}))
         if "moments" in snapshot:
             self.moments.restore(snapshot["moments"])
         self.last_sync = int(snapshot["last_sync"])

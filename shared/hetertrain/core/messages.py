@@ -527,8 +527,8 @@ class Verdict(Message):
     detail: Text = ""
     """The reason as text for people."""
     known: tuple[tuple[Name, Count], ...] = ()
-    """For a gateway's refused partial: the updates in it that were merged before, or are left
-    out."""
+    """For a gateway's refused partial: the updates in it that were merged before, are left out, or
+    may have built on one that is left out."""
     base_version: int | None = None
     """The base version of the refused update."""
     measured: float | None = None
@@ -766,6 +766,8 @@ class PartialSums(Content):
     """Whether the contributions built on each other through local versions. The only group then
     names the version that those began with, and its cap gives every mass. Its sums are how far the
     model has moved, times the contributions' mean mass, over that cap."""
+    is_ordered: bool = field(default=False, metadata=SPARSE)
+    """Whether a chain's contributions are in the order of its steps, as they are after 0.8.0."""
 
 
 @message(19)

@@ -324,7 +324,7 @@ class BatchNorm:
 class Recipe:
     """One setting of the learning method."""
 
-    name: str = "0.7"
+    name: str = "0.9"
     """What journals call it: the release that introduced its weights and its server step."""
     schedule: Schedule = Schedule()
     stopping: Stopping = Stopping()
@@ -339,6 +339,9 @@ class Recipe:
     old_turn_step: Callable[..., Any] | None = None
     """In a recipe for old journals, it replaces the whole step of a fleet that takes turns."""
     batch_norm: BatchNorm = BatchNorm()
+    old_bounds: bool = False
+    """In a recipe for old journals, late work is bounded only by its base version, nothing bounds
+    the median norm, and a variance may become zero (``aggregation.bound``)."""
 
     def vary(self, **parts: dict[str, float]) -> Recipe:
         """Return a recipe with other numbers, as in ``vary(schedule={"turn_steps": 32})``.

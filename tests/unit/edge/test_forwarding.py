@@ -363,14 +363,12 @@ def claimed(machine: Aggregator, base: int, **said: float) -> PartialSums:
 @pytest.mark.parametrize(
     ("lie", "code"),
     [
-        ({"times": 10_000}, Reason.NORM),
-        ({"times": 10_000, "norm": 2800.0}, Reason.NORM),
         ({"times": 10_000, "mass": 1}, Reason.COUNTS),
         ({"mass": 1 << 40, "examples": 1 << 40}, Reason.COUNTS),
         ({"mass": 1 << 40, "examples": 1 << 40, "examples_cap": 1 << 40}, Reason.PARTIAL),
     ],
 )
-def test_a_partial_moves_the_model_no_further_than_its_updates_could(
+def test_a_partial_cannot_claim_another_weight_than_its_updates_have(
     base: str, lie: dict[str, float], code: Reason
 ) -> None:
     machine = busy_cloud()
@@ -384,6 +382,22 @@ def test_a_partial_moves_the_model_no_further_than_its_updates_could(
     assert (verdict.outcome, verdict.reason) == (Outcome.QUARANTINED, code)
     assert not machine.open.contributions
     assert machine.handle(honest, 50.0).verdict.outcome is Outcome.MERGED
+
+
+@pytest.mark.parametrize("base", ["newest", "older", "forgotten"])
+@pytest.mark.parametrize("lie", [{"times": 10_000}, {"times": 10_000, "norm": 2800.0}])
+def test_a_partial_moves_the_model_no_further_than_its_updates_could(base, lie) -> None:
+    machine = busy_cloud()
+    before = machine.checkpoint
+    version, limit = before.version - 5 * (base != "newest"), machine.statistics[before.version]
+    if base == "forgotten":
+        del machine.statistics[version]
+
+    verdict = machine.handle(claimed(machine, version, **lie), 50.0).verdict
+    machine.handle(Tick(), 99.0)
+
+    assert verdict.outcome is Outcome.MERGED
+    assert 0 < np.linalg.norm(machine.checkpoint.vector - before.vector) <= limit.norm_limit
 
 
 def test_a_bundle_cannot_say_what_was_usual_beyond_what_can_have_been() -> None:

@@ -56,7 +56,7 @@ from hetertrain_cloud.schemas.jobs import (
 from hetertrain_cloud.store.batch_norm_record import STATUS_NOTE, read_status
 from hetertrain_cloud.store.code_record import code_at, model_start
 from hetertrain_cloud.store.evaluation_record import Record
-from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.history import DISCARDED_NOTE, JobHistory
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
 RATE_VERSIONS = 50
@@ -123,6 +123,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
         privacy=None if cost is None else PrivacyShown.of(cost),
         best=top,
         batch_norm=_batch_norm(history),
+        discarded_updates=int(history.notes([DISCARDED_NOTE]).get(DISCARDED_NOTE) or 0),
         code_since=code_at(history).first_version,
         released=list(dict.fromkeys(each.version for each in used if each.state != Phase.SHADOW)),
         releases_in_use=[each.name for each in used],

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
+
+from numpy.typing import NDArray
 
 from hetertrain import codec
 from hetertrain.core.aggregation.momentum import (
@@ -80,7 +83,7 @@ def without_momentum(state: State) -> State:
     return {key: state[key] for key in (TURNS, AGE) if key in state}
 
 
-def norm_of(vector: Vector) -> float:
+def norm_of(vector: NDArray[Any]) -> float:
     """Return a vector's L2 norm, rounded so that all machines agree."""
     return codec.Decoded(vector.size, vector).norm()
 

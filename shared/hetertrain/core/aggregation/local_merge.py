@@ -19,6 +19,7 @@ from hetertrain.core.aggregation.server_step import AVERAGE_DECAY, ServerOptimiz
 from hetertrain.core.aggregation.statistics import FleetStatistics
 from hetertrain.core.aggregation.update import Contribution, Mass, Model, Partial, cut
 from hetertrain.core.batch_norm.layers import layers_of
+from hetertrain.core.events import Attendance
 from hetertrain.core.layout import VARIANCE, ParameterLayout, Vector
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics
@@ -78,17 +79,19 @@ class LocalMerge:
             layers=self._layers,
         )
         self.checkpoint = replace(made, version=before.version)
+        # A version that ends with a clipped update has had no healthy one to correct it.
+        trust = self._lately.clip(partial.in_order()[0].norm, recipe)
         self._learn(partial)
         # The last turn alone leans towards one node. Other cells average that out too, if any.
         decay = AVERAGE_DECAY * rules.turn_span / (step.span or rules.turn_span)
         change = made.vector - self.base.checkpoint.vector - self._move
-        self._move += np.float32((1 + decay) / (len(self.contributions) + decay)) * change
+        self._move += np.float32(trust * (1 + decay) / (len(self.contributions) + decay)) * change
 
     def _learn(self, partial: Partial) -> None:
-        """Follow the cell's statistics, because a job's first version has none to clip by."""
+        """Follow the cell's statistics, because its updates shrink while the base's stay."""
         config, usual = self.base.config, self.usual
         terms = config.weights, self._lately, len(self.contributions), config.policy.max_lag
-        self._lately = self._fleet.learn(partial, *terms, recipe=self._recipe)
+        self._lately = self._fleet.learn(partial, *terms, Attendance(1, True), self._recipe)
         if usual.norm_median:  # Faulty nodes may be most of a small cell.
             self._lately = replace(
                 usual, norm_median=min(usual.norm_median, self._lately.norm_median)

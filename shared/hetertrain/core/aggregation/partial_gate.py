@@ -3,9 +3,10 @@ what sums of admissible ones can be.
 
 It names each update with its examples. From these and the statistics of the base version follow its
 mass, and the norm and the weight that it counts with at most. By the triangle inequality the sums
-are no longer than all of these together (``sums_norm_max``). An encoded partial brings what a codec
-has left out of earlier ones too; the gateway sends no more at a time than fits. A chain has the
-same bound, so it moves the model no further than its updates would one after the other.
+are no longer than all of these together (``sums_norm_max``), and longer ones are shortened
+(``bound``). An encoded partial brings what a codec has left out of earlier ones too; the gateway
+sends no more at a time than fits. A chain has the same bound, so it moves the model no further than
+its updates would one after the other.
 
 Of a version that is *forgotten* here, only the gateway still knows what was usual then. It is
 believed as far as a fleet can have changed.
@@ -16,15 +17,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from math import sqrt
 
 import numpy as np
-from numpy.typing import NDArray
 
-from hetertrain.codec import FRACTION_BITS
 from hetertrain.core.aggregation.gate import EXAMPLES_MAX, STEPS_MAX, Gate, quarantine
 from hetertrain.core.aggregation.relay import read_partial
-from hetertrain.core.aggregation.update import RUN_VALUES, Contribution, Group, Partial
+from hetertrain.core.aggregation.update import Contribution, Group, Partial
 from hetertrain.core.algorithm import norm_limit
 from hetertrain.core.messages import PartialSums, Reason, Verdict
 from hetertrain.core.policy import EXAMPLES_CAP_FIRST, Statistics
@@ -32,8 +30,6 @@ from hetertrain.core.recipe import RECIPE, Recipe
 
 CHANGE_MAX = 16
 """What is usual in a fleet may have been so many times as much when a forgotten version was cut."""
-NORM_SLACK = 1.001
-"""For norms that were added up in another order."""
 
 Refusal = tuple[Reason, str]
 """Why a partial cannot be merged, as a code and in words."""
@@ -60,18 +56,19 @@ def examine_partial(
     by_base: defaultdict[int, list[Contribution]] = defaultdict(list)
     for item in partial.contributions.values():
         by_base[newest if sums.is_chain else item.base_version].append(item)
-    if (refusal := _refuse(partial, by_base, version, statistics, recipe)) is not None:
+    if (refusal := _admit(partial, by_base, version, statistics, recipe)) is not None:
         return quarantine(sums, *refusal, newest)
     return partial.as_chain(sums.node) if sums.is_chain else partial
 
 
-def _refuse(
+def _admit(
     partial: Partial,
     by_base: Mapping[int, Sequence[Contribution]],
     version: int,
     statistics: Mapping[int, Statistics],
     recipe: Recipe,
 ) -> Refusal | None:
+    """Shorten each group's sums to their bound, or say why the partial cannot be merged."""
     if not by_base or by_base.keys() != partial.groups.keys():
         return Reason.PARTIAL, "groups and contributions do not match"
     newest = max(*by_base, *(item.base_version for item in partial.contributions.values()))
@@ -88,13 +85,8 @@ def _refuse(
         )
         if refusal is not None:
             return refusal
-        # Each term was rounded to the grid.
-        rounded = len(items) * group.sums.size**0.5 * 2.0**-FRACTION_BITS
-        limit = NORM_SLACK * sums_norm_max(items, usual, recipe) + rounded
-        norm = _norm(group.sums)
-        if norm > limit:
-            text = f"sums of norm {norm:g} on base {base}, where its updates give {limit:g}"
-            return Reason.NORM, text
+        if (factor := group.shortening(items, usual, recipe)) < 1:
+            group.sums = (group.sums * factor).astype(np.int64)
     return None
 
 
@@ -151,11 +143,3 @@ def _refuse_sums(base: int, group: Group, num_updates: int, limit: float) -> Ref
     if group.peak() > num_updates * limit:
         return Reason.TOO_LARGE, f"a sum of base {base} is over {num_updates} times {limit:g}"
     return None
-
-
-def _norm(sums: NDArray[np.int64]) -> float:
-    energy = 0.0
-    for start in range(0, sums.size, RUN_VALUES):
-        run = sums[start : start + RUN_VALUES].astype(np.float64)
-        energy += float(np.square(run, out=run).sum())
-    return sqrt(energy) * 2.0**-FRACTION_BITS

@@ -34,13 +34,15 @@ def sums_of(
     partial: Partial,
     run_id: str = "",
     payloads: Sequence[bytes] = (),
+    *,
+    is_chain: bool = False,
 ) -> PartialSums:
     """Write a partial. ``payloads``: each group's sums as the codec has them, in the order of base
-    versions; empty: the sums themselves.
+    versions; empty: the sums themselves. The contributions of a chain keep their order.
     """
     groups = sorted(partial.groups.items())
     exact = (group.sums.astype("<i8").tobytes() for _, group in groups)
-    items = partial.in_order()
+    items = list(partial.contributions.values()) if is_chain else partial.in_order()
     parts: defaultdict[Range, list[int]] = defaultdict(list)
     for place, item in enumerate(items):
         if item.covers != WHOLE:
@@ -55,6 +57,8 @@ def sums_of(
         contributions=tuple(astuple(item)[:-1] for item in items),
         parts=tuple((covers, tuple(places)) for covers, places in sorted(parts.items())),
         group_bytes=tuple(len(payload) for payload in payloads),
+        is_chain=is_chain,
+        is_ordered=is_chain,
         payload=b"".join(payloads or exact),
     )
 

@@ -98,13 +98,12 @@ def server_step(
     mean: MeanDelta,
     server_rate: float,
     *,
-    variances: NDArray[np.intp] | None = None,
     optimizer: ServerOptimizer | None = None,
     phase: Phase = None,
     recipe: Recipe = RECIPE,
 ) -> Vector:
-    """Return ``before + server_rate · mean``, with ``variances`` at zero or above. With an
-    ``optimizer``, the parameters are what it makes of the same delta in this ``phase``.
+    """Return ``before + server_rate · mean``. With an ``optimizer``, the parameters are what it
+    makes of the same delta in this ``phase``.
 
     Raises:
         StrategyError: as ``ServerOptimizer.step``.
@@ -120,8 +119,6 @@ def server_step(
         del block, step  # Freed before the next ones are computed.
     if optimizer is not None and delta is not None:
         optimizer.step(before, delta, vector, phase, recipe)
-    if variances is not None:
-        vector[variances] = np.maximum(vector[variances], 0.0)
     return vector
 
 

@@ -89,9 +89,18 @@ class FleetStatistics:
             self.mean_discount = _smooth(self.mean_discount, usual, rules.smoothing)
         cap = algorithm.examples_cap(median(sample.examples for sample in samples), rules)
         norms = [sample.norm for sample in samples]
-        norm = _smooth(before.norm_median, median(norms), rules.smoothing)
+        norm, middle = before.norm_median, median(norms)
+        # A chain's updates would each have made a version, and there may be no other for a day.
+        steps = 0 if recipe.old_bounds else sum(map(len, partial.chained.values()))
+        for _ in range(max(1, min(steps, max_lag))):
+            norm = _smooth(norm, middle, rules.smoothing)
         if rules.norm_rises_at_once and attendance is not None and not attendance.is_apart:
             norm = max(norm, median_low(norms))
+        if attendance is not None and not recipe.old_bounds:
+            # Among the first few nodes, a faulty one sets the median. It must not last for days.
+            norm = min(norm, algorithm.norm_limit(before.norm_median, rules))
+            if attendance.is_apart:
+                norm = min(norm, algorithm.norm_limit(median_low(norms), rules))
         return Statistics(cap, norm)
 
     def mass(self, cap: int) -> Mass:

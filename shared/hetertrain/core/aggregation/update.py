@@ -16,16 +16,17 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from math import ceil
+from math import ceil, sqrt
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
 from hetertrain.core import algorithm
-from hetertrain.core.aggregation.fleet_step import Phase
+from hetertrain.core.aggregation.bound import keep_variances, shortening
+from hetertrain.core.aggregation.fleet_step import Phase, norm_of
 from hetertrain.core.aggregation.server_step import MeanDelta, ServerOptimizer, server_step
 from hetertrain.core.batch_norm.layers import Decision, Layer, is_fixed, merge_integers, settle
 from hetertrain.core.layout import WHOLE, Integers, Range, Vector
@@ -132,6 +133,20 @@ class Group:
         most = max(int(self.sums.max(initial=0)), -int(self.sums.min(initial=0)))
         return most * 2.0**-codec.FRACTION_BITS
 
+    def shortening(
+        self, items: Sequence[Contribution], usual: Statistics, recipe: Recipe, lag: int = 0
+    ) -> float:
+        """Return ``bound.shortening`` for these sums of ``items``.
+
+        A node's several updates add up, and repeat what the ``lag`` versions since their base have
+        corrected. Once those are as many as the updates, the bound counts each node only once.
+        """
+        once = sum({item.node: item.mass for item in items}.values())
+        mass = max(once, sum(item.mass for item in items) * (1 - lag / len(items)))
+        rounded = len(items) * sqrt(self.sums.size)  # Each term was rounded to the grid.
+        norm = max(0.0, norm_of(self.sums) - rounded) * 2.0**-codec.FRACTION_BITS
+        return shortening(norm, mass / self.examples_cap, usual, recipe)
+
 
 @dataclass(slots=True)
 class Partial:
@@ -143,6 +158,8 @@ class Partial:
     moves: dict[str, NDArray[np.float64]] = field(default_factory=dict)
     """By gateway, how far its chain has moved the model (``local_merge``). The chain's updates are
     among the contributions, but in no group."""
+    chained: dict[str, list[Contribution]] = field(default_factory=dict)
+    """By gateway, the updates of its move."""
     mass: Mass = field(default_factory=Mass, init=False)
     """Of the contributions, after the cap."""
     slots: int = field(default=0, init=False, compare=False)
@@ -204,6 +221,7 @@ class Partial:
                 mine.sums += theirs.sums
         for gateway, move in other.moves.items():
             self.moves[gateway] = self.moves.get(gateway, 0.0) + move
+            self.chained.setdefault(gateway, []).extend(other.chained[gateway])
         if other.integers is not None:
             self._raise_integers(other.integers)
         self.contributions.update(other.contributions)
@@ -214,7 +232,16 @@ class Partial:
         (group,), items = self.groups.values(), self.contributions
         mean_mass = sum(item.mass for item in items.values()) / len(items)
         move = group.sums * (group.examples_cap / mean_mass * 2.0**-codec.FRACTION_BITS)
-        return Partial({}, self.integers, items, {gateway: np.asarray(move, np.float64)})
+        moves = {gateway: np.asarray(move, np.float64)}
+        return Partial({}, self.integers, items, moves, {gateway: list(items.values())})
+
+    def grouped(self) -> dict[int, list[Contribution]]:
+        """Return the contributions of each group in order, by base version."""
+        chained = Counter(item for items in self.chained.values() for item in items)
+        found: dict[int, list[Contribution]] = {base: [] for base in self.groups}
+        for item in (Counter(self.in_order()) - chained).elements():
+            found[item.base_version].append(item)
+        return found
 
     def vacate(self, keys: Iterable[tuple[str, int]]) -> None:
         """Make room for other updates with these nodes and numbers.
@@ -321,6 +348,7 @@ def cut(
     layers: Iterable[Layer] = (),
     decision: Decision | None = None,
     shares: Mapping[str, float] | None = None,
+    usual: Statistics | None = None,
 ) -> Checkpoint:
     """Merge ``partial`` into the next version: ``checkpoint + η · Σ w·delta / Σ mass``.
 
@@ -334,9 +362,10 @@ def cut(
     counts as 1. A partial that was admitted in time and delayed afterwards counts with the discount
     of ``max_lag``.
 
-    ``variances`` are the places of values that are never below zero. Nodes that lower one without
-    knowing of each other would take it there, and a model that divides by its root says NaN.
-    The fixed statistics of BatchNorm ``layers`` stay as they are, unless there is a ``decision``.
+    Work on older versions is shortened to what is ``usual`` at ``checkpoint`` (``bound``).
+
+    ``variances`` are the places of running variances, which stay above zero. The fixed statistics
+    of BatchNorm ``layers`` stay as they are, unless there is a ``decision``.
 
     A gateway's chain has had its server steps already. Its move is added, times the cell's entry in
     ``shares``.
@@ -346,12 +375,16 @@ def cut(
     """
     assert partial.contributions, "a cut has at least one update"
     fleet = weights.fleet_share, fleet_mass or Mass()
-    terms = []
+    usual = Statistics() if usual is None or recipe.old_bounds else usual
+    terms, grouped = [], partial.grouped() if usual.norm_median else {}
     for version, group in sorted(partial.groups.items()):
         lag = min(checkpoint.version - version, max_lag)
         discount = algorithm.relative_discount(
             weights.discount(lag), mean_discount, recipe.weighing
         )
+        if version < checkpoint.version and grouped:
+            behind = checkpoint.version - version
+            discount *= group.shortening(grouped[version], usual, recipe, behind)
         terms.append((group.sums, discount * group.examples_cap * 2.0**-codec.FRACTION_BITS))
 
     def mean() -> MeanDelta:
@@ -368,16 +401,17 @@ def cut(
         checkpoint.vector,
         mean(),
         weights.server_rate,
-        variances=variances,
         optimizer=optimizer,
         phase=phase,
         recipe=recipe,
     )
+    keep_variances(vector, checkpoint.vector, variances, recipe)
     for gateway, move in sorted(partial.moves.items()):
         # A share is missing only if the journal's mark of an earlier cut was damaged.
-        vector += ((shares or {}).get(gateway, 0.0) * move).astype(np.float32)
-    if partial.moves and variances is not None:
-        vector[variances] = np.maximum(vector[variances], 0.0)
+        share = (shares or {}).get(gateway, 0.0)
+        share *= shortening(norm_of(move), len(partial.chained[gateway]), usual, recipe)
+        vector += (share * move).astype(np.float32)
+    keep_variances(vector, checkpoint.vector, variances, recipe)
     integers = checkpoint.integers
     if partial.integers is not None and partial.integers.size:
         integers = merge_integers(integers, partial.integers)

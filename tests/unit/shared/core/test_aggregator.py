@@ -335,8 +335,9 @@ def test_a_days_delay_makes_nobody_count_more() -> None:
     weights = aggregator.weights
     assert aggregator.fleet.mean_discount == 1.0
     # Eight come while n0 is still remembered. They have missed its work, and so count half.
+    # Two synchronisations each gather four, which the bound on one node's late work makes three.
     whole = 0.1 * weights.server_rate * weights.discount(4)
-    assert moved == pytest.approx((8 / 2 + 32) * whole, rel=1e-3)
+    assert moved == pytest.approx((7 / 2 + 31) * whole, rel=1e-3)
 
 
 def test_a_snapshot_restores_the_machine_beside_its_checkpoint() -> None:

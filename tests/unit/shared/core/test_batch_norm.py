@@ -12,7 +12,7 @@ from hetertrain.core.batch_norm.layers import FIXED, is_fixed, layers_of, settle
 from hetertrain.core.batch_norm.reports import NO_NEWS, Batches, decode_report, encode_report
 from hetertrain.core.batch_norm.watch import Watch
 from hetertrain.core.events import CutRecord
-from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.layout import VARIANCE, ParameterLayout
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, WeightPolicy
 from hetertrain.core.queue import LocalStep
@@ -195,11 +195,12 @@ def test_no_update_changes_a_mark_or_fixed_statistics_in_cloud_or_gateway(model,
     partial.add(update, delta.decoded, Statistics())
     (local := LocalMerge(Model(model, make_config()), LAYOUT)).add(update, LocalStep())
 
-    in_cloud = cut(model, partial, WeightPolicy(), mean_discount=1, max_lag=64, layers=LAYERS)
+    terms = {"variances": np.flatnonzero(LAYOUT.buffers() == VARIANCE), "layers": LAYERS}
+    in_cloud = cut(model, partial, WeightPolicy(), mean_discount=1, max_lag=64, **terms)
 
     for merged in (in_cloud, local.checkpoint):
         assert merged.integers == model.integers
-        assert merged.vector[::2].tolist() == ([0, 0, 1] if model is MARKED else [0, -1, 0])
+        assert merged.vector[::2].tolist() == ([0, 0, 1] if model is MARKED else [0, -1, 0.5])
 
 
 @pytest.mark.parametrize("decision", [None, {}, {"norm": [[0.1, 1 / 3], [1e-30, 1e30]]}])

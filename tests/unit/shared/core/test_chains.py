@@ -1,17 +1,19 @@
 """A gateway's steps without the cloud, and how the cloud merges the chain that they give."""
 
+import json
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from hetertrain import codec
+from hetertrain.core.aggregation.chain_shares import Chain, ChainShares
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.local_merge import LocalMerge
 from hetertrain.core.aggregation.momentum import blocks_of
 from hetertrain.core.aggregation.relay import sums_of
 from hetertrain.core.aggregation.update import Group, Partial
-from hetertrain.core.events import Tick
+from hetertrain.core.events import SkipRecord, Tick
 from hetertrain.core.gateway import Gateway
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Outcome, Reason, Verdict
@@ -40,7 +42,7 @@ def chain_of(updates, gateway="a", move=0.3, usual=USUAL):
         merge.add(update, TURN)
     payload = codec.encode(np.full(SIZE, move * 100 / usual.examples_cap, "f4"), None).payload
     partial = Partial({0: Group(usual.examples_cap, np.empty(0, "i8"))}, None, merge.contributions)
-    return replace(sums_of(gateway, 1, None, partial, payloads=[payload]), is_chain=True)
+    return sums_of(gateway, 1, None, partial, payloads=[payload], is_chain=True)
 
 
 def cloud_of(fleet):
@@ -147,11 +149,69 @@ def test_a_damaged_mark_after_a_chain_does_not_end_a_replay():
     assert (len(made), len(damaged)) == (1, 1)
 
 
-@pytest.mark.parametrize(("steps", "outcome"), [(3.9, Outcome.MERGED), (4.1, Outcome.QUARANTINED)])
-def test_a_chain_moves_the_model_no_further_than_its_clipped_updates_could(steps, outcome):
-    move = steps * USUAL.norm_limit / SIZE**0.5
+@pytest.mark.parametrize("steps", [3.9, 4.1, 1000])
+def test_a_chain_is_shortened_to_what_its_clipped_updates_could_give(steps):
+    cloud, move = cloud_of(()), steps * USUAL.norm_limit / SIZE**0.5
 
-    assert cloud_of(()).handle(chain_of(turns(4), move=move), 0.0).verdict.outcome is outcome
+    cloud.handle(chain_of(turns(4), move=move), 0.0)
+
+    moved = np.linalg.norm(cloud.checkpoint.vector)
+    assert moved == pytest.approx(min(steps, 4) * USUAL.norm_limit, rel=1e-4)
+
+
+def train_directly(cloud, versions):
+    for _ in range(versions):
+        version = cloud.checkpoint.version
+        delta = USUAL.norm_median / SIZE**0.5 * (-1) ** version
+        cloud.handle(make_update("direct", version, delta, base_version=version), 0.0)
+
+
+@pytest.mark.parametrize(
+    ("versions", "share"), [(0, 0.5), (5, 0.5), (8, 0.2), (10, 0.1), (40, 0.1)]
+)
+def test_a_chain_gets_what_the_fleet_has_left_of_its_correction(versions, share):
+    """At least the length of one usual update passes, which is a tenth of this move."""
+    cloud = cloud_of(["direct", *(f"n{index}" for index in range(9))])
+    train_directly(cloud, versions)
+
+    made = cloud.handle(chain_of(turns(10), move=10 / SIZE**0.5), 0.0).new_version
+
+    assert made.shares == {"a": pytest.approx(share, rel=1e-3)}
+
+
+@pytest.mark.parametrize("between", ["nothing", "restart", "power cut"])
+def test_the_shares_of_cells_that_the_cloud_did_not_expect_add_up_to_one(between):
+    cloud, shares = cloud_of(["b0", "b1"]), []
+    for name in "abc":
+        shares += cloud.handle(chain_of(turns(4, name), name), 0.0).new_version.shares.values()
+        before, cloud = cloud, cloud if between == "nothing" else cloud_of(())
+        cloud.checkpoint, cloud.share_of = before.checkpoint, cloud_of(()).share_of
+        cloud.restore(json.loads(json.dumps(before.snapshot())))
+        if between == "power cut":
+            cloud.replay(SkipRecord(cloud.checkpoint.version + 32))
+
+    assert shares == pytest.approx([2 / 3, 1 / 3, 0])
+
+
+def test_a_cell_that_connects_often_does_not_shut_out_one_that_connects_rarely():
+    shares = ChainShares({version: {"often": 0.5} for version in range(1, 24)})
+
+    assert shares.divide([Chain("rarely", 0, 10, 0.5, 0.3)], 23) == {"rarely": 0.3}
+
+
+@pytest.mark.parametrize(
+    ("is_ordered", "lost"), [(True, ["a0", "a1", "a2"]), (False, ["a0", "a1", "a2", "a3", "a4"])]
+)
+def test_a_chain_is_cut_before_an_excluded_node_or_dropped_if_its_gateway_is_older(
+    is_ordered, lost
+):
+    cloud, chain = cloud_of(()), chain_of(turns(5)[::-1])
+    cloud.left_out = frozenset({"a2", "a0"})
+
+    verdict = cloud.handle(replace(chain, is_ordered=is_ordered), 0.0).verdict
+
+    assert (verdict.reason, [node for node, _ in verdict.known]) == (Reason.LEFT_OUT, lost)
+    assert verdict.detail.startswith(f"{len(lost)} of 5 updates are discarded")
 
 
 def test_a_chain_with_an_update_that_was_merged_before_is_sent_back():

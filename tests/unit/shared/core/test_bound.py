@@ -1,0 +1,120 @@
+"""Work passes one bound on every way into the model, however early or late it comes."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from hetertrain import codec
+from hetertrain.core.aggregation.relay import bundle_of, sums_of
+from hetertrain.core.aggregation.update import Checkpoint, Partial
+from hetertrain.core.frames import pack
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.messages import Outcome
+from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
+from hetertrain_cloud.aggregator.journal import new_machine
+from tests.support.builders import SIZE, make_update
+
+LAYOUT = ParameterLayout.of({"weight": np.zeros(SIZE, np.float32)}, ["weight"])
+WAYS = "direct", "bundle", "sums", "encoded", "chain"
+
+
+def cloud_at(value, layout=LAYOUT):
+    first = Checkpoint(0, np.full(layout.size, value, np.float32), np.empty(0, np.int64))
+    cloud = new_machine(layout, first, SYNC_PRESETS["sap"], WeightPolicy(fleet_share=0.0), "")
+    cloud.is_apart = True
+    return cloud
+
+
+def update_of(cloud, node, norm, base=None):
+    """Return an update of this norm, or with these values, on the newest version or on ``base``."""
+    version, delta = cloud.checkpoint.version, norm / SIZE**0.5 if np.isscalar(norm) else norm
+    made = make_update(node, version, delta, base_version=version if base is None else base)
+    return replace(made, layout=cloud.gate.layout)
+
+
+def moved_by(cloud, content):
+    before = cloud.checkpoint.vector
+    assert cloud.handle(content, 0.0).verdict.outcome is Outcome.MERGED
+    return np.linalg.norm(cloud.checkpoint.vector - before)
+
+
+def train(cloud, norms):
+    for index, norm in enumerate(norms):
+        moved_by(cloud, update_of(cloud, f"n{index % 5}", norm))
+
+
+def carried(update, way, usual):
+    """Return the content that brings an update to the cloud."""
+    if way == "direct":
+        return update
+    if way == "bundle":
+        return bundle_of("gateway", 1, None, [pack(update)], "", {update.base_version: usual})
+    (partial := Partial()).add(update, codec.parse(update.payload, SIZE), usual)
+    floats = np.float32(partial.groups[update.base_version].sums * 2.0**-codec.FRACTION_BITS)
+    payloads = [codec.encode(floats, None).payload] * (way != "sums")
+    return replace(sums_of("gateway", 1, None, partial, "", payloads), is_chain=way == "chain")
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("value", [0.0, 50.0], ids=["zeros", "weights"])
+@pytest.mark.parametrize(("base", "versions"), [(0, 40), (2, 40), (0, 100), (2, 100)])
+def test_late_work_is_shortened_to_the_trained_models_threshold(way, value, base, versions):
+    if way == "direct" and versions > 64:
+        versions = 60  # A node's own update is refused after that.
+    cloud = cloud_at(value)
+    train(cloud, [10.0] * 3)
+    usual = cloud.statistics[base]
+    train(cloud, [0.1] * versions)
+    # The cloud refuses far more than this from a node itself, if its base has no threshold.
+    late = update_of(cloud, "late", 1.0 if way == "direct" else 1000.0, base)
+
+    assert 0.03 < moved_by(cloud, carried(late, way, usual)) < 0.31
+
+
+def test_late_work_gives_the_same_bits_on_each_exact_way():
+    digests = set()
+    for way in WAYS[:3]:
+        cloud = cloud_at(50.0)
+        train(cloud, [10.0] * 3 + [0.1] * 20)
+        moved_by(cloud, carried(update_of(cloud, "late", 100.0, 2), way, cloud.statistics[2]))
+        digests.add(cloud.checkpoint.digest())
+
+    assert len(digests) == 1
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_runs_first_update_moves_the_model_by_its_norm_at_most(way):
+    cloud = cloud_at(2 / SIZE**0.5)
+    first = carried(update_of(cloud, "faulty", 1000.0), way, cloud.statistics[0])
+
+    assert moved_by(cloud, first) == pytest.approx(2, rel=1e-3)
+
+
+@pytest.mark.parametrize("place", [0, 1])
+def test_a_faulty_node_among_the_first_does_not_lift_the_threshold(place):
+    cloud, norms = cloud_at(2 / SIZE**0.5), [0.1, 0.1]
+    norms.insert(place, 1000.0)
+    train(cloud, norms)
+
+    assert moved_by(cloud, update_of(cloud, f"n{place}", 1000.0)) < 1
+
+
+def test_a_rollback_keeps_the_threshold_of_the_trained_model():
+    old = cloud_at(50.0)
+    cloud = new_machine(
+        LAYOUT, old.checkpoint, old.policy, old.weights, "", earlier=Statistics(9, 1)
+    )
+
+    assert moved_by(cloud, update_of(cloud, "faulty", 1000.0)) == pytest.approx(3, rel=1e-3)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_no_merge_takes_a_running_variance_to_zero(way):
+    layout = ParameterLayout.of({"running_var": np.ones(SIZE, np.float32)}, ())
+    cloud, delta = cloud_at(0.1, layout), np.zeros(SIZE, np.float32)
+    delta[:3] = -0.5, -0.099, -0.01
+
+    moved_by(cloud, carried(update_of(cloud, "car", delta), way, cloud.statistics[0]))
+
+    assert cloud.checkpoint.vector[:4] == pytest.approx([0.05, 0.05, 0.09, 0.1], rel=1e-3)
