@@ -91,10 +91,16 @@ class Formulas:
         return round((1 + min(tau, 64)) ** -self.a * 2**20) / 2**20
 
     def share(self, update: Sent) -> float:
-        norm, base = np.linalg.norm(update.d), self.M[update.b]
-        if base:
-            return min(1, norm / (3 * base))
-        return norm / (3 * self.M[-1]) if self.M[-1] else 0
+        median = self.M[update.b] or self.M[-1]
+        return min(1, np.linalg.norm(update.d) / (3 * median)) if median else 0
+
+    def late(self, b: int, total: np.ndarray, updates: list[Sent]) -> float:
+        v, own = len(self.C) - 1, [u for u in updates if u.b == b]
+        masses = [min(u.n, self.C[b]) for u in own]
+        once = sum(dict(zip((u.node for u in own), masses, strict=True)).values())
+        w = max(once, (1 - (v - b) / len(own)) * sum(masses))
+        factor = 3 * self.M[v] * w / np.linalg.norm(2**-32 * self.C[b] * total)
+        return factor if b < v and 0 < factor < 1 / 1.001 else 1
 
     def step(self, updates: list[Sent]) -> None:
         v = len(self.C) - 1
@@ -104,6 +110,7 @@ class Formulas:
             c = min(1, 3 * self.M[b] / np.linalg.norm(d)) if self.M[b] else 1
             sums[b] = sums.get(b, 0) + np.round(2**32 * m / self.C[b] * c * d)
             masses[node] = max(m, masses.get(node, 0))
+        sums = {b: self.late(b, total, updates) * total for b, total in sums.items()}
         fleet = sum(min(sample.n, self.C[v]) for _, sample in self.samples.values())
         z = max(own := sum(masses.values()), self.phi * fleet)
         if self.N:
@@ -135,7 +142,9 @@ class Formulas:
         self.M.append(0.8 * self.M[v] + 0.2 * norm if self.M[v] else norm)
         if self.is_sap:
             lower = median_low(np.linalg.norm(sample.d) for _, sample in self.samples.values())
-            self.M[-1] = max(self.M[-1], lower)
+            self.M[-1] = min(max(self.M[-1], lower), 3 * lower)
+            if len(self.samples) < 3 and self.M[v]:
+                self.M[-1] = min(self.M[-1], 3 * self.M[v])
 
 
 def test_the_table_of_presets_is_the_codes() -> None:

@@ -38,12 +38,12 @@ class NormBudget:
     ) -> Verdict | None:
         """Return the verdict on an update that is too much; None: it counts now.
 
-        ``usual`` are the statistics of its base version. Where nothing was usual yet, it is not
-        scaled down, and is measured by the ``newest`` version's.
+        ``usual`` are the statistics of its base version. If those have no threshold, it is measured
+        by the ``newest`` version's, to which the cut shortens it.
         """
         rules = recipe.weighing
         limit = norm_limit(usual.norm_median or newest.norm_median, rules)
-        counts = min(delta.norm(), norm_limit(usual.norm_median, rules)) / limit
+        counts = min(delta.norm() / limit, 1.0)
         total = self.added.get(update.node, 0.0) + counts
         if total > rules.share_updates:
             detail = f"as much as {total:.2g} of the largest updates since the last version"

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
+from math import inf
 from statistics import median, median_low
 from typing import Any
 
@@ -24,8 +25,9 @@ from hetertrain.core.aggregation.momentum import Together
 from hetertrain.core.aggregation.update import Mass, Partial
 from hetertrain.core.events import Attendance
 from hetertrain.core.layout import WHOLE, Range
+from hetertrain.core.pacing.roster import QUORUM_MAX
 from hetertrain.core.policy import Statistics, WeightPolicy
-from hetertrain.core.recipe import RECIPE, Recipe, former_constants
+from hetertrain.core.recipe import RECIPE, Recipe, Weighing, former_constants
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,10 +99,7 @@ class FleetStatistics:
         if rules.norm_rises_at_once and attendance is not None and not attendance.is_apart:
             norm = max(norm, median_low(norms))
         if attendance is not None and not recipe.old_bounds:
-            # Among the first few nodes, a faulty one sets the median. It must not last for days.
-            norm = min(norm, algorithm.norm_limit(before.norm_median, rules))
-            if attendance.is_apart:
-                norm = min(norm, algorithm.norm_limit(median_low(norms), rules))
+            norm = min(norm, _median_max(norms, before, attendance, rules))
         return Statistics(cap, norm)
 
     def mass(self, cap: int) -> Mass:
@@ -180,6 +179,22 @@ class FleetStatistics:
             for node, (version, examples, norm, *rest) in samples.items()
         }
         return cls(known, mean_discount)
+
+
+def _median_max(
+    norms: Sequence[float], before: Statistics, attendance: Attendance, rules: Weighing
+) -> float:
+    """Return the most that the running median may be, given the sampled nodes' ``norms``.
+
+    A faulty node sets the median of the first one or two. It then rises only to the last threshold,
+    and it follows the healthy nodes down at once. A fleet of two has no majority to wait for.
+    """
+    lower = algorithm.norm_limit(median_low(norms), rules)
+    if len(norms) >= QUORUM_MAX:
+        return lower
+    if attendance.is_apart or attendance.num_active > len(norms):
+        return min(lower, algorithm.norm_limit(before.norm_median, rules))
+    return inf
 
 
 def _smooth(before: float, value: float, kept: float) -> float:

@@ -66,8 +66,7 @@ def test_late_work_is_shortened_to_the_trained_models_threshold(way, value, base
     train(cloud, [10.0] * 3)
     usual = cloud.statistics[base]
     train(cloud, [0.1] * versions)
-    # The cloud refuses far more than this from a node itself, if its base has no threshold.
-    late = update_of(cloud, "late", 1.0 if way == "direct" else 1000.0, base)
+    late = update_of(cloud, "late", 1000.0, base)
 
     assert 0.03 < moved_by(cloud, carried(late, way, usual)) < 0.31
 
