@@ -1,8 +1,9 @@
 """A slice of the table of faults that ``script/soak`` runs in full."""
 
+from dataclasses import replace
+
 import pytest
 
-from hetertrain.core.recipe import DAY
 from hetertrain_lab.sim.simulator import memory_directory
 from tests.support.simulation import faults
 from tests.support.simulation.faults import BACKLOG_FACTOR_MAX, RATIO_MAX, TRY, Case, judge
@@ -34,9 +35,11 @@ def test_faulty_cars_do_little_more_harm_than_if_all_cars_connected_directly(cas
 )
 def test_a_healthy_backlog_repeats_no_correction(route, are_expected, monkeypatch):
     monkeypatch.setattr(faults, "DAYS", 2)
+    monkeypatch.setitem(faults.ROUTES, "offline", replace(faults.ROUTES["offline"], gateways=4))
     with memory_directory() as directory:
         fleet = faults.FaultyFleet(Case("none", model="adamw", route=route), directory)
-        fleet.seen_at = dict.fromkeys(fleet.enrolled, -DAY if are_expected else 0.0)
+        if not are_expected:  # As when a job starts within an hour of the depots' reports.
+            fleet.enrolled.clear()
         fleet.run()
 
     assert fleet.factors

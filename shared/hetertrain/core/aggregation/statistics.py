@@ -76,6 +76,8 @@ class FleetStatistics:
         gateway's day without the cloud would make everybody's next work count twice.
         """
         rules = recipe.weighing
+        # Until there are samples, the median is only a stand-in (``bound.first_statistics``).
+        norm = before.norm_median if self.samples or recipe.old_bounds else 0.0
         newest = {item.node: item for item in partial.in_order()}
         for node, item in newest.items():
             self.samples[node] = Sample(version, item.examples, item.norm, item.covers, item.steps)
@@ -91,7 +93,7 @@ class FleetStatistics:
             self.mean_discount = _smooth(self.mean_discount, usual, rules.smoothing)
         cap = algorithm.examples_cap(median(sample.examples for sample in samples), rules)
         norms = [sample.norm for sample in samples]
-        norm, middle = before.norm_median, median(norms)
+        middle = median(norms)
         # A chain's updates would each have made a version, and there may be no other for a day.
         steps = 0 if recipe.old_bounds else sum(map(len, partial.chained.values()))
         for _ in range(max(1, min(steps, max_lag))):
