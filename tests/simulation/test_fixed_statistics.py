@@ -1,6 +1,8 @@
 """Fleets with BatchNorm in virtual time. The ledger repeats each version from its updates."""
 
+import re
 import sqlite3
+import tomllib
 from contextlib import closing
 from functools import partial
 
@@ -8,12 +10,16 @@ import pytest
 import torch
 from torch import nn
 
-from hetertrain.core.batch_norm.layers import is_fixed
+from hetertrain.core.batch_norm.layers import is_fixed, layers_of
+from hetertrain.core.exclusions import Exclusions
+from hetertrain_cloud.control.alerts import jobs as job_alerts
 from hetertrain_cloud.control.training.models import order_rollback
 from hetertrain_cloud.store.batch_norm_record import AUTO_NOTE
+from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 from tests.support.simulation.trips import run
+from tests.support.tasks import faulty_sensors
 from tests.support.tasks.ordinary_models import Loads
 
 pytestmark = pytest.mark.slow
@@ -90,12 +96,25 @@ def restart(fleet, seconds=13, **options):
     run(fleet, seconds)
 
 
+def alerts(fleet):
+    return list(job_alerts.misfit_alerts("loads", JobHistory(fleet.cloud.directory)))
+
+
+def run_until(fleet, condition, seconds_max=60):
+    give_up_at = fleet.clock.now + seconds_max
+    while not condition():
+        assert fleet.clock.now < give_up_at
+        run(fleet, 0.5)
+
+
 @pytest.mark.parametrize("task", ["Loads", "Constant", "Tiny", "Sgd"])
 def test_unlike_cars_learn_what_distinguishes_them(make, task):
     fleet, off = make(task, 30), make(task, 30, job={"fix_batch_norm": "off"})
     assert (held(fleet), held(off)) == (True, False)
     assert error(fleet) < min(0.16, 0.7 * error(off))
     assert not fleet.cloud.driver.cell.refused
+    assert fleet.cloud.driver.machine.batch_norm.fit.num_nodes
+    assert not alerts(fleet)
 
 
 def test_equal_cars_keep_batch_statistics_until_unlike_ones_join(make):
@@ -165,3 +184,93 @@ def test_a_baseline_policy_neither_reports_nor_fixes(make):
     assert fleet.cloud.driver.batch_norm is None
     assert not is_fixed(newest(fleet).integers)
     assert not any(car.trainer.learner.batch_norms.report for car in fleet.vehicles)
+
+
+def with_faults(make, task, cars, faulty, fault, *, mode="auto", started=None):
+    """Start a fleet whose first cars read an input with a ``fault``: a gain and a bias."""
+    labels = {"faulty": str(faulty), "gain": str(fault[0]), "bias": str(fault[1])}
+    learning = {"task": f"{faulty_sensors.__name__}:{task}", "labels": labels, "averages": True}
+    # Evaluation carries the job's description, which tells simulated cars of a changed option.
+    job = {"fix_batch_norm": mode, "evaluate_on_nodes": True}
+    fleet = make(seconds=0, cars=cars, learning=learning, job=job)
+    for car in fleet.vehicles[4:started]:
+        car.start()
+    return fleet
+
+
+def widest_variance(fleet):
+    return newest(fleet).vector[layers_of(fleet.layout.places)[0].variance].max()
+
+
+def soak(*values):
+    return pytest.param(*values, marks=pytest.mark.soak)
+
+
+@pytest.mark.parametrize(
+    ("task", "faulty", "cars", "fault", "mode"),
+    [
+        ("Sensors", 2, 10, (0, 1000), "auto"),
+        ("Sensors", 1, 4, (30, 0), "on"),
+        soak("Sensors", 2, 12, (0, 4e9), "auto"),
+        soak("Sensors", 1, 3, (1000, 0), "on"),
+        soak("Mixed", 2, 10, (0, 1000), "auto"),
+        soak("Mixed", 2, 10, (30, 0), "on"),
+    ],
+)
+def test_a_faulty_minority_does_not_set_the_statistics(make, task, faulty, cars, fault, mode):
+    run(fleet := with_faults(make, task, cars, faulty, fault, mode=mode), 25)
+    assert held(fleet)
+    assert widest_variance(fleet) < 2
+    assert error(fleet) < 0.4  # An untrained model has 1.
+    assert not alerts(fleet)
+
+
+@pytest.mark.parametrize("is_expected", [True, False])
+def test_faulty_cars_that_train_first_wait_for_the_fleet_or_cause_an_alert(make, is_expected):
+    fleet = with_faults(make, "Sensors", 10, 3, (0, 1000), mode="on", started=4)
+    if is_expected:
+        fleet.cloud.driver.turns.expect([car.name for car in fleet.vehicles], fleet.clock.now)
+    run(fleet, 12)
+    for car in fleet.vehicles[4:]:
+        car.start()
+    run(fleet, 8)
+    assert held(fleet)
+    assert (widest_variance(fleet) < 2, not alerts(fleet)) == (is_expected, is_expected)
+
+
+def follow(alert, fleet, faulty):
+    """Take the steps of an alert's advice, in the order in which it names them."""
+    file, steps = "", re.findall("`(.+?)`", alert.advice)
+    excluded = Exclusions(excluded=frozenset(car.name for car in fleet.vehicles[:faulty]))
+    for step in steps:
+        if step == "hetertrain job change loads FILE":
+            restart(fleet, 1.5, **tomllib.loads(file))
+            fleet.cloud.driver.leave_out(excluded, fleet.clock.now)
+        elif step == "hetertrain job exclude loads NODE":
+            fleet.cloud.driver.leave_out(excluded, fleet.clock.now)
+        elif step == "hetertrain job status loads":
+            run_until(fleet, lambda: "not fixed" in fleet.cloud.driver.batch_norm.text)
+        else:
+            file = step
+
+
+@pytest.mark.parametrize(
+    ("task", "excluded"), [("Inherited", 1), soak("Inherited", 0), soak("InheritedMixed", 1)]
+)
+def test_a_poisoned_job_recovers_by_the_steps_of_its_alert(make, task, excluded):
+    run(fleet := with_faults(make, task, 5, 1, (0, 1000)), 15)
+    assert error(fleet) > 0.8
+    [alert] = alerts(fleet)
+    restart(fleet, 1.5)
+    assert len(alerts(fleet)) == 1
+
+    follow(alert, fleet, excluded)
+    run(fleet, 30)
+
+    assert fleet.cloud.driver.batch_norm.fixed_at > 0
+    assert error(fleet) < 0.2
+    assert not alerts(fleet)
+
+    order_rollback(fleet.cloud.directory, 0)
+    restart(fleet, 1.5)
+    run_until(fleet, lambda: alerts(fleet))

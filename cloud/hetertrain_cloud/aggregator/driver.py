@@ -68,9 +68,11 @@ from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.store.batch_norm_record import (
     AUTO_NOTE,
+    FIT_NOTE,
     STATUS_NOTE,
+    read_fit,
     read_status,
-    write_status,
+    write_note,
 )
 from hetertrain_cloud.store.checkpoints import (
     BEST,
@@ -269,10 +271,12 @@ class JobDriver:
             watch.status = Status(
                 None, 'the job began before 0.8.0; fix_batch_norm = "on" fixes them'
             )
-        noted = read_status(self.store.noted(STATUS_NOTE))
-        apply_options(
-            machine, None if is_older else mode, shares_moments=shares_moments, before=noted
+        noted, fit = (
+            read_status(self.store.noted(STATUS_NOTE)),
+            read_fit(self.store.noted(FIT_NOTE)),
         )
+        watched = None if is_older else mode
+        apply_options(machine, watched, shares_moments=shares_moments, before=noted, fit=fit)
         description = replace(
             files.description,
             keeps_own_moments=not shares_moments,
@@ -287,8 +291,10 @@ class JobDriver:
         return batch_norm_status(self.machine)
 
     def _note_batch_norm(self) -> None:
-        if (text := write_status(self.batch_norm)) != (self.store.noted(STATUS_NOTE) or ""):
-            self.store.note(STATUS_NOTE, text)
+        notes = {STATUS_NOTE: self.batch_norm, FIT_NOTE: self.machine.batch_norm.fit}
+        for name, content in notes.items():
+            if (text := write_note(content)) != (self.store.noted(name) or ""):
+                self.store.note(name, text)
 
     def _follow_decision(self, now: float) -> None:
         """Reset plateau detection, because losses before and after a decision do not compare."""
@@ -530,6 +536,7 @@ class JobDriver:
             return
         if isinstance(event, Content):
             self.machine.left_out = self.turns.left_out
+            self.machine.batch_norm.fleet_size = self.turns.fleet_size
             self.machine.is_flooded = self.turns.is_flooding(event.node, now)
             self._adapt_weights()
         # Agents of 0.2.0, which take no turns, may be behind a gateway, and need synchronisations.

@@ -7,13 +7,18 @@ same effect in both.
 from __future__ import annotations
 
 from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.batch_norm.watch import Mode, Status
+from hetertrain.core.batch_norm.watch import Fit, Mode, Status
 from hetertrain.core.events import ConfigRecord
 from hetertrain.core.policy import WeightPolicy
 
 
 def apply_options(
-    machine: Aggregator, mode: Mode | None, *, shares_moments: bool, before: Status | None = None
+    machine: Aggregator,
+    mode: Mode | None,
+    *,
+    shares_moments: bool,
+    before: Status | None = None,
+    fit: Fit | None = None,
 ) -> None:
     """Apply the options ``fix_batch_norm`` and ``shared_moment``.
 
@@ -22,12 +27,13 @@ def apply_options(
         mode: the value of ``fix_batch_norm``, or None to leave BatchNorm unwatched.
         shares_moments: whether the fleet pools its optimisers' second moments.
         before: the status of BatchNorm that was noted before a restart.
+        fit: what was noted with it about the fixed statistics.
     """
     machine.shares_moments = shares_moments
     if not shares_moments:
         machine.moments = machine.moments.withdrawn(machine.checkpoint.version + 1)
     if mode is not None and machine.policy.awaits_merge:
-        machine.batch_norm.begin(mode, machine.checkpoint, before)
+        machine.batch_norm.begin(mode, machine.checkpoint, before, fit)
 
 
 def batch_norm_status(machine: Aggregator) -> Status | None:

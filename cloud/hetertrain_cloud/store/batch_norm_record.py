@@ -5,19 +5,26 @@ from __future__ import annotations
 import json
 from dataclasses import asdict
 
-from hetertrain.core.batch_norm.watch import Status
+from hetertrain.core.batch_norm.watch import Fit, Status
 
 STATUS_NOTE = "batch_norm"
 """It holds a ``Status`` as JSON, and is missing or empty if the rule does not concern the job."""
+FIT_NOTE = "batch_norm_fit"
+"""It holds a ``Fit`` as JSON, and is missing or empty unless fixed statistics were checked."""
 AUTO_NOTE = "batch_norm_auto"
 """It is missing in a job that began before 0.8.0, for which ``auto`` means ``off``."""
 
 
-def write_status(status: Status | None) -> str:
-    """Return the text of ``STATUS_NOTE``."""
-    return "" if status is None else json.dumps(asdict(status))
+def write_note(content: Status | Fit | None) -> str:
+    """Return the text of ``STATUS_NOTE`` or ``FIT_NOTE``."""
+    return "" if content is None else json.dumps(asdict(content))
 
 
 def read_status(text: str | None) -> Status | None:
-    """Read what ``write_status`` returned."""
+    """Read the text of ``STATUS_NOTE``."""
     return Status(**json.loads(text)) if text else None
+
+
+def read_fit(text: str | None) -> Fit | None:
+    """Read the text of ``FIT_NOTE``."""
+    return Fit(**json.loads(text)) if text else None

@@ -289,7 +289,7 @@ class BatchNorm:
     """
 
     usual_ratio: float = 0.03
-    """A node that is closer than this to the running means only says so, and sends no values."""
+    """A report that is closer than this to the version's running means is never unlike."""
     unlike_ratio: float = 0.06
     """A report is unlike the others if the variance between nodes exceeds this ratio."""
     young_versions: int = 32
@@ -300,14 +300,28 @@ class BatchNorm:
     reports_min: int = 12
     """A decision waits for this many reports."""
     reports_max: int = 16
-    """Only this many of the newest reports count."""
+    """Only this many of the newest reports show whether nodes differ."""
     node_reports: int = 4
     """At most this many of them are from one node."""
-    outlier_factor: float = 100.0
-    """A channel's fixed statistics leave out a node whose squares are this many times the fleet's
-    upper quartile."""
+    outlier_factor: float = 6.0
+    """A channel's fixed statistics leave out a node whose squares are this many times the median
+    node's."""
+    few_nodes: int = 12
+    """So few nodes show the variance between them poorly, and its part of that limit is doubled.
+    The addition falls with the square of their number."""
     fleet_nodes: int = 64
-    """The share of nodes that cannot obey a decision is taken of this many, heard last."""
+    """This many nodes, heard last, give the statistics and the share that cannot obey."""
+    quorum_share: float = 0.75
+    """Statistics are fixed or judged once this share of the fleet, or ``fleet_nodes``, has
+    reported. A faulty third of the fleet is then still a minority."""
+    patience_reports: int = 64
+    """After this many reports in a row from known nodes, the others are no longer awaited, ..."""
+    patience_node_reports: int = 16
+    """... and this many more for each node that the quorum lacks."""
+    wide_factor: float = 100.0
+    """Fixed statistics do not fit if their variance is this many times the fleet's, ..."""
+    narrow_factor: float = 1000.0
+    """... or if the fleet's squares around their mean are this many times their variance."""
     older_share: float = 0.1
     """Statistics are fixed only if that share is at most this."""
     older_share_max: float = 0.15

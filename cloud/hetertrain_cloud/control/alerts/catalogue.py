@@ -102,6 +102,18 @@ CATALOGUE = {
         "a custom strategy is deterministic and unchanged, that the cloud's software is "
         "unmodified, and that the disk is healthy.",
     ),
+    "batch_norm_misfit": Entry(
+        "job",
+        "warning",
+        "A job's fixed BatchNorm statistics are far from what most of its vehicles measure: their "
+        "variance is 100 times too large, or 1,000 times too small. Statistics that the fleet has "
+        "confirmed are judged again only when it has doubled.",
+        "Faulty vehicles may have set them, or an input's unit has changed. Have them measured "
+        "again: (1) Leave out any faulty vehicle with `hetertrain job exclude JOB NODE`. (2) Write "
+        '`fix_batch_norm = "off"` into a file, and run `hetertrain job change JOB FILE`. (3) Wait '
+        "until `hetertrain job status JOB` says that the statistics are not fixed. (4) Write "
+        '`fix_batch_norm = "on"` into the file, and run `hetertrain job change JOB FILE` again.',
+    ),
     "job_stalled": Entry(
         "job",
         "warning",

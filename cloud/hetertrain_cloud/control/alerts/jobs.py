@@ -24,6 +24,7 @@ from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.job_state import job_state
 from hetertrain_cloud.schemas.system import Severity
+from hetertrain_cloud.store.batch_norm_record import FIT_NOTE, read_fit
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.text.refusal_help import explanation
@@ -78,6 +79,7 @@ def check(
         yield from check_coverage(plane.stores, job, now)
         if _is_watched(job, now):
             yield from _worsening(plane, job)
+            yield from misfit_alerts(job.name, plane.history(job.name))
         yield from _outliers(plane, job, now)
         yield from mismatch_alerts(job.name, plane.history(job.name), now)
         yield from refusal_alerts(job.name, plane.history(job.name), now)
@@ -204,6 +206,14 @@ def mismatch_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Al
         if now - since < MISMATCH:
             text = f"When {job} restarted, {found.text}."
             yield raised("journal_mismatch", text, name=job, since=since)
+
+
+def misfit_alerts(job: str, history: JobHistory) -> Iterator[Alert]:
+    """Say that a job's fixed BatchNorm statistics are far from most vehicles' data."""
+    if (fit := read_fit(history.notes([FIT_NOTE]).get(FIT_NOTE))) is not None and fit.misfit:
+        text = f"The fixed BatchNorm statistics of {job} do not fit its vehicles: {fit.misfit}."
+        advice = CATALOGUE["batch_norm_misfit"].advice.replace("JOB", job)
+        yield raised("batch_norm_misfit", text, name=job, advice=advice)
 
 
 def _copied(job: str, history: JobHistory, now: datetime) -> Iterator[Alert]:

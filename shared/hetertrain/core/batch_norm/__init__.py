@@ -2,5 +2,5 @@
 
 A batch holds one vehicle's data, so BatchNorm subtracts what distinguishes that vehicle. Nodes
 measure their batches (``reports``), the cloud compares them (``watch``), and its decision becomes a
-part of the model (``layers``).
+part of the model (``layers``). Further reports show whether the fixed statistics fit.
 """

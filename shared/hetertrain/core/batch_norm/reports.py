@@ -15,7 +15,9 @@ from numpy.typing import NDArray
 from hetertrain.core.batch_norm.layers import Layer
 
 NO_NEWS = b"\x01"
-"""Every report begins with this byte. Alone, it only says that the node obeys fixed statistics."""
+"""A report begins with this byte. Alone, it only says that the node obeys fixed statistics."""
+WHILE_FIXED = b"\x02"
+"""A report begins with this byte instead if the node has trained with fixed statistics."""
 CHANNELS_MAX = 80_000
 """A report covers at most this many channels."""
 EPSILON = 1e-5
@@ -35,10 +37,12 @@ class Batches:
     variance: Values
     noise: float = 0.0
     """The squared standard error of ``mean``, as a ``mean_ratio`` to ``variance``."""
+    is_raw: bool = False
+    """Whether no trained weight has shaped them. It is sent ``WHILE_FIXED``, in place of noise."""
 
 
 Report = Mapping[str, Batches | None]
-"""By name, the layers that use batch statistics. All are None if the running means fit them."""
+"""By name, the layers that were measured. All are None if the model's own statistics fit them."""
 
 
 def mean_ratio(squares: Values, variance: Values) -> float:
@@ -46,22 +50,24 @@ def mean_ratio(squares: Values, variance: Values) -> float:
     return float(np.minimum(squares / (variance + EPSILON), RATIO_MAX).sum()) / squares.size
 
 
-def encode_report(report: Report, layers: Sequence[Layer]) -> bytes:
-    """Write a report on some of a model's ``layers``."""
-    parts = [NO_NEWS, np.packbits([each.name in report for each in layers]).tobytes()]
+def encode_report(report: Report, layers: Sequence[Layer], *, is_fixed: bool = False) -> bytes:
+    """Write a report on some of a model's ``layers``, whose statistics may be fixed."""
+    kind = WHILE_FIXED if is_fixed else NO_NEWS
+    parts = [kind, np.packbits([each.name in report for each in layers]).tobytes()]
     for layer in layers:
         if found := report.get(layer.name):
             channels = np.empty(layer.channels, _CHANNEL)
             channels["mean"] = found.mean
             channels["variance"] = found.variance.astype(np.float32).view(np.uint32) >> 16
-            parts += [np.array(found.noise, "<f4").tobytes(), channels.tobytes()]
+            head = np.array(found.is_raw if is_fixed else found.noise, "<f4")
+            parts += [head.tobytes(), channels.tobytes()]
     return b"".join(parts)
 
 
 def decode_report(content: bytes, layers: Sequence[Layer]) -> Report:
     """Read a report. The result is empty if it has no news, is malformed, or is not finite."""
     start = 1 + (len(layers) + 7) // 8
-    if not content.startswith(NO_NEWS) or len(content) < start:
+    if not content.startswith((NO_NEWS, WHILE_FIXED)) or len(content) < start:
         return {}
     flags = np.unpackbits(np.frombuffer(content[1:start], np.uint8))
     named = [layer for layer, flag in zip(layers, flags, strict=False) if flag]
@@ -71,11 +77,12 @@ def decode_report(content: bytes, layers: Sequence[Layer]) -> Report:
         return {}
     report = {}
     for layer in named:
-        noise = float(np.frombuffer(content, "<f4", 1, start)[0])
+        head = float(np.frombuffer(content, "<f4", 1, start)[0])
         channels = np.frombuffer(content, _CHANNEL, layer.channels, start + 4)
         mean, variance = channels["mean"], (channels["variance"].astype("u4") << 16).view("f4")
-        if not (np.isfinite((mean, variance)).all() and variance.min() >= 0 and noise >= 0):
+        if not (np.isfinite((mean, variance)).all() and variance.min() >= 0 and head >= 0):
             return {}
-        report[layer.name] = Batches(mean.astype(float), variance.astype(float), noise)
+        noise, is_raw = (0.0, head > 0) if content.startswith(WHILE_FIXED) else (head, False)
+        report[layer.name] = Batches(mean.astype(float), variance.astype(float), noise, is_raw)
         start += 4 + channels.nbytes
     return report

@@ -42,6 +42,9 @@ class Cloud:
         self.model, self.watch = model, Watch(LAYERS)
         self.watch.begin(mode, model)
 
+    def expect(self, cars):
+        self.watch.fleet_size = cars
+
     def hear(self, reports, passes=20, left_out=()):
         """Make a version of each car's report, and return whether the statistics end up fixed."""
         for car, content in list(enumerate(reports)) * passes:
@@ -76,7 +79,7 @@ BAD = [report(np.nan), report(0, np.inf), report(0, -1), report(0, 1, -9), repor
 
 
 @pytest.mark.parametrize(
-    "content", [b"", NO_NEWS, b"\x02\x80", report(0)[:-1], report(0) * 2, *BAD]
+    "content", [b"", NO_NEWS, b"\x03\x80", report(0)[:-1], report(0) * 2, *BAD]
 )
 def test_a_report_that_is_malformed_or_not_finite_says_nothing(content):
     assert decode_report(content, LAYERS) == {}
@@ -132,9 +135,163 @@ def test_constant_inputs_are_not_divided_by_zero():
     assert cloud.model.vector[2:].tolist() == [1500, 0, 300**2, 1]
 
 
-def test_a_quarter_of_the_cars_counts_in_the_statistics_however_far_off_it_is():
-    assert (cloud := Cloud()).hear([report(1000), *[report(0)] * 3] * 2)
-    assert cloud.model.vector[2] == 250
+def test_a_few_cars_that_differ_moderately_count_in_the_statistics():
+    assert (cloud := Cloud()).hear([report(2), *[report(0)] * 3] * 2)
+    assert cloud.model.vector[2::2].tolist() == [0.5, 1.75]
+
+
+@pytest.mark.parametrize("usual", [0, 1e-6], ids=["constant", "noise"])
+@pytest.mark.parametrize(("variance", "expected"), [(0.25, 1), (400, 400)])
+def test_a_channel_that_varies_in_a_few_cars_is_scaled_for_them(usual, variance, expected):
+    cloud = Cloud("on")
+    assert cloud.hear([report(0, 1e12), *[report(0, variance)] * 2, *[report(0, usual)] * 9], 1)
+    assert cloud.model.vector[4] == expected
+
+
+def test_one_of_three_unlike_cars_is_not_left_out_because_two_are_close():
+    assert (cloud := Cloud("on")).hear([report(weight, 0) for weight in (1200, 1300, 2000)])
+    assert cloud.model.vector[2] == 1500
+
+
+FAULTS = {
+    "stuck high": (0, 65_535),
+    "stuck at zero": (0, 0),
+    "offset": (1, 273),
+    **{f"times {gain}": (gain, 0) for gain in (3.6, 10, 30, 1000, 0.001)},
+}
+
+
+def reading(rng, fault=(1, 0)):
+    """Return a report on 128 values of a speed of 50 ± 10, and of a centred input."""
+    values = fault[0] * (10 * rng.normal(size=(128, 2)) + [50, 0]) + fault[1]
+    return report(values.mean(0), values.var(0))
+
+
+def order_of(arrival, cars, faulty, rng):
+    """Return the cars in the order of their reports. The faulty ones have the lowest numbers."""
+    rates = np.where(np.arange(cars) < faulty, 20.0 if arrival == "often" else 1.0, 1.0)
+    backlog = list(range(faulty)) * 4 if arrival == "backlog" else []
+    return backlog + rng.choice(cars, 300, p=rates / rates.sum()).tolist()
+
+
+@pytest.mark.parametrize(
+    ("mode", "seed"),
+    [
+        ("on", 0),
+        pytest.param("auto", 0, marks=pytest.mark.slow),
+        *(pytest.param(m, n, marks=pytest.mark.soak) for m in ("auto", "on") for n in range(1, 5)),
+    ],
+)
+@pytest.mark.parametrize("arrival", ["even", "often", "backlog"])
+@pytest.mark.parametrize(("faulty", "cars"), [(1, 3), (1, 4), (2, 10), (4, 12), (30, 300)])
+def test_a_faulty_minority_sets_no_statistics(faulty, cars, arrival, mode, seed):
+    for name, fault in FAULTS.items():
+        cloud, rng = Cloud(mode), np.random.default_rng(seed)
+        cloud.expect(cars)
+        for car in order_of(arrival, cars, faulty, rng):
+            cloud.merge(car, reading(rng, fault if car < faulty else (1, 0)))
+            if is_fixed(cloud.model.integers):
+                assert cloud.model.vector[2:4] == pytest.approx([50, 0], abs=4), name
+                assert cloud.model.vector[4:] == pytest.approx([120, 120], abs=80), name
+                break
+        else:
+            assert mode == "auto", name
+
+
+def test_cars_that_never_report_delay_the_decision_but_do_not_prevent_it():
+    (cloud := Cloud()).expect(12)
+    assert not cloud.hear(UNLIKE, 10)
+    assert "only 4 of the 9 vehicles that are needed" in cloud.watch.status.text
+    assert cloud.hear(UNLIKE, 30)
+
+
+def test_an_excluded_car_has_no_part_in_the_statistics():
+    assert (cloud := Cloud("on")).hear([report(2), *[report(0)] * 3], left_out={"car-0"})
+    assert cloud.model.vector[2::2].tolist() == [0, 1]
+
+
+def test_an_agent_whose_own_running_means_fit_still_counts_with_what_it_has_measured():
+    cloud = Cloud(model=replace(START, vector=np.float32([1, 1, 0.3, 0.3, 1, 1])))
+    cloud.hear([report(2), report(0), report(-2)], 1)
+    assert cloud.hear([USUAL, report(0), report(-2)])
+    assert cloud.model.vector[2] == 0
+
+
+def check(mean, variance=1.0, *, is_raw=True):
+    found = Batches(np.resize(mean, 2), np.resize(variance, 2), is_raw=is_raw)
+    return encode_report({"norm": found}, LAYERS, is_fixed=True)
+
+
+def fits():
+    return encode_report({"norm": None}, LAYERS, is_fixed=True)
+
+
+def fixed_at(mean, variance):
+    return replace(MARKED, vector=np.float32([1, 1, mean, 0, variance, 1]))
+
+
+@pytest.mark.parametrize(
+    ("mean", "variance"),
+    [(200, 160_000), (1000, 1_000_001), (0, 180), (273, 1), (0, 1e-6)],
+    ids=str,
+)
+def test_fixed_statistics_that_most_cars_contradict_are_named(mean, variance):
+    (cloud := Cloud(model=fixed_at(mean, variance))).hear([fits(), check(1000, 0), *[check(0)] * 8])
+    assert cloud.watch.fit.misfit.startswith(
+        f"in layer 'norm', channel 0 is normalised as {mean:.3g} ±"
+    )
+    assert "most vehicles measure 0 ±" in cloud.watch.fit.misfit
+
+
+SOUND = replace(MARKED, vector=np.float32([1, 1, 0, 0, 2, 2]))
+HEALTHY = {
+    "a faulty third": lambda: [check(1000)] * 3 + [check(0, 0.009)] * 2 + [fits()] * 4,
+    "constant in each car": lambda: [check(each, 0) for each in (-1.5, -0.5, 0.5, 1.5)],
+    "constant in this season": lambda: [check(3, 0)] * 4,
+    "a trained channel fades": lambda: [check(0, [1e-3, 1], is_raw=False)] * 4,
+    "a trained channel grows": lambda: [check(0, [1e5, 1], is_raw=False)] * 4,
+    "rare events": lambda: [check(0, 0)] * 2 + [check(0.001, 2e-3)] * 5,
+    "two cars": lambda: [check(0, 1e-3)] * 2,
+    "measured before the decision": lambda: [report(0, 1e-3)] * 4,
+}
+
+
+@pytest.mark.parametrize("name", HEALTHY)
+def test_sound_statistics_are_not_called_a_misfit(name):
+    (cloud := Cloud(model=SOUND)).expect(len(reports := HEALTHY[name]()))
+    for car, content in list(enumerate(reports)) * 30:
+        cloud.merge(car, content)
+        assert not (cloud.watch.fit and cloud.watch.fit.misfit)
+
+
+def test_confirmed_statistics_are_judged_again_only_by_twice_as_many_cars():
+    (cloud := Cloud(model=SOUND)).expect(4)
+    cloud.hear([fits()] * 4)
+    cloud.hear([check(0, 1e-3)] * 4)
+    assert not cloud.watch.fit.misfit
+    cloud.hear([check(0, 1e-3)] * 6, 1)
+    assert cloud.watch.fit.misfit
+
+
+def test_a_restart_keeps_the_verdict_unless_a_rollback_has_brought_other_statistics():
+    (cloud := Cloud(model=SOUND)).hear([fits()] * 4)
+    for model, expected in ((SOUND, cloud.watch.fit), (fixed_at(200, 160_000), None)):
+        (watch := Watch(LAYERS)).begin("auto", model, cloud.watch.status, cloud.watch.fit)
+        assert watch.fit == expected
+
+
+def test_a_channel_that_was_constant_at_the_decision_may_begin_to_vary_a_little():
+    cloud = Cloud("on")
+    assert cloud.hear([report(5, 0)] * 4)
+    cloud.hear([check(5, 0.01)] * 4)
+    assert not cloud.watch.fit.misfit
+
+
+def test_the_status_says_that_statistics_are_fixed_until_a_version_has_unfixed_them():
+    cloud = Cloud("off", MARKED)
+    assert cloud.watch.status.fixed_at == 0
+    cloud.merge(0, b"")
+    assert cloud.watch.status.text.endswith("not fixed, because fix_batch_norm is off")
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,10 @@ import torch
 from torch import nn
 
 from hetertrain import Node, Task
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.layers import FIXED, layers_of
-from hetertrain.core.batch_norm.reports import NO_NEWS, decode_report
+from hetertrain.core.batch_norm.reports import WHILE_FIXED, decode_report
+from hetertrain.core.batch_norm.watch import Watch
 from hetertrain.core.messages import TrainCommand
 from hetertrain.core.recipe import RECIPE
 from hetertrain_vehicle.training.inspection import inspect_optimizer, inspect_steps
@@ -71,10 +73,15 @@ def train(trainer, steps=2, counter=None, *, reports=True):
     return train_order(trainer, command, vector, skips=True), vector - before
 
 
-def measured(trainer, steps=2):
-    return decode_report(train(trainer, steps)[0].batch_norm, layers_of(trainer.layout.places))
+def measured(trainer, steps=2, counter=None):
+    content = train(trainer, steps, counter)[0].batch_norm
+    return decode_report(content, layers_of(trainer.layout.places))
 
 
+COMPILES = (
+    pytest.mark.slow,
+    pytest.mark.skipif(not hasattr(torch.compiler, "set_stance"), reason="needs PyTorch 2.6"),
+)
 HABITS = {
     "plain": {},
     "pretrained": {"norm": pretrained},
@@ -87,7 +94,7 @@ HABITS = {
     "calls train": {"local_step": switching},
     "two batches": {"local_step": twice},
     "local weights": {"local": ("0.weight", "0.bias")},
-    "compiled": pytest.param({"model": compiled, "local_step": switching}, marks=pytest.mark.slow),
+    "compiled": pytest.param({"model": compiled, "local_step": switching}, marks=COMPILES),
 }
 habits = pytest.mark.parametrize("members", HABITS.values(), ids=list(HABITS))
 
@@ -109,7 +116,8 @@ def test_fixed_statistics_are_used_and_kept_until_a_version_unfixes_them(members
 
     report, delta = train(trainer, counter=FIXED)
 
-    assert (report.integers, report.batch_norm) == ((FIXED,), NO_NEWS)
+    assert report.integers == (FIXED,)
+    assert report.batch_norm.startswith(WHILE_FIXED)
     assert not delta[is_statistic].any()
     assert delta[~is_statistic].all()
     assert train(trainer, counter=1)[0].integers[0] > 1
@@ -161,18 +169,65 @@ def test_neither_a_model_from_eval_mode_nor_a_copy_stays_held():
     assert copies[0].train()[0].training
 
 
-def test_a_variance_that_rounding_hides_is_not_reported_too_small():
+def test_a_small_variance_is_measured_in_a_model_of_low_precision():
     small = [(0.1 * BATCH[0].bfloat16(), BATCH[1])]
     trainer = start(
         model=lambda *given: Scaled.model(*given).bfloat16(), train_batches=lambda *_: small
     )
-    assert (measured(trainer)["0"].variance > 0.01).all()
+    assert measured(trainer)["0"].variance == pytest.approx(BATCH[0].var(0).numpy() / 100, rel=0.1)
 
 
-def test_reports_are_rare_and_have_no_values_once_the_running_means_fit():
+def test_running_statistics_that_a_faulty_car_has_made_huge_do_not_change_a_report():
+    (trainer := start()).model[0].running_var.fill_(1e12)
+    assert measured(trainer)["0"].variance == pytest.approx(BATCH[0].var(0).numpy(), rel=0.01)
+
+
+def test_a_batch_that_is_not_finite_is_not_reported():
+    batches = [(BATCH[0] * torch.nan, BATCH[1])] + [BATCH] * 9
+    assert measured(start(train_batches=lambda *_: batches))["0"].mean[0] == pytest.approx(3, 0.1)
+
+
+def test_reports_are_rare():
     trainer = start()
-    assert [len(measured(trainer, steps)) for steps in (1, 1, 60)] == [0, 1, 0]
-    assert measured(trainer) == {"0": None}
+    assert [len(measured(trainer, steps)) for steps in (1, 1, 60, 2)] == [0, 1, 0, 1]
+
+
+def test_three_unlike_cars_are_found_to_differ_although_each_has_adapted_its_running_means():
+    batches = [[Loads().rows(load, 0)] for load in (-0.5, 0.0, 0.5)]
+    cars = [start(train_batches=lambda *_, own=own: own) for own in batches]
+    for car in cars:
+        train(car, 60, reports=False)
+    version, watch = Checkpoint(1, *start().vector()), Watch(layers_of(cars[0].layout.places))
+    watch.begin("auto", version)
+
+    for index, car in list(enumerate(cars)) * 4:
+        car.batch_norms.restart()
+        watch.add(f"car-{index}", 1, train(car)[0].batch_norm, version)
+        decision = watch.decide(version)
+
+    assert decision["0"][0][0] == pytest.approx(0, abs=0.1)
+
+
+@habits
+def test_with_fixed_statistics_values_are_sent_only_where_those_do_not_fit(members):
+    assert measured(start(**members), counter=FIXED) == {"0": None}
+
+    poisoned = start(**members)
+    poisoned.batch_norms.modules["0"].running_var[1] = 160_000
+    found = measured(poisoned, counter=FIXED)["0"]
+    assert found.is_raw
+    assert found.variance == pytest.approx(BATCH[0].var(0).numpy(), rel=0.01)
+
+
+def test_after_trained_weights_only_the_first_fixed_layer_is_checked():
+    def model(*_):
+        layers = nn.Linear(4, 4), nn.BatchNorm1d(4), nn.BatchNorm1d(4), nn.Linear(4, 1)
+        return nn.Sequential(*layers)
+
+    for layer in (trainer := start(model=model)).model[1:3]:
+        layer.running_var.fill_(160_000)
+    found = measured(trainer, counter=FIXED)
+    assert {name: each.is_raw for name, each in found.items()} == {"1": False}
 
 
 def with_closure(task, model, optimizer, batches, _step):

@@ -1,23 +1,27 @@
 """Measures a node's batches at each BatchNorm layer, for the cloud to compare with other nodes'.
 
-A step's batch statistics follow from how it moves the running ones. That needs no hook, so it works
-in compiled models, and in subclasses that reshape their input.
+A measured step watches the calls of ``batch_norm`` itself. That changes no module, and works in
+subclasses that reshape their input. The running statistics would not show the batches: fixed ones
+do not move, and rounding hides a batch in those that a faulty node has made huge.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, NamedTuple
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.overrides import TorchFunctionMode
 
+from hetertrain.core.batch_norm.evidence import misfitting_channel
 from hetertrain.core.batch_norm.layers import FIXED, layers_of
 from hetertrain.core.batch_norm.reports import (
     CHANNELS_MAX,
-    EPSILON,
     NO_NEWS,
     RATIO_MAX,
     Batches,
@@ -48,17 +52,19 @@ class BatchNorms:
         self.rules = RECIPE.batch_norm
         self.are_fixed = False
         self._steps = self._due_at = 0
-        self._measured: list[dict[str, Values]] | None = None
-        """The steps of an open measurement, as ``_batches`` returns them."""
+        self._measured: list[dict[str, Batches]] | None = None
+        """The steps of an open measurement, by layer."""
         self.report = b""
         """The ``Update.batch_norm`` for the steps since ``follow``."""
 
     def follow(self, command: TrainCommand) -> None:
         """Prepare for an order, whose model is loaded already."""
-        counters = (each.num_batches_tracked for each in self.modules.values())
-        self.are_fixed = any(each is not None and int(each) == FIXED for each in counters)
+        were_fixed, self.are_fixed = self.are_fixed, any(map(_is_marked, self.modules.values()))
+        if were_fixed != self.are_fixed:  # The cloud starts anew, and waits for most nodes.
+            self._measured = None
+            self.restart()
         self.report = NO_NEWS if command.reports_batch_norm and self.modules else b""
-        if self.are_fixed or not self.report:
+        if not self.report:
             self._measured = None
         elif command.has_start and self._measured is None and self._steps >= self._due_at:
             self._measured = []
@@ -72,67 +78,98 @@ class BatchNorms:
         self._steps += 1
         if self._measured is None:
             return step()
-        before, loss = _Buffers.of(self.modules), step()
-        self._measured.append(_batches(self.modules, before, _Buffers.of(self.modules)))
+        with _uncompiled(), _Inputs(self.modules, are_fixed=self.are_fixed) as inputs:
+            loss = step()
+        self._measured.append(inputs.batches())
         if len(self._measured) == 2:
             self.report, self._measured = self._summarise(*self._measured), None
             pause = min(max(PAUSE_SHARE * self._steps, PAUSE_STEPS_MIN), PAUSE_STEPS_MAX)
             self._due_at = self._steps + int(pause) - 2
         return loss
 
-    def _summarise(self, first: dict[str, Values], second: dict[str, Values]) -> bytes:
-        report, offset, room = {}, 0.0, CHANNELS_MAX
+    def _summarise(self, first: dict[str, Batches], second: dict[str, Batches]) -> bytes:
+        report, room = {}, CHANNELS_MAX
         for name, one in (second | first).items():
             other = second.get(name, one)  # Steps may alternate between branches.
-            mean, variance, _ = (one + other) / 2
+            mean, variance = (one.mean + other.mean) / 2, (one.variance + other.variance) / 2
             if mean.size <= room:
-                noise = RATIO_MAX if other is one else mean_ratio((one[0] - mean) ** 2, variance)
-                offset = max(offset, mean_ratio((one[2] - mean) ** 2, variance) - noise)
-                report[name], room = Batches(mean, variance, noise), room - mean.size
-        is_usual = offset < self.rules.usual_ratio
-        return encode_report(dict.fromkeys(report) if is_usual else report, self._layers)
+                noise = RATIO_MAX if other is one else mean_ratio((one.mean - mean) ** 2, variance)
+                report[name], room = Batches(mean, variance, noise, one.is_raw), room - mean.size
+        if not self.are_fixed:
+            return encode_report(report, self._layers)
+        # Only the cloud can tell whether the variance between nodes explains a misfit.
+        doubted = {name: each for name, each in report.items() if not self._fits(name, each)}
+        return encode_report(doubted or dict.fromkeys(report), self._layers, is_fixed=True)
+
+    def _fits(self, name: str, found: Batches) -> bool:
+        layer = self.modules[name]
+        fixed = Batches(_values(layer.running_mean), _values(layer.running_var))
+        return misfitting_channel(found, fixed, self.rules) is None
 
 
-class _Buffers(NamedTuple):
-    """A copy of all layers' buffers. Single operations on each would slow a small model down."""
+class _Inputs(TorchFunctionMode):
+    """Notes the mean and the variance of the layers' inputs during one step."""
 
-    values: Values
-    """The running means and variances, shape ``(2, channels of all layers)``."""
-    layers: dict[str, tuple[int, int, float]]
-    """Each layer's channels, its counter, and the precision of its dtype."""
+    def __init__(self, modules: dict[str, Any], *, are_fixed: bool) -> None:
+        super().__init__()
+        self._are_fixed = are_fixed
+        self._names = {
+            id(each.running_mean): name
+            for name, each in modules.items()
+            if each.running_mean is not None and _is_marked(each) == are_fixed
+        }
+        self._calls: dict[str, list[Batches]] = {}
 
-    @classmethod
-    def of(cls, modules: dict[str, Any]) -> _Buffers:
-        means, variances, layers = [torch.empty(0)], [], {}
-        for name, each in modules.items():
-            mean, variance, count = each.running_mean, each.running_var, each.num_batches_tracked
-            if mean is not None and variance is not None and count is not None and mean.ndim == 1:
-                means.append(mean.cpu())
-                variances.append(variance.cpu())
-                layers[name] = mean.numel(), count.item(), torch.finfo(variance.dtype).eps
-        values = torch.cat(means + variances).detach().numpy().astype(float)
-        return cls(values.reshape(2, values.size // 2), layers)
+    def __torch_function__(
+        self,
+        function: Callable[..., Any],
+        _types: object,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> object:
+        result = function(*args, **(kwargs or {}))
+        if function is nn.functional.batch_norm and not torch.compiler.is_compiling():
+            self._note(args[0], args[1], kwargs or {})
+        return result
+
+    def _note(self, inputs: Tensor, running_mean: Tensor | None, options: dict[str, Any]) -> None:
+        if (name := self._names.get(id(running_mean))) is None or inputs.numel() <= inputs.size(1):
+            return
+        is_raw = torch.is_grad_enabled() and not inputs.requires_grad
+        if self._are_fixed:
+            # The inputs of later layers rightly move away from fixed statistics during training.
+            is_wanted = is_raw or next(iter(self._calls), name) == name
+        else:
+            is_wanted = bool(options.get("training") and options.get("momentum"))
+        if is_wanted:
+            wide = inputs.detach().to(torch.promote_types(inputs.dtype, torch.float32))
+            variance, mean = torch.var_mean(wide, [0, *range(2, wide.ndim)])
+            found = Batches(_values(mean), _values(variance), is_raw=is_raw)
+            self._calls.setdefault(name, []).append(found)
+
+    def batches(self) -> dict[str, Batches]:
+        """Return each layer's mean over its calls, or nothing after a batch that is not finite."""
+        found = {}
+        for name, calls in self._calls.items():
+            values = np.mean([(each.mean, each.variance) for each in calls], axis=0)
+            if not (np.abs(values) <= np.finfo(np.float32).max).all():
+                return {}
+            found[name] = Batches(values[0], values[1], is_raw=all(each.is_raw for each in calls))
+        return found
 
 
-def _batches(modules: dict[str, Any], before: _Buffers, after: _Buffers) -> dict[str, Values]:
-    """Return a step's batch mean and variance, and the running mean from before it, as rows.
+@contextmanager
+def _uncompiled() -> Iterator[None]:
+    """Run compiled code as it is written, where PyTorch can (from 2.6 on) and may have any."""
+    is_needed = "torch._dynamo" in sys.modules and hasattr(torch.compiler, "set_stance")
+    with torch.compiler.set_stance("force_eager") if is_needed else nullcontext():
+        yield
 
-    A layer is missing if it has not used batch statistics, or if rounding hides them.
-    """
-    if before.layers.keys() != after.layers.keys() or not np.isfinite(after.values).all():
-        return {}
-    (shares, roundings), spans, end = np.ones_like(after.values), {}, 0
-    for name, (channels, total, rounding) in after.layers.items():
-        layer, calls, end = modules[name], total - before.layers[name][1], end + channels
-        if layer.training and calls > 0 and total:
-            momentum = layer.momentum
-            share = calls / total if momentum is None else 1 - (1 - float(momentum)) ** calls
-            if share > rounding:
-                spans[name] = span = slice(end - channels, end)
-                shares[span], roundings[span] = share, rounding
-    mean, variance = before.values + (after.values - before.values) / shares
-    # Too small a variance would magnify the channel, so only a negligible one counts as zero.
-    least = before.values[1] * roundings / shares
-    variance = np.where(variance < least, least * (least > 2 * EPSILON), variance)
-    rows = np.array((mean, variance, before.values[0]))
-    return {name: rows[:, span] for name, span in spans.items()}
+
+def _is_marked(layer: nn.Module) -> bool:
+    counter = layer.num_batches_tracked
+    return isinstance(counter, Tensor) and int(counter) == FIXED
+
+
+def _values(tensor: Tensor) -> Values:
+    return tensor.detach().cpu().double().numpy()

@@ -1,0 +1,51 @@
+"""The newest report of each node, so that a node has one voice however often it reports."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from math import ceil
+
+from hetertrain.core.batch_norm.reports import Batches
+from hetertrain.core.recipe import BatchNorm
+
+
+@dataclass(slots=True)
+class Panel:
+    """Reports do not expire, or a few busy nodes would outlast all that report once a day."""
+
+    rules: BatchNorm
+    _reports: dict[str, Mapping[str, Batches]] = field(default_factory=dict)
+    _num_repeats: int = 0
+    """The reports since the last one from an unknown node."""
+
+    def add(self, node: str, report: Mapping[str, Batches]) -> None:
+        """Replace a node's report, and forget the longest silent node if there are too many."""
+        self._num_repeats = 0 if self._reports.pop(node, None) is None else self._num_repeats + 1
+        self._reports[node] = report
+        if len(self._reports) > self.rules.fleet_nodes:
+            del self._reports[next(iter(self._reports))]
+
+    def drop(self, nodes: Collection[str]) -> None:
+        """Forget the reports of these nodes."""
+        self._reports = {node: each for node, each in self._reports.items() if node not in nodes}
+
+    @property
+    def num_nodes(self) -> int:
+        """How many nodes it has a report of."""
+        return len(self._reports)
+
+    def quorum(self, fleet_size: int) -> int:
+        """Return how many nodes speak for a fleet of this size."""
+        return min(ceil(self.rules.quorum_share * fleet_size), self.rules.fleet_nodes)
+
+    def is_ready(self, fleet_size: int) -> bool:
+        """Tell whether it has a quorum, or the missing nodes seem never to report."""
+        rules, missing = self.rules, self.quorum(fleet_size) - self.num_nodes
+        patience = rules.patience_reports + rules.patience_node_reports * missing
+        return missing <= 0 or self._num_repeats >= patience
+
+    def batches(self, layer: str) -> list[Batches]:
+        """Return the nodes' values for a layer; none, unless at least half of them have some."""
+        found = [each[layer] for each in self._reports.values() if layer in each]
+        return found if 2 * len(found) >= self.num_nodes else []
