@@ -67,6 +67,10 @@ class TurnJob:
         num_sent, num_merged = self._num_sent.total(), self.model.version
         return summarise_updates(self._refusals, num_sent, num_merged, self._num_clamped)
 
+    def expect(self, vehicles: int) -> None:
+        """Tell the job its fleet's size, which a real one learns from the control plane."""
+        self._machine.batch_norm.fleet_size = vehicles
+
     def take_turn(
         self, node: str, trainer: Trainer, *, steps: int, examples: int, name: str
     ) -> bool:

@@ -154,6 +154,7 @@ class TurnLoop:
         began, owed, shown = process_time(), 0.0, 0
         planned = min(vehicles * sum(day.turn_steps for day in days), steps_max) or 1
         average, averaged, queue = Average(), self.job.model, list[int]()
+        self.job.expect(vehicles)
         yield 0.0, averaged
         for number, day in enumerate(days):
             self._reveal(_arrived(number, vehicles / len(self._sample)))
