@@ -100,6 +100,25 @@ def test_a_chain_is_cut_before_a_car_that_was_left_out_during_the_outage(depot, 
     np.testing.assert_allclose(served(fleet).checkpoint.vector, cloud.vector, atol=0.02)
 
 
+def test_a_batch_that_is_refused_again_after_a_restart_counts_its_lost_updates_once(depot):
+    fleet = depot()
+    drive_all(fleet)
+    left_out = Exclusions(excluded=frozenset({fleet.vehicles[4].name}))
+    fleet.cloud.driver.leave_out(left_out, fleet.clock.now)
+    fleet.gateways[0].driver._settle = lambda *_: None  # The verdict does not reach its disk.
+    run(fleet, OUTAGE_SECONDS)
+    assert fleet.cloud.driver.store.noted(DISCARDED_NOTE) == "2"
+
+    fleet.cloud.crash()
+    run(fleet, 60)
+    fleet.cloud.driver.leave_out(left_out, fleet.clock.now)
+    fleet.gateways[0].crash()
+    run(fleet, 60)
+
+    assert fleet.gateways[0].driver.backlog == (0, 0)
+    assert fleet.cloud.driver.store.noted(DISCARDED_NOTE) == "2"
+
+
 def test_an_aggregator_expects_the_cars_that_a_control_plane_would_name():
     def expected(schedule, restart_at=0.0):
         cars = {"count": 6, "schedule": schedule}

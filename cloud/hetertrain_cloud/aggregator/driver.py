@@ -35,8 +35,6 @@ from hetertrain.core.messages import (
     Content,
     NodeState,
     PartialSums,
-    Reason,
-    Verdict,
 )
 from hetertrain.core.pacing.period import Period
 from hetertrain.core.pacing.progress import Progress
@@ -62,7 +60,7 @@ from hetertrain_cloud.aggregator.machine_options import (
     apply_options,
     batch_norm_status,
 )
-from hetertrain_cloud.aggregator.refusals import RefusalLog
+from hetertrain_cloud.aggregator.refusals import RefusalLog, count_discarded
 from hetertrain_cloud.aggregator.run_id import is_plausible, later_run_id
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
@@ -82,7 +80,7 @@ from hetertrain_cloud.store.checkpoints import (
     write_pause_seconds,
 )
 from hetertrain_cloud.store.code_record import Code
-from hetertrain_cloud.store.history import DISCARDED_NOTE, PROGRESS_NOTE, forget_versions
+from hetertrain_cloud.store.history import PROGRESS_NOTE, forget_versions
 from hetertrain_cloud.store.thinning import Thinning
 
 CHECKPOINT_CUTS = 10
@@ -161,8 +159,6 @@ class JobDriver:
         self._keep_journal, self._max_versions = keep_journal, max_versions
         self._compared: set[str] = set()
         """Nodes whose run was compared with ours."""
-        self._discarded: dict[str, int] = {}
-        """By gateway, the number of its last batch that has lost updates."""
         self._run_id = run_id
         self._on_version = on_version
         self._wall_seconds = wall_seconds
@@ -556,7 +552,8 @@ class JobDriver:
             self._note_progress()
             if verdict.known:
                 self.turns.tell_gateways((node for node, _ in verdict.known), now)
-                self._count_discarded(verdict)
+            if isinstance(event, PartialSums | Bundle):
+                count_discarded(self.store, event, verdict)
             self.store.then(lambda now: self.cell.answer(verdict, now), now)
         self._report(ready)
         if ready.sync is not None:
@@ -565,13 +562,6 @@ class JobDriver:
         if ready.new_version is not None:
             self._release_version(ready.new_version, now)
         self.cell.pull(ready.pulls, now)
-
-    def _count_discarded(self, verdict: Verdict) -> None:
-        """Count the updates that a gateway must drop; a batch that it repeats counts once."""
-        if verdict.reason == Reason.LEFT_OUT and self._discarded.get(verdict.node) != verdict.seq:
-            self._discarded[verdict.node] = verdict.seq
-            before = int(self.store.noted(DISCARDED_NOTE) or 0)
-            self.store.note(DISCARDED_NOTE, str(before + len(verdict.known)))
 
     def _report(self, ready: Ready) -> None:
         """Tell the operator of refusals within a bundle, and of nodes with copied state."""

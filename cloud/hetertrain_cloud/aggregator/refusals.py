@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from math import isfinite
 from typing import Any
 
-from hetertrain.core.messages import Verdict
+from hetertrain.core.messages import Bundle, Outcome, PartialSums, Reason, Verdict
 from hetertrain.link.cell import Refusal
 from hetertrain.storage.store import Store
 from hetertrain.wire.events import FrameRefused
-from hetertrain_cloud.store.history import add_row
+from hetertrain_cloud.store.history import DISCARDED_NOTE, add_row
 
 ROWS_MAX = 10_000
 FLUSH_SECONDS = 1.0
@@ -29,6 +29,18 @@ WRITTEN_MAX = 4096
 DETAIL_CHARACTERS_MAX = 300
 Key = tuple[str, str]
 """Node and reason."""
+
+
+def count_discarded(store: Store, batch: PartialSums | Bundle, verdict: Verdict) -> None:
+    """Add the updates that a gateway's batch has lost, or says were lost, to ``DISCARDED_NOTE``."""
+    lost = batch.discarded if verdict.outcome is Outcome.MERGED else 0
+    if verdict.reason == Reason.LEFT_OUT:
+        # A gateway that has missed the verdict offers the same batch again, also after a restart.
+        last = f"{DISCARDED_NOTE} {batch.node}"
+        lost = len(verdict.known) * (store.noted(last) != str(batch.seq))
+        store.note(last, str(batch.seq))
+    if lost:
+        store.note(DISCARDED_NOTE, str(int(store.noted(DISCARDED_NOTE) or 0) + lost))
 
 
 @dataclass(slots=True)

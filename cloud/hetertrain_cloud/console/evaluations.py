@@ -115,7 +115,7 @@ def job_notices(job: JobShown) -> list[Notice]:
     if text := figure_text.further_outliers(job):
         found.append(("Further outliers", text, "warning"))
     if text := figure_text.discarded(job):
-        found.append(("Discarded", text, "quiet"))
+        found.append(("Discarded", f"The job has lost {text}.", "quiet"))
     if job.batch_norm is not None:
         found.append(("Model", words.sentence(job.batch_norm.text), "quiet"))
     return found

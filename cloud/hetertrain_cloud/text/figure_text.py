@@ -167,8 +167,8 @@ def discarded(job: JobShown) -> str:
     if not job.discarded_updates:
         return ""
     return (
-        f"{many(job.discarded_updates, 'update')} in gateways' backlogs, from excluded or revoked "
-        "vehicles or made after their work"
+        f"{many(job.discarded_updates, 'update')} that gateways had collected, because of vehicles "
+        "that were excluded or revoked or left the job meanwhile"
     )
 
 

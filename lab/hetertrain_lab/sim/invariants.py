@@ -80,7 +80,7 @@ class Ledger:
     acknowledged: dict[Key, float] = field(default_factory=dict)
     counted: set[Key] = field(default_factory=set)
     forgiven: set[Key] = field(default_factory=set)
-    """Updates that a lost disk may have taken along."""
+    """Updates that a lost disk may have taken along, or that an exclusion has cost."""
     carried: set[Key] = field(default_factory=set)
     """Updates that were waiting to be merged when the cloud last skipped version numbers."""
     checkpoint: Checkpoint = field(init=False)

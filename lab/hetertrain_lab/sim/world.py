@@ -30,7 +30,7 @@ from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.updates.forwarding import Form
 from hetertrain_lab.sim.fleet_task import Selection
 from hetertrain_lab.sim.garage import Garage
-from hetertrain_lab.sim.invariants import Ledger, ViolationError
+from hetertrain_lab.sim.invariants import Key, Ledger, ViolationError
 from hetertrain_lab.sim.network import Clock, VirtualBroker
 from hetertrain_lab.sim.scenario import Scenario, plan_gateways
 from hetertrain_lab.sim.trainers import Lesson
@@ -155,6 +155,10 @@ class World(ABC):
         del name
         self.num_disks_lost += 1
 
+    def updates_discarded(self, keys: Iterable[Key]) -> None:
+        """Note updates that a gateway has dropped because a vehicle is left out."""
+        del keys
+
     def measure_version(self, checkpoint: Checkpoint, nodes: Iterable[str], steps: int = 1) -> None:
         """Take a new version, as ``Average.add`` does, and evaluate it if it is time."""
         self.on_version(checkpoint)
@@ -246,6 +250,10 @@ class PlainWorld(World):
                 self.ledger.version_made(checkpoint.version, checkpoint.digest(), keys)
         nodes = (each.node for each in new_version.contributions)
         self.measure_version(checkpoint, nodes, new_version.num_steps)
+
+    def updates_discarded(self, keys: Iterable[Key]) -> None:
+        """They were acknowledged, and may nevertheless be lost."""
+        self.ledger.forgiven.update(keys)
 
     def update_stored(self, content: bytes) -> None:
         """Note an update that entered its outbox."""

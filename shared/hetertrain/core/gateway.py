@@ -15,14 +15,16 @@ then and the statistics of the base versions, which come with each version: so a
 exactly as the cloud would.
 
 While the cloud is out of reach, a cell may train on local versions. Those updates wait for the
-cloud's return, and then go up together, as a chain (``aggregation.local_merge``).
+cloud's return, and then go up together, as a chain (``aggregation.local_merge``). What they have
+built on goes first. If the cloud discards any of that, the later chained updates are dropped too.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import count
 
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import Gate, Seen, accept, reject
@@ -78,6 +80,8 @@ class Batch:
     sync: int | None = None
     """The synchronisation that they flush for: the cell has nothing more."""
     is_chain: bool = False
+    num_discarded: int = 0
+    """The gateway's ``num_discarded`` when the batch left."""
 
     @property
     def keys(self) -> tuple[Key, ...]:
@@ -143,10 +147,13 @@ class Gateway(Collector):
     num_orphaned: int = 0
     """Accepted updates of a run that ended before the cloud had them; the driver that shows them
     sets this back."""
+    num_discarded: int = 0
+    """Chained updates that were dropped here, and of which the cloud has not heard."""
     step: LocalStep = field(default_factory=LocalStep)
     """That of the next update. The driver, which knows the schedule, sets it."""
     is_offline: bool = False
     """The cloud is out of reach, so a chain may still grow. The driver sets it likewise."""
+    _places: Iterator[int] = field(default_factory=count)
     _flying: frozenset[Key] = frozenset()
     """The updates in flight whose nodes have had no receipt."""
     _norm_budget_until: float = -math.inf
@@ -226,7 +233,7 @@ class Gateway(Collector):
         self.num_orphaned += is_orphan
         if is_orphan or key in self.waiting.updates:
             return False
-        self.waiting.add(Queued.of(update, step))
+        self.waiting.add(Queued.of(update, step, next(self._places)))
         self.seen.add(key)
         self.newest_work.add(Work.of(update, update.run_id))
         self._first_at = now
@@ -292,7 +299,7 @@ class Gateway(Collector):
             return delta
         if len(self.waiting) >= WAITING_MAX:
             return reject(update, Reason.FULL, "the inbox is full")
-        self.waiting.add(Queued.of(update, self.step))
+        self.waiting.add(Queued.of(update, self.step, next(self._places)))
         self.newest_work.add(Work.of(update, update.run_id))
         self._first_at = now if self._first_at is None else self._first_at
         return accept(update)
@@ -317,6 +324,8 @@ class Gateway(Collector):
         batch, self.in_flight = self.in_flight, None
         self._flight_seconds = max(0.0, now - self._left_at)
         assert batch is not None, "the verdict is on a batch in flight"
+        if not verdict.is_refusal:
+            self.num_discarded -= batch.num_discarded
         if verdict.outcome is not Outcome.REJECTED:
             return batch.keys
         if batch.run_id != self.gate.run_id:
@@ -330,7 +339,15 @@ class Gateway(Collector):
             if queued.key not in known:
                 self.waiting.add(queued)
                 self._first_at = -math.inf
-        return tuple(key for key in batch.keys if key in known)
+        done = [each for each in batch.updates if each.key in known]
+        if verdict.reason == Reason.LEFT_OUT and done:
+            # Later updates partly undo those that are discarded, and would overshoot without them.
+            built_on = self.waiting.chained(after=min(each.place for each in done))
+            self.waiting.remove(built_on)
+            self.num_discarded += len(built_on)
+            self._first_at = self._first_at if self.waiting else None
+            done += built_on
+        return tuple(each.key for each in done)
 
     def _change_run(self, model: Model) -> tuple[Key, ...]:
         """Go over to another run of the job, if it is one; return the updates that have nowhere to
@@ -373,8 +390,7 @@ class Gateway(Collector):
         if self._must_wait or now < self._not_before:
             return None, None
         if self.waiting.num_chained >= CHAIN_UPDATES_MIN:
-            chain = self.waiting.take_chain(self.limits)
-            return self._send(Batch(chain, self.gate.run_id, is_chain=True), now), None
+            return self._send(self._next_for_chain(), now), None
         if self.waiting.exceeds(self.limits):
             return self._take_batch(None, now), None
         sync = self.members.sync
@@ -388,11 +404,17 @@ class Gateway(Collector):
         due_at = self._due_at()
         return (self._take_batch(None, now) if due_at is not None and now >= due_at else None), None
 
+    def _next_for_chain(self) -> Batch:
+        """Take out the chain, unless it has built on updates that the cloud must accept first."""
+        if earlier := self.waiting.under_chain():
+            return Batch(self.waiting.take(self.limits, earlier), self.gate.run_id)
+        return Batch(self.waiting.take_chain(self.limits), self.gate.run_id, is_chain=True)
+
     def _take_batch(self, sync: int | None, now: float) -> Batch:
         return self._send(Batch(self.waiting.take(self.limits), self.gate.run_id, sync), now)
 
     def _send(self, batch: Batch, now: float) -> Batch:
-        self._left_at, self.in_flight = now, batch
+        self._left_at, self.in_flight = now, replace(batch, num_discarded=self.num_discarded)
         self._flying = frozenset(self.in_flight.keys)
         self._not_before = -math.inf
         self._first_at = now if self.waiting else None

@@ -768,6 +768,9 @@ class PartialSums(Content):
     model has moved, times the contributions' mean mass, over that cap."""
     is_ordered: bool = field(default=False, metadata=SPARSE)
     """Whether a chain's contributions are in the order of its steps, as they are after 0.8.0."""
+    discarded: Count = field(default=0, metadata=SPARSE)
+    """How many chained updates the gateway has dropped since its last merged batch, because they
+    had built on updates that the cloud left out."""
 
 
 @message(19)
@@ -780,6 +783,8 @@ class Bundle(Content):
     """Of their base versions, as the gateway had them: the cloud may have forgotten some."""
     sizes: tuple[Count, ...]
     """Bytes of each frame."""
+    discarded: Count = field(default=0, metadata=SPARSE)
+    """As in ``PartialSums``."""
 
 
 @message(18)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import TypeVar
 
 from hetertrain.core.aggregation.update import GROUPS_MAX
@@ -63,12 +62,15 @@ class Queued:
     base_version: int
     num_bytes: int
     step: LocalStep = LocalStep()
+    place: int = 0
+    """Grows with the order of arrival, in which local versions have taken the updates."""
 
     @classmethod
-    def of(cls, update: Update, step: LocalStep | None = None) -> Queued:
+    def of(cls, update: Update, step: LocalStep | None = None, place: int = 0) -> Queued:
         """Describe an update."""
         num_bytes = len(update.payload) + UPDATE_HEAD_BYTES + 9 * len(update.integers)
-        return cls((update.node, update.seq), update.base_version, num_bytes, step or LocalStep())
+        key = update.node, update.seq
+        return cls(key, update.base_version, num_bytes, step or LocalStep(), place)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,11 +115,14 @@ class UpdateQueue:
             or self.num_bytes > limits.num_bytes
         )
 
-    def take(self, limits: Limits) -> tuple[Queued, ...]:
-        """Take out the next batch: of the oldest base versions, each in the order of arrival."""
+    def take(self, limits: Limits, among: Iterable[Queued] | None = None) -> tuple[Queued, ...]:
+        """Take out the next batch: of the oldest base versions, each in the order of arrival. It is
+        chosen ``among`` these updates, or by default among all.
+        """
+        among = self.updates.values() if among is None else among
         batch: list[Queued] = []
         nodes, bases, num_bytes = set[str](), set[int](), 0
-        for each in sorted(self.updates.values(), key=lambda queued: queued.base_version):
+        for each in sorted(among, key=lambda queued: queued.base_version):
             nodes.add(each.key[0])
             bases.add(each.base_version)
             num_bytes += each.num_bytes
@@ -137,10 +142,19 @@ class UpdateQueue:
         """Take out the chained updates, in the order of arrival. They go as one move, so neither
         their bytes nor their base versions matter.
         """
-        chained = (each for each in self.updates.values() if each.step.is_chained)
-        batch = tuple(islice(chained, min(limits.num_updates, CELL_NODES_MAX)))
+        batch = tuple(self.chained()[: min(limits.num_updates, CELL_NODES_MAX)])
         self.remove(batch)
         return batch
+
+    def chained(self, after: int = -1) -> list[Queued]:
+        """Return the chained updates in the order of arrival, or those ``after`` a place."""
+        found = (each for each in self.updates.values() if each.step.is_chained)
+        return sorted((each for each in found if each.place > after), key=lambda each: each.place)
+
+    def under_chain(self) -> list[Queued]:
+        """Return the updates that are not chained, but that a chained one has built on."""
+        end = max((each.place for each in self.chained()), default=-1)
+        return [q for q in self.updates.values() if not q.step.is_chained and q.place < end]
 
     def remove(self, updates: Iterable[Queued]) -> None:
         """Have some updates wait no more."""

@@ -8,7 +8,7 @@ from dataclasses import replace
 from hetertrain.core.aggregation.relay import contributors
 from hetertrain.core.aggregator import NewVersion, Ready
 from hetertrain.core.frames import pack
-from hetertrain.core.messages import Content, PartialSums, Reason
+from hetertrain.core.messages import Content, PartialSums
 from hetertrain.core.results.evaluation import summarise
 from hetertrain.errors import TaskError
 from hetertrain.transport import mqtt
@@ -75,8 +75,6 @@ class WatchedJobDriver(JobDriver):
                 passed_over = {(each.node, each.seq) for each in ready.refused}
                 for key in set(contributors(pack(content))) - passed_over:
                     self.ledger.chains.pop(key, None)
-        if ready.verdict is not None and ready.verdict.reason == Reason.LEFT_OUT:
-            self.ledger.forgiven.update(ready.verdict.known)
         super()._report(ready)
 
     def _release_version(self, new_version: NewVersion, now: float) -> None:

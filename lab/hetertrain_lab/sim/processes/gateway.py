@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain.core.messages import GATEWAY_ROLE, Reason, Verdict
 from hetertrain.transport import mqtt
 from hetertrain.transport.endpoint import QUIET_KEEPALIVE_SECONDS
 from hetertrain.wire import topics
@@ -25,10 +25,24 @@ from hetertrain_lab.sim.scenario import NodePlan
 from hetertrain_lab.sim.world import World
 
 
+class WatchedGatewayDriver(GatewayDriver):
+    """Tells the world which updates it drops because the cloud has left out a vehicle."""
+
+    world: World
+
+    def _settle(self, verdict: Verdict, now: float) -> None:
+        if verdict.reason != Reason.LEFT_OUT or (machine := self.machine) is None:
+            super()._settle(verdict, now)
+            return
+        before = {each.key for each in machine.unsettled()}
+        super()._settle(verdict, now)
+        self.world.updates_discarded(before - {each.key for each in machine.unsettled()})
+
+
 class GatewayProcess(Process):
     """An edge gateway."""
 
-    driver: GatewayDriver
+    driver: WatchedGatewayDriver
 
     def __init__(self, fleet: World, plan: NodePlan) -> None:
         super().__init__(fleet, plan.name, plan.shape, plan.troubles)
@@ -89,7 +103,7 @@ class GatewayProcess(Process):
         south = self.new_link(f"{self.name}{SOUTH}", downlink.subscriptions, CLOUD_SHAPE)
         north.will_seconds = 1.5 * QUIET_KEEPALIVE_SECONDS
         self.links = [north, south]
-        self.driver = GatewayDriver(
+        self.driver = WatchedGatewayDriver(
             uplink=uplink,
             downlink=downlink,
             directory=self.directory,
@@ -103,6 +117,7 @@ class GatewayProcess(Process):
             local_bytes_max=None if "local_after_seconds" in gateways.model_fields_set else inf,
             recipe=fleet.recipe,
         )
+        self.driver.world = fleet
         self.driver.recover(fleet.clock.now, self.writer)
 
     def handle(self, client_id: str, event: mqtt.Event) -> None:

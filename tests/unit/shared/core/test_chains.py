@@ -8,7 +8,7 @@ import pytest
 
 from hetertrain import codec
 from hetertrain.core.aggregation.chain_shares import Chain, ChainShares
-from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.gate import Gate, accept
 from hetertrain.core.aggregation.local_merge import LocalMerge
 from hetertrain.core.aggregation.momentum import blocks_of
 from hetertrain.core.aggregation.relay import sums_of
@@ -229,7 +229,7 @@ def offline_gateway(updates):
     gateway = Gateway(gate=gate, policy=sap, weights=WeightPolicy(), version=0, statistics=known)
     gateway.is_offline, gateway.step = True, TURN
     steps = [gateway.handle(update, 1.0) for update in updates]
-    assert {(each.forward, each.wake_at) for each in steps} == {(None, None)}
+    assert {(each.forward, each.wake_at) for each in steps} <= {(None, None)}
     gateway.is_offline = False
     return gateway
 
@@ -243,6 +243,43 @@ def test_a_chain_waits_for_the_cloud_and_goes_again_without_what_that_has():
 
     assert (first.is_chain, len(first.updates)) == (True, 5)
     assert (second.is_chain, [node for node, _ in second.keys]) == (True, ["a0", "a2", "a3", "a4"])
+
+
+def refusal_of(*nodes):
+    known = tuple((node, 1) for node in nodes)
+    return Verdict(node="a", seq=1, outcome=Outcome.REJECTED, reason=Reason.LEFT_OUT, known=known)
+
+
+@pytest.mark.parametrize("is_left_out", [False, True])
+def test_a_chain_follows_the_updates_that_it_has_built_on_and_shares_their_fate(is_left_out):
+    gateway = offline_gateway([])
+    for update in turns(2, "early"):
+        gateway.recollect(update, 0.0, LocalStep())
+    for update in turns(4):
+        gateway.recollect(update, 0.0, TURN)
+    first = gateway.handle(Tick(), 9.0).forward
+
+    ready = gateway.handle(refusal_of("early1") if is_left_out else accept(update), 10.0)
+
+    assert [node for node, _ in first.keys] == ["early0", "early1"]
+    nodes = [node for node, _ in ready.forward.keys]
+    assert nodes == (["early0"] if is_left_out else ["a0", "a1", "a2", "a3"])
+    assert ready.forward.num_discarded == 4 * is_left_out
+    gateway.handle(accept(update), 11.0)
+    assert (gateway.num_discarded, gateway.unsettled()) == (0, ())
+
+
+@pytest.mark.parametrize("known", [["a3", "a4"], ["a3"]], ids=["today", "cloud of 0.8.0"])
+def test_what_a_cell_has_chained_since_a_chain_left_is_dropped_with_that_chains_end(known):
+    gateway = offline_gateway(turns(5))
+    gateway.handle(Tick(), 9.0)
+    for update in turns(3, "later"):
+        gateway.handle(update, 9.5)
+
+    ready = gateway.handle(refusal_of(*known), 10.0)
+
+    assert [node for node, _ in ready.forward.keys] == ["a0", "a1", "a2"]
+    assert (len(ready.done), len(known) + ready.forward.num_discarded) == (5, 5)
 
 
 def test_the_two_updates_of_a_short_outage_go_up_as_they_are():
