@@ -306,22 +306,8 @@ class BatchNorm:
     outlier_factor: float = 6.0
     """A channel's fixed statistics leave out a node whose squares are this many times the median
     node's."""
-    few_nodes: int = 12
-    """So few nodes show the variance between them poorly, and its part of that limit is doubled.
-    The addition falls with the square of their number."""
     fleet_nodes: int = 64
     """This many nodes, heard last, give the statistics and the share that cannot obey."""
-    quorum_share: float = 0.75
-    """Statistics are fixed or judged once this share of the fleet, or ``fleet_nodes``, has
-    reported. A faulty third of the fleet is then still a minority."""
-    patience_reports: int = 64
-    """After this many reports in a row from known nodes, the others are no longer awaited, ..."""
-    patience_node_reports: int = 16
-    """... and this many more for each node that the quorum lacks."""
-    wide_factor: float = 100.0
-    """Fixed statistics do not fit if their variance is this many times the fleet's, ..."""
-    narrow_factor: float = 1000.0
-    """... or if the fleet's squares around their mean are this many times their variance."""
     older_share: float = 0.1
     """Statistics are fixed only if that share is at most this."""
     older_share_max: float = 0.15

@@ -23,6 +23,13 @@ NODES_MIN = 3
 VARIANCE_MAX = 1e30
 QUIET = 10 * EPSILON
 """A channel with a lower variance hardly varies."""
+FEW_NODES = 12
+"""So few nodes show the variance between them poorly, so its part of the outliers' limit is
+doubled. The addition falls with the square of their number."""
+WIDE_FACTOR = 100.0
+"""Fixed statistics do not fit if their variance is this many times the fleet's."""
+NARROW_FACTOR = 1000.0
+"""Nor do they if the fleet's squares around their mean are this many times their variance."""
 SPARSE_SHARE = 0.2
 """A channel has rare events if it varies in some nodes' batches, but not in this share of them."""
 
@@ -92,7 +99,7 @@ def misfit(nodes: Sequence[Batches], fixed: Batches, rules: BatchNorm) -> str:
     Args:
         nodes: one report of each node.
         fixed: what the model normalises by.
-        rules: say which nodes are outliers, and how far off the statistics may be.
+        rules: say which nodes are outliers.
     """
     pool = _Pool.of(nodes, rules)
     is_raw = 2 * sum(each.is_raw for each in nodes) > len(nodes)
@@ -101,7 +108,7 @@ def misfit(nodes: Sequence[Batches], fixed: Batches, rules: BatchNorm) -> str:
     is_sparse = (varies & is_usual).any(0) & ((~varies & is_usual).mean(0) >= SPARSE_SHARE)
     mean, variance = np.where(is_sparse, (fixed.mean, fixed.variance), (pool.mean, pool.variance))
     found = Batches(mean, variance, is_raw=is_raw)
-    if (channel := misfitting_channel(found, fixed, rules)) is None:
+    if (channel := misfitting_channel(found, fixed)) is None:
         return ""
     held, seen = (
         f"{each.mean[channel]:.3g} ± {each.variance[channel] ** 0.5:.3g}" for each in (fixed, found)
@@ -109,20 +116,20 @@ def misfit(nodes: Sequence[Batches], fixed: Batches, rules: BatchNorm) -> str:
     return f"channel {channel} is normalised as {held}, but most vehicles measure {seen}"
 
 
-def misfitting_channel(found: Batches, fixed: Batches, rules: BatchNorm) -> int | None:
+def misfitting_channel(found: Batches, fixed: Batches) -> int | None:
     """Return a channel in which ``fixed`` statistics are far from those ``found``, if any.
 
     Each raw input counts by itself. After trained weights, three quarters of the channels must be
     off, because a faulty input disturbs them all, whereas training lets some grow or fade.
     """
     squares = found.variance + (found.mean - fixed.mean) ** 2
-    excess = squares / (fixed.variance + EPSILON) / rules.narrow_factor
+    excess = squares / (fixed.variance + EPSILON) / NARROW_FACTOR
     # A channel that hardly varies, or hardly did at the decision, has a wide variance on purpose.
-    is_centred = squares < rules.wide_factor * found.variance
+    is_centred = squares < WIDE_FACTOR * found.variance
     was_constant = np.isclose(fixed.variance, 1 + fixed.mean**2) & is_centred
     is_meant = (found.variance <= QUIET) | was_constant
     wide = np.where(is_meant, 0, fixed.variance / (found.variance + EPSILON))
-    excess = np.maximum(excess, wide / rules.wide_factor)
+    excess = np.maximum(excess, wide / WIDE_FACTOR)
     channel = int(np.argsort(excess)[-1 if found.is_raw else (excess.size - 1) // 4])
     return channel if excess[channel] > 1 else None
 
@@ -142,7 +149,7 @@ class _Pool(NamedTuple):
         means, variances = np.stack([(each.mean, each.variance) for each in nodes], axis=1)
         between = (means - np.median(means, axis=0)) ** 2
         # The limit comes from medians alone, which no minority can move beyond the others' values.
-        margin = (rules.few_nodes / len(nodes)) ** 2 * np.median(between, axis=0)
+        margin = (FEW_NODES / len(nodes)) ** 2 * np.median(between, axis=0)
         squares = variances + between
         is_usual = squares <= rules.outlier_factor * (np.median(squares, axis=0) + margin)
         mean = np.mean(means, axis=0, where=is_usual)

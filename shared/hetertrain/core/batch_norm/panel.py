@@ -9,6 +9,13 @@ from math import ceil
 from hetertrain.core.batch_norm.reports import Batches
 from hetertrain.core.recipe import BatchNorm
 
+QUORUM_SHARE = 0.75
+"""Statistics are fixed or judged once this share of the fleet has reported. A faulty third of the
+fleet is then still a minority."""
+PATIENCE_REPORTS, PATIENCE_NODE_REPORTS = 64, 16
+"""The missing nodes are no longer awaited after the first number of reports in a row from known
+nodes, plus the second for each node that the quorum lacks."""
+
 
 @dataclass(slots=True)
 class Panel:
@@ -37,12 +44,12 @@ class Panel:
 
     def quorum(self, fleet_size: int) -> int:
         """Return how many nodes speak for a fleet of this size."""
-        return min(ceil(self.rules.quorum_share * fleet_size), self.rules.fleet_nodes)
+        return min(ceil(QUORUM_SHARE * fleet_size), self.rules.fleet_nodes)
 
     def is_ready(self, fleet_size: int) -> bool:
         """Tell whether it has a quorum, or the missing nodes seem never to report."""
-        rules, missing = self.rules, self.quorum(fleet_size) - self.num_nodes
-        patience = rules.patience_reports + rules.patience_node_reports * missing
+        missing = self.quorum(fleet_size) - self.num_nodes
+        patience = PATIENCE_REPORTS + PATIENCE_NODE_REPORTS * missing
         return missing <= 0 or self._num_repeats >= patience
 
     def batches(self, layer: str) -> list[Batches]:

@@ -104,7 +104,7 @@ class BatchNorms:
     def _fits(self, name: str, found: Batches) -> bool:
         layer = self.modules[name]
         fixed = Batches(_values(layer.running_mean), _values(layer.running_var))
-        return misfitting_channel(found, fixed, self.rules) is None
+        return misfitting_channel(found, fixed) is None
 
 
 class _Inputs(TorchFunctionMode):
