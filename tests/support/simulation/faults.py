@@ -11,8 +11,10 @@ from __future__ import annotations
 import argparse
 import sys
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import redirect_stderr
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from io import StringIO
 from itertools import chain, product
 from math import ceil, inf
 from unittest.mock import patch
@@ -253,7 +255,8 @@ def all_cases(seed: int) -> list[list[Case]]:
 
 
 def _judge_row(row):
-    return [(case, *judge(case)) for case in row]
+    with redirect_stderr(StringIO()):  # The progress of ``try`` would break up the table.
+        return [(case, *judge(case)) for case in row]
 
 
 def main() -> int:

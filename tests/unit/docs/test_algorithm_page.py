@@ -97,8 +97,10 @@ class Formulas:
     def late(self, b: int, total: np.ndarray, updates: list[Sent]) -> float:
         v, own = len(self.C) - 1, [u for u in updates if u.b == b]
         masses = [min(u.n, self.C[b]) for u in own]
-        once = sum(dict(zip((u.node for u in own), masses, strict=True)).values())
-        w = max(once, (1 - (v - b) / len(own)) * sum(masses))
+        once = dict(zip((u.node for u in own), masses, strict=True)).values()
+        w = max(
+            max(once) * (1 - (v - b) / 64), sum(once) / 3, (1 - (v - b) / len(own)) * sum(masses)
+        )
         factor = 3 * self.M[v] * w / np.linalg.norm(2**-32 * self.C[b] * total)
         return factor if b < v and 0 < factor < 1 / 1.001 else 1
 

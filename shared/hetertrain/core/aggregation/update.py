@@ -41,6 +41,9 @@ GROUPS_MAX = 16
 of whoever merges it."""
 OPEN_GROUPS_MAX = 128
 """An open version holds at most this many base versions, unless ``max_lag`` needs more."""
+LATE_VERSIONS = 64
+"""Each version of lag lowers a single update's threshold by one part in this many. Journals are
+replayed with it, so a change needs a new recipe."""
 RUN_VALUES = 1 << 16
 """A cut computes so many values at a time, which stay in the cache."""
 
@@ -138,11 +141,16 @@ class Group:
     ) -> float:
         """Return ``bound.shortening`` for these sums of ``items``.
 
-        A node's several updates add up, and repeat what the ``lag`` versions since their base have
-        corrected. Once those are as many as the updates, the bound counts each node only once.
+        What the updates have in common repeats what the ``lag`` versions since their base have
+        corrected. Once those are as many as the updates, the bound is one usual update for each
+        node. A single update's threshold shrinks to that more slowly.
         """
-        once = sum({item.node: item.mass for item in items}.values())
-        mass = max(once, sum(item.mass for item in items) * (1 - lag / len(items)))
+        masses = {item.node: item.mass for item in items}.values()
+        mass = max(
+            sum(item.mass for item in items) * (1 - lag / len(items)),
+            max(masses) * (1 - lag / LATE_VERSIONS),
+            sum(masses) / recipe.weighing.norm_limit_medians,
+        )
         rounded = len(items) * sqrt(self.sums.size)  # Each term was rounded to the grid.
         norm = max(0.0, norm_of(self.sums) - rounded) * 2.0**-codec.FRACTION_BITS
         return shortening(norm, mass / self.examples_cap, usual, recipe)

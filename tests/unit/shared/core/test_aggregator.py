@@ -321,7 +321,7 @@ def test_a_pass_over_the_fleet_moves_the_model_as_far_in_small_cuts_as_in_large_
 
 def test_a_days_delay_makes_nobody_count_more() -> None:
     """What comes after ``max_lag`` counts with its discount, and is nobody's usual lag."""
-    aggregator = with_members(1, replace(SAP, cut_fraction=1e-9, max_lag=4))
+    aggregator = with_members(1, replace(SAP, cut_fraction=1e-9, max_lag=4, sync_seconds=None))
     for seq in range(30):
         update = make_update("n0", seq, base_version=aggregator.checkpoint.version)
         aggregator.handle(update, float(seq))
@@ -334,10 +334,9 @@ def test_a_days_delay_makes_nobody_count_more() -> None:
     moved = aggregator.checkpoint.vector[0] - before
     weights = aggregator.weights
     assert aggregator.fleet.mean_discount == 1.0
-    # Eight come while n0 is still remembered. They have missed its work, and so count half.
-    # Two synchronisations each gather four, which the bound on one node's late work makes three.
+    # Five come while n0 is still remembered. They have missed its work, and so count half.
     whole = 0.1 * weights.server_rate * weights.discount(4)
-    assert moved == pytest.approx((7 / 2 + 31) * whole, rel=1e-3)
+    assert moved == pytest.approx((5 / 2 + 35) * whole, rel=1e-3)
 
 
 def test_a_snapshot_restores_the_machine_beside_its_checkpoint() -> None:
