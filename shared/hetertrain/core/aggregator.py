@@ -637,7 +637,7 @@ class Aggregator(Collector):
         self.period.advance(self.policy, self.gate.size, interval, self.recipe)
         if self._sync_due_at is not None:
             self._schedule_sync(self._synced_at)
-        decision = self.batch_norm.decide(self.checkpoint, self.left_out)
+        decision = self.batch_norm.decide(self.checkpoint, self.left_out, is_apart=self.is_apart)
         chains = map(self._chain_of, sorted(self.open.moves))
         shares = self._chains.divide(chains, self.checkpoint.version)
         return self._cut(sync, self._attendance(), self.recipe, decision, shares)

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import ceil
 
+from hetertrain.core.batch_norm.evidence import NODES_MIN
 from hetertrain.core.batch_norm.reports import Batches
 from hetertrain.core.recipe import BatchNorm
 
@@ -26,16 +27,30 @@ class Panel:
     _num_repeats: int = 0
     """The reports since the last one from an unknown node."""
 
-    def add(self, node: str, report: Mapping[str, Batches]) -> None:
+    _bases: dict[str, int] = field(default_factory=dict)
+    """By node, the base version of the update that had its report."""
+
+    def add(self, node: str, report: Mapping[str, Batches], base_version: int = 0) -> None:
         """Replace a node's report, and forget the longest silent node if there are too many."""
         self._num_repeats = 0 if self._reports.pop(node, None) is None else self._num_repeats + 1
-        self._reports[node] = report
+        self._reports[node], self._bases[node] = report, base_version
         if len(self._reports) > self.rules.fleet_nodes:
-            del self._reports[next(iter(self._reports))]
+            del self._reports[oldest := next(iter(self._reports))], self._bases[oldest]
 
     def drop(self, nodes: Collection[str]) -> None:
         """Forget the reports of these nodes."""
         self._reports = {node: each for node, each in self._reports.items() if node not in nodes}
+        self._bases = {node: self._bases[node] for node in self._reports}
+
+    @property
+    def awaits_backlogs(self) -> bool:
+        """Whether several nodes have reported on the same new version, and most on older ones.
+
+        Offline gateways deliver a day's reports one after the other. Until most have done so, the
+        majority has measured with yesterday's weights, and today's reports would be the outliers.
+        """
+        bases = list(self._bases.values())
+        return NODES_MIN <= bases.count(max(bases, default=0)) < QUORUM_SHARE * len(bases)
 
     @property
     def num_nodes(self) -> int:

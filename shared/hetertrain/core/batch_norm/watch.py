@@ -37,6 +37,8 @@ MEMORY_VERSIONS = 256
 LAG_FACTOR = 4
 """A stale report, as from an offline gateway, was measured with other weights. Its threshold is
 raised while the job has fewer versions than this many times its lag."""
+DEFERRALS_MAX = 16
+"""A decision waits for at most so many versions for other gateways' backlogs."""
 _OFF = "fix_batch_norm is off"
 _OLDER = (
     "{} of the last {} vehicles cannot train with fixed statistics: they or their gateways are "
@@ -93,6 +95,9 @@ class Watch:
     """The nodes that were heard last: at which version, and whether they obey fixed statistics."""
     _num_reports: int = 0
     _num_versions: int = 0
+    _deferred: str = ""
+    """The reason of a decision that waits for backlogs."""
+    _num_deferrals: int = 0
     _has_news: bool = False
     _was_unfixed: bool = False
     """All nodes but one must then obey, or a fleet near the limit would change back and forth."""
@@ -132,7 +137,7 @@ class Watch:
             self._panel.add(node, {name: each for name, each in report.items() if each})
             return
         samples = self._samples(node, report, newest.version - base_version, newest)
-        self._panel.add(node, {name: each.batches for name, each in samples.items()})
+        self._panel.add(node, {name: each.batches for name, each in samples.items()}, base_version)
         own = [index for index, (name, _) in enumerate(self._reports) if name == node]
         if len(own) >= self.rules.node_reports:
             del self._reports[own[0]]
@@ -161,9 +166,12 @@ class Watch:
         threshold = inf if offset < rules.usual_ratio else rules.unlike_ratio * max(1, youth)
         return {name: Sample(node, each, threshold) for name, each in found.items()}
 
-    def decide(self, newest: Checkpoint, left_out: Collection[str] = ()) -> Decision | None:
+    def decide(
+        self, newest: Checkpoint, left_out: Collection[str] = (), *, is_apart: bool = False
+    ) -> Decision | None:
         """Return what changes with the version after ``newest``, if anything. Call this once for
-        each version. Nodes that are ``left_out`` do not count.
+        each version. Nodes that are ``left_out`` do not count. In a fleet that ``is_apart``, reports
+        that share a base version are taken for a gateway's backlog.
         """
         self._num_versions += 1
         self._panel.drop(left_out)
@@ -186,9 +194,12 @@ class Watch:
         if older > min(rules.older_share * len(obeys), 1 if self._was_unfixed else inf):
             self.status = Status(None, _OLDER.format(older, len(obeys)))
             return None
-        return self._fix(newest.version + 1, fleet_size, left_out)
+        may_defer = is_apart and self._num_deferrals < DEFERRALS_MAX
+        return self._fix(newest.version + 1, fleet_size, left_out, may_defer=may_defer)
 
-    def _fix(self, version: int, fleet_size: int, left_out: Collection[str]) -> Decision | None:
+    def _fix(
+        self, version: int, fleet_size: int, left_out: Collection[str], *, may_defer: bool
+    ) -> Decision | None:
         """Return the statistics to fix in a ``version``, or note in the status why none are."""
         panel, has_news, self._has_news = self._panel, self._has_news, False
         if self._num_reports < self.rules.reports_min:
@@ -196,7 +207,11 @@ class Watch:
         elif not panel.is_ready(fleet_size):
             counts = f"{panel.num_nodes} of the {panel.quorum(fleet_size)} vehicles"
             self.status = Status(None, f"only {counts} that are needed have measured their batches")
-        elif has_news and (reason := self._reason(left_out)):
+        elif reason := self._deferred or (has_news and self._reason(left_out)):
+            if may_defer and panel.awaits_backlogs:
+                self._deferred, self._num_deferrals = reason, self._num_deferrals + 1
+                self.status = Status(None, "most vehicles' reports are older than a gateway's")
+                return None
             found = {
                 layer.name: [each.tolist() for each in fleet_statistics(nodes, self.rules)]
                 for layer in self.layers
@@ -214,6 +229,7 @@ class Watch:
         """Return a ``decision``, and forget all that was measured with the statistics before it."""
         self.status, self.fit, self._panel = status, None, Panel(self.rules)
         self._first, self._reports, self._num_reports = {}, [], 0
+        self._deferred, self._num_deferrals = "", 0
         return decision
 
     def _reason(self, left_out: Collection[str]) -> str:

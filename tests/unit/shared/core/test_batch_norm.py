@@ -68,6 +68,24 @@ def test_a_layer_with_local_statistics_is_not_concerned(local):
     assert not layers_of(ParameterLayout.of(TENSORS, ["norm.weight"], [local]).places)
 
 
+@pytest.mark.parametrize(("depots_today", "variance"), [(3, 100.0), (1, 1.0)])
+def test_statistics_wait_for_the_other_depots_but_not_for_ever(depots_today, variance):
+    """The weights have changed since yesterday, and so have the variances that cars measure."""
+    watch, decisions = Watch(LAYERS), []
+    watch.begin("on", START)
+    watch.fleet_size = 15
+    days = [(0, 0, range(4), 1), (1, 0, range(4, 8), 1), (2, 0, range(8, 11), 1)]
+    days += [(3 + n, 3, range(4 * n, 4 * n + 4), 100) for n in range(depots_today)]
+    days[3] = (3, 3, [0, 1, 2, 11], 100)
+    for version, base, cars, measured in [*days, *((v, 3, (), 0) for v in range(9, 30))]:
+        model = replace(START, version=version)
+        for car in cars:
+            watch.add(f"car-{car}", base, report(0, measured), model)
+        decisions += filter(None, [watch.decide(model, is_apart=True)])
+
+    assert decisions[0]["norm"][1] == pytest.approx([variance] * 2, rel=0.1)
+
+
 def test_a_report_keeps_large_means_exactly_and_variances_to_a_per_cent():
     found = decode_report(report([9046.25, -1e-6], [3e9, 2e-7], 0.5), LAYERS)["norm"]
     assert [*found.mean, found.noise] == pytest.approx([9046.25, -1e-6, 0.5])
