@@ -66,7 +66,8 @@ def keep_variances(
 
     Nodes that lower a variance without knowing of each other take it below zero together. At zero,
     BatchNorm would multiply its channel by hundreds. One such value shows that the step overshoots,
-    and others may have ended just above zero. Each then keeps at least half of its value.
+    and others may have ended just above zero. Each then keeps at least half of its value, and more
+    the further below zero it would be: such a step was made for a variance that is long gone.
 
     Args:
         vector: the version after the server step, shape ``(size,)``.
@@ -76,5 +77,7 @@ def keep_variances(
     """
     if variances is None or ((after := vector[variances]) > 0).all():
         return
-    least = np.maximum(before[variances] / 2, _VARIANCE_MIN)
+    held = np.maximum(before[variances], _VARIANCE_MIN)
+    fit = held / np.maximum(held - after, held)
+    least = np.maximum(held * (1 - fit * fit / 2), _VARIANCE_MIN)
     vector[variances] = np.maximum(after, 0.0 if recipe.old_bounds else least)

@@ -13,6 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+USUAL_UPDATES_MAX = 3
+"""At most the length of this many usual updates passes in any case, as with one clipped update."""
 VERSIONS_MAX = 1024
 """Only so many versions with chains are remembered. An older one counts like any other version."""
 
@@ -57,8 +59,10 @@ class ChainShares:
             for gateway in shares.keys() - {chain.gateway}:
                 cells[gateway] = max(cells.get(gateway, 0.0), shares[gateway])
             made += sum(share for gateway, share in shares.items() if gateway != chain.gateway)
-        # One usual update does no harm, and without it a rarely connected cell would never count.
-        left = max(1 - made, chain.usual_share)
+        # A short move always passes, or a rarely connected cell would never count. The older the
+        # model was at the base, the more of the move is the cell's own, and not a common error.
+        updates = 1 + (USUAL_UPDATES_MAX - 1) * base / max(version, 1)
+        left = max(1 - made, updates * chain.usual_share)
         return max(0.0, min(chain.fleet_share, left, 1 - sum(sorted(cells.values()))))
 
     def note(self, version: int, shares: Mapping[str, float]) -> None:

@@ -116,4 +116,4 @@ def test_no_merge_takes_a_running_variance_to_zero(way):
 
     moved_by(cloud, carried(update_of(cloud, "car", delta), way, cloud.statistics[0]))
 
-    assert cloud.checkpoint.vector[:4] == pytest.approx([0.05, 0.05, 0.09, 0.1], rel=1e-3)
+    assert cloud.checkpoint.vector[:4] == pytest.approx([0.098, 0.05, 0.09, 0.1], rel=1e-3)

@@ -193,6 +193,12 @@ def test_the_shares_of_cells_that_the_cloud_did_not_expect_add_up_to_one(between
     assert shares == pytest.approx([2 / 3, 1 / 3, 0])
 
 
+def test_more_of_a_chain_passes_the_older_the_model_was_at_its_base():
+    shares = [ChainShares().divide([Chain("a", base, 10, 0.5, 0.1)], 100) for base in (0, 50, 90)]
+
+    assert [each["a"] for each in shares] == pytest.approx([0.1, 0.2, 0.28])
+
+
 def test_a_cell_that_connects_often_does_not_shut_out_one_that_connects_rarely():
     shares = ChainShares({version: {"often": 0.5} for version in range(1, 24)})
 
