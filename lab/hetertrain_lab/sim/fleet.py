@@ -199,7 +199,7 @@ class Fleet(World, Generic[C, V]):
                 seen_at += table.last_ends
             elif group.schedule is None:
                 trips += [None] * group.count
-                seen_at += [0.0] * group.count
+                seen_at += [-DAY_SECONDS] * group.count
             else:
                 trips += plan_trips(group.schedule, group.count, scenario.seconds, seed)
                 seen_at += _last_online(group.schedule, group.count, seed)

@@ -170,8 +170,8 @@ class Watch:
         self, newest: Checkpoint, left_out: Collection[str] = (), *, is_apart: bool = False
     ) -> Decision | None:
         """Return what changes with the version after ``newest``, if anything. Call this once for
-        each version. Nodes that are ``left_out`` do not count. In a fleet that ``is_apart``, reports
-        that share a base version are taken for a gateway's backlog.
+        each version. Nodes that are ``left_out`` do not count. In a fleet that ``is_apart``,
+        reports that share a base version are taken for a gateway's backlog.
         """
         self._num_versions += 1
         self._panel.drop(left_out)
