@@ -43,4 +43,4 @@ def test_a_healthy_backlog_repeats_no_correction(route, are_expected, monkeypatc
         fleet.run()
 
     assert fleet.factors
-    assert max(fleet.factors) < 1.3
+    assert max(fleet.factors) <= BACKLOG_FACTOR_MAX

@@ -60,7 +60,12 @@ def first_statistics(
 
 
 def keep_variances(
-    vector: Vector, before: Vector, variances: NDArray[np.intp] | None, recipe: Recipe = RECIPE
+    vector: Vector,
+    before: Vector,
+    variances: NDArray[np.intp] | None,
+    recipe: Recipe = RECIPE,
+    *,
+    is_late: bool = False,
 ) -> None:
     """Keep the running variances of a new version above zero, in place.
 
@@ -74,10 +79,16 @@ def keep_variances(
         before: the version before it.
         variances: the indices of the running variances, if the layout is known.
         recipe: that of the step.
+        is_late: whether the step has work on older versions. That can end just above zero by
+            chance, so each variance then keeps an eighth of its value in any case.
     """
-    if variances is None or ((after := vector[variances]) > 0).all():
+    if variances is None:
         return
-    held = np.maximum(before[variances], _VARIANCE_MIN)
+    after, held = vector[variances], np.maximum(before[variances], _VARIANCE_MIN)
+    if (after > 0).all():
+        if is_late and not recipe.old_bounds:
+            vector[variances] = np.maximum(after, held / 8)
+        return
     fit = held / np.maximum(held - after, held)
     least = np.maximum(held * (1 - fit * fit / 2), _VARIANCE_MIN)
     vector[variances] = np.maximum(after, 0.0 if recipe.old_bounds else least)

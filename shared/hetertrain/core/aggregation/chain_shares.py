@@ -13,8 +13,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-USUAL_UPDATES_MAX = 3
-"""At most the length of this many usual updates passes in any case, as with one clipped update."""
+PASSING_MIN, PASSING_MAX = 0.25, 3.0
+"""So many usual updates' length passes in any case, of a chain on a job's first version and on a
+recent one. The second is what one clipped update may have."""
 VERSIONS_MAX = 1024
 """Only so many versions with chains are remembered. An older one counts like any other version."""
 
@@ -61,7 +62,7 @@ class ChainShares:
             made += sum(share for gateway, share in shares.items() if gateway != chain.gateway)
         # A short move always passes, or a rarely connected cell would never count. The older the
         # model was at the base, the more of the move is the cell's own, and not a common error.
-        updates = 1 + (USUAL_UPDATES_MAX - 1) * base / max(version, 1)
+        updates = PASSING_MIN + (PASSING_MAX - PASSING_MIN) * base / max(version, 1)
         left = max(1 - made, updates * chain.usual_share)
         return max(0.0, min(chain.fleet_share, left, 1 - sum(sorted(cells.values()))))
 

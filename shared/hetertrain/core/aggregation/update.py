@@ -419,7 +419,8 @@ def cut(
         share = (shares or {}).get(gateway, 0.0)
         share *= shortening(norm_of(move), len(partial.chained[gateway]), usual, recipe)
         vector += (share * move).astype(np.float32)
-    keep_variances(vector, checkpoint.vector, variances, recipe)
+    is_late = any(item.base_version < checkpoint.version for item in partial.contributions.values())
+    keep_variances(vector, checkpoint.vector, variances, recipe, is_late=is_late)
     integers = checkpoint.integers
     if partial.integers is not None and partial.integers.size:
         integers = merge_integers(integers, partial.integers)

@@ -68,7 +68,7 @@ def test_late_work_is_shortened_to_the_trained_models_threshold(way, value, base
     train(cloud, [0.1] * versions)
     late = update_of(cloud, "late", 1000.0, base)
 
-    assert 0.03 < moved_by(cloud, carried(late, way, usual)) < 0.31
+    assert 0.02 < moved_by(cloud, carried(late, way, usual)) < 0.31
 
 
 def test_late_work_gives_the_same_bits_on_each_exact_way():
@@ -117,3 +117,16 @@ def test_no_merge_takes_a_running_variance_to_zero(way):
     moved_by(cloud, carried(update_of(cloud, "car", delta), way, cloud.statistics[0]))
 
     assert cloud.checkpoint.vector[:4] == pytest.approx([0.098, 0.05, 0.09, 0.1], rel=1e-3)
+
+
+@pytest.mark.parametrize(("base", "kept"), [(1, 0.001), (0, 0.0125)], ids=["current", "late"])
+def test_only_current_work_may_take_a_running_variance_almost_to_zero(base, kept):
+    layout = ParameterLayout.of({"running_var": np.ones(SIZE, np.float32)}, ())
+    cloud, delta = cloud_at(0.1, layout), np.zeros(SIZE, np.float32)
+    delta[1] = 0.1
+    moved_by(cloud, update_of(cloud, "first", delta))
+    delta[:2] = -0.099 / cloud.weights.discount(1 - base), 0.0
+
+    moved_by(cloud, carried(update_of(cloud, "car", delta, base), "sums", cloud.statistics[base]))
+
+    assert cloud.checkpoint.vector[0] == pytest.approx(kept, rel=0.01)
