@@ -152,7 +152,7 @@ def test_a_tensor_with_two_names_travels_once_and_its_file_has_both(tmp_path: Pa
     np.testing.assert_array_equal(layout.flatten(read_tensors(model))[0], vector)
 
 
-def test_a_variance_never_falls_below_zero_however_many_nodes_lower_it() -> None:
+def test_a_variance_never_falls_to_zero_however_many_nodes_lower_it() -> None:
     """Two nodes see features that hardly vary, and neither knows yet of the other's update."""
     layout = layout_of(AllShared(), nn.BatchNorm1d(FEATURES))
     ones = {place.name: np.ones(place.shape, np.float32) for place in layout.places}
@@ -172,7 +172,7 @@ def test_a_variance_never_falls_below_zero_however_many_nodes_lower_it() -> None
     made = aggregator.checkpoint
     tensors = layout.unflatten(made.vector, made.integers, is_exact=True)
     assert made.version == 2
-    assert (tensors["running_var"] == 0).all()
+    assert (tensors["running_var"] > 0.09).all()
     assert (tensors["running_mean"] < 0).all()
 
 
