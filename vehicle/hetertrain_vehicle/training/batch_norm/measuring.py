@@ -60,7 +60,7 @@ class BatchNorms:
     def follow(self, command: TrainCommand) -> None:
         """Prepare for an order, whose model is loaded already."""
         were_fixed, self.are_fixed = self.are_fixed, any(map(_is_marked, self.modules.values()))
-        if were_fixed != self.are_fixed:  # The cloud starts anew, and waits for most nodes.
+        if were_fixed != self.are_fixed:  # The cloud now needs a new report from most nodes.
             self._measured = None
             self.restart()
         self.report = NO_NEWS if command.reports_batch_norm and self.modules else b""
