@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 WEIGHTS, GRAPH = "model.safetensors", "model.onnx"
 RELATIVE, ABSOLUTE = 1e-3, 1e-4
 """How much outputs may differ: the order of additions is another one."""
+CAVEAT_CHARACTERS_MAX = 500
+"""Of the text that says which of a release's files are not verified."""
 
 
 def export_model(

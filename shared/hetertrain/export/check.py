@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import combinations
 from pathlib import Path
@@ -87,12 +87,12 @@ def check_inputs(model: nn.Module, example: Example) -> None:
         ) from error
 
 
-def difference_between(model: nn.Module, other: nn.Module, example: Example) -> str:
-    """Describe how the outputs of ``other`` differ on an example and its variations; empty if they
-    agree, or ``model`` rejects them all.
+def difference_between(model: nn.Module, other: nn.Module, probes: Iterable[Example]) -> str:
+    """Describe how the outputs of ``other`` differ on some inputs; empty if they agree, or
+    ``model`` rejects them all.
     """
     tolerance = (HALF_TOLERANCE, HALF_TOLERANCE)
-    for probe in example.variations():
+    for probe in probes:
         outputs = []
         for each in (model, other):
             torch.manual_seed(0)  # A model may draw random numbers in eval mode too.
@@ -169,9 +169,7 @@ def open_session(path: Path) -> Any:
     onnxruntime.disable_telemetry_events()
     options = onnxruntime.SessionOptions()
     options.log_severity_level = _LOG_FATAL  # Its errors are raised as well.
-    session = onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
-    current_verification().runtime = f"onnxruntime {onnxruntime.__version__}"
-    return session
+    return onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
 
 
 def _rows_max(model: nn.Module, example: Example, axes: Mapping[Axis, str]) -> int:
@@ -220,7 +218,7 @@ def _compare(
         if not (difference := _difference(ours, theirs, tolerance)):
             continue
         # PyTorch's two implementations of attention differ at padded positions.
-        with _without_fast_path():
+        with without_fast_path():
             plain = (_arrays(model, probe) or expected)[index]
             nearby = [_arrays(model, each) for each in probe.neighbours(nudge)] if nudge else []
         if nudge:  # Where PyTorch overflows, it gives nothing to compare with.
@@ -244,7 +242,8 @@ def _spread(output: NDArray[Any], others: Sequence[NDArray[Any]]) -> float:
 
 
 @contextmanager
-def _without_fast_path() -> Iterator[None]:
+def without_fast_path() -> Iterator[None]:
+    """Use the implementation of attention that exports trace, within the block."""
     was_enabled = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)
     try:

@@ -32,6 +32,7 @@ from hetertrain.export.check import (
 from hetertrain.export.inputs import COMPILED, Axis, DynamicAxes, Example, parameter_names
 from hetertrain.export.operators import TRANSLATIONS
 from hetertrain.export.simplify import simplified
+from hetertrain.export.verification import current_verification, digest_of
 
 OPSET, IR_VERSION = 20, 10
 """Fixed, so that an upgrade of PyTorch cannot make releases that vehicles' runtimes refuse."""
@@ -83,6 +84,7 @@ class GraphExport:
                     if isinstance(error, ValuesError):  # Another trace has the same operators.
                         raise self._refusal(error, example) from error
                 else:
+                    current_verification().digest = digest_of(self.path)
                     return
         raise self._refusal(errors[0], example) from errors[0]
 

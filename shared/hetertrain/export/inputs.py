@@ -184,6 +184,14 @@ class Example:
         return replace(self, tensors=tuple(tensors))
 
 
+def tensors_of(model: nn.Module, call: Call) -> dict[str, torch.Tensor]:
+    """Return the tensors among a call's arguments, by name and in the order of ``forward``."""
+    given = {**_by_name(model, call[0]), **call[1]}
+    named = {name: given[name] for name in (*parameter_names(model), *given) if name in given}
+    leaves = _pytree.tree_leaves_with_path(named)
+    return {_name_of(path): leaf for path, leaf in leaves if isinstance(leaf, torch.Tensor)}
+
+
 def _name_of(path: Sequence[object]) -> str:
     """Name a tensor by its path in nested lists, dicts and named tuples."""
     # A path's entries print as ['key'], .field or [0].

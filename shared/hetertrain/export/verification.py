@@ -1,7 +1,7 @@
 """Connects the caller of a task's ``export`` with the verification inside it.
 
-The task's own code lies between the two. It may replace the verified file afterwards, for example
-with a quantised one, so the caller cannot compare that file with the model itself.
+The task's own code lies between the two, and may replace the verified file afterwards. ``verdict``
+therefore judges the files that it leaves.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from hashlib import file_digest
+from pathlib import Path
 from typing import Any
 
 Call = tuple[Sequence[Any], Mapping[str, Any]]
@@ -25,8 +27,8 @@ class Verification:
     refuses_extremes: bool = True
     """Whether a difference on large values or single zeros is an error instead of a warning."""
     warning: str = ""
-    runtime: str = ""
-    """What has loaded the file, as "onnxruntime 1.20.1"; empty if nothing has."""
+    digest: bytes = b""
+    """Of the file that has passed; empty if none has."""
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -44,3 +46,9 @@ _current = ContextVar[Verification]("verification")
 def current_verification() -> Verification:
     """Return the verification that is applied, or else a default one."""
     return _current.get(Verification())
+
+
+def digest_of(path: Path) -> bytes:
+    """Return a file's SHA-256."""
+    with path.open("rb") as file:
+        return file_digest(file, "sha256").digest()

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -19,7 +19,7 @@ from hetertrain.arrays import HEADLINE_KEY, write_initial
 from hetertrain.core.description import are_alike, fingerprint
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
-from hetertrain.export import GRAPH
+from hetertrain.export import CAVEAT_CHARACTERS_MAX, GRAPH
 from hetertrain.export.verification import Verification
 from hetertrain.logs.signal_task import declared_input
 from hetertrain.ota.sandbox import Sandbox
@@ -45,6 +45,9 @@ from hetertrain.task import (
 )
 from hetertrain.task.private import Suitability, examine
 from hetertrain.text import first_of, printable
+
+if TYPE_CHECKING:
+    from hetertrain.export.verdict import Verdict
 
 INITIAL_MODEL = "initial.safetensors"
 EXPORTED = "exported"
@@ -122,12 +125,14 @@ def export_task(
     on_input: Callable[[SignalInput], object] = lambda _: None,
     on_runtime: Callable[[str], object] = lambda _: None,
     on_warning: Callable[[str], object] | None = None,
+    on_caveat: Callable[[str], object] = lambda _: None,
 ) -> Path:
     """Have a task export its model, with the ``weights`` of a version; return the folder with what
     it wrote. ``code``: where the task's code is; None: it is installed, and trusted.
     ``refuses_personal``: fail if nodes train tensors of their own, which the files cannot have.
     ``on_input`` is called with the input that a ``SignalTask`` declares for these files.
     ``on_runtime`` is called with the runtime that verified the graph, as "onnxruntime 1.20.1".
+    ``on_caveat`` is called instead if a file differs from the model, or cannot be compared with it.
     ``on_warning`` is told if the graph differs from the model only on large values or single zeros,
     which can depend on weights that no rehearsal had. Without it, such a graph is refused.
 
@@ -147,6 +152,8 @@ def export_task(
         on_input(SignalInput.model_validate(answer["input"]))
     if answer["runtime"]:
         on_runtime(printable(str(answer["runtime"])[:RUNTIME_CHARACTERS_MAX]))
+    if answer["caveat"]:
+        on_caveat(printable(str(answer["caveat"]))[:CAVEAT_CHARACTERS_MAX])
     if answer["warning"] and on_warning is not None:
         on_warning(printable(str(answer["warning"])[:FAILURE_CHARACTERS_MAX]))
     return scratch / EXPORTED
@@ -181,9 +188,15 @@ def _answer(stages: Stages) -> None:
             raise TaskError(f"{text}. To release it anyway, give --without-metrics")
         verification = Verification(refuses_extremes=asked["refuses_extremes"])
         with verification.applied():
-            export(stages, task, model)
-        declared = declared_input(task)
-        told = {"runtime": verification.runtime, "warning": verification.warning}
+            folder = export(stages, task, model)
+        del model
+
+        def rebuild() -> Any:
+            return load_model(load_task(asked["task"], asked["parameters"]), asked["weights"], {})
+
+        verdict, declared = judge_export(task, rebuild, folder, verification), declared_input(task)
+        told = {"runtime": verdict.runtime, "caveat": verdict.caveat}
+        told["warning"] = verification.warning
         stages.answer({"input": declared and declared.model_dump(), **told})
     else:
         built = Built.of(find_task(asked["task"]), asked["parameters"])
@@ -205,6 +218,33 @@ def export(stages: Stages, task: Task, model: Any) -> Path:
         shape = declared.window, len(declared.signals)
         check_windows(folder / GRAPH, shape, has_target=declared.target is not None)
     return folder
+
+
+def judge_export(
+    task: Task, rebuild: Callable[[], Any], folder: Path, verification: Verification
+) -> Verdict:
+    """Judge the files that a task has exported under a ``verification``.
+
+    ``rebuild`` returns the version's model anew, because an export may change its own in place.
+    """
+    from hetertrain.export.verdict import Verdict, judge_files, runtime_name
+
+    if type(task).export is Task.export:
+        return Verdict(runtime=runtime_name() if verification.digest else "")
+    try:
+        model = rebuild()
+    except Exception:  # A task may cache its model, which its export has then converted.
+        why = "export has changed the task's only model, so nothing is left to compare it with"
+        return Verdict({file.name: why for file in sorted(folder.iterdir())})
+    return judge_files(folder, model, example_of(task), verification)
+
+
+def example_of(task: Task) -> Any:
+    """Return a task's ``inputs``, or None if that fails: its own export need not call it."""
+    try:
+        return task.inputs()
+    except Exception:  # the user's code may raise anything
+        return None
 
 
 def personal_warning(task: Task, model: Any) -> str:

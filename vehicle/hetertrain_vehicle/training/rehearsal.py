@@ -344,7 +344,9 @@ class _Rehearsal:
             return
         self._begin(Stage.COMPARE)
         example = Example.of(getattr(released, "_orig_mod", released), inputs)
-        if difference := difference_between(trainer.model.cpu().eval(), released, example):
+        if difference := difference_between(
+            trainer.model.cpu().eval(), released, example.variations()
+        ):
             self._warn(
                 f"a release would not be the model that the vehicle evaluates: its output "
                 f"{difference}. Keep all that forward needs in parameters and buffers, and build "
