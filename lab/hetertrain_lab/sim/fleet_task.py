@@ -29,13 +29,13 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
-from hetertrain.task.evaluating import seeded
+from hetertrain.task.device import forked_rng
 from hetertrain.task.failures import describe
 from hetertrain.task.private import with_frozen
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.options import JobOptions
 from hetertrain_lab.sim.step_log import StepLog
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.training.trainer import Trainer, count_examples
 
 
 class FleetTask:
@@ -106,7 +106,7 @@ class FleetTask:
 
     def trainer_again(self, node: Node, learning_rate: float | None = None) -> Trainer:
         """Build a trainer that was dropped, and leave the global random generators as they are."""
-        with seeded(self._model):
+        with forked_rng(self._model):
             return self.trainer(node, learning_rate)
 
     def in_cloud(self, checkpoint: Checkpoint) -> Result:
@@ -148,7 +148,7 @@ class FleetTask:
         """Count a vehicle's training examples without building its model, if the task allows."""
         with suppress(Exception):  # A task may count what ``train_batches`` has loaded.
             task = self.new_task()
-            if (examples := int(task.examples(replace(node, parameters=task.parameters)))) > 0:
+            if (examples := count_examples(task, replace(node, parameters=task.parameters))) > 0:
                 return examples
         return self.examples(self.trainer(node))
 

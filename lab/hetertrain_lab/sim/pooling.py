@@ -19,8 +19,8 @@ import torch
 from torch.utils import data as torch_data
 
 from hetertrain.core.layout import matches
-from hetertrain.task import Batch, read_tensors
-from hetertrain.task.evaluating import seeded
+from hetertrain.task import MODEL_SEED, Batch, read_tensors
+from hetertrain.task.device import forked_rng
 from hetertrain.task.failures import describe
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_vehicle.training.batches import repeated
@@ -96,7 +96,7 @@ class _Judge:
 
     def loss(self, batch: Batch, vehicle: Trainer | None = None) -> torch.Tensor:
         model = self._trainer.model
-        with seeded(model):  # The task may change its batch, so it gets a copy.
+        with forked_rng(model, MODEL_SEED):  # The task may change its batch, so it gets a copy.
             return (vehicle or self._trainer).task.loss(model, _map(_cloned, batch)).detach()
 
     def agrees(self, batch: Batch, other: Batch, vehicle: Trainer | None = None) -> bool:

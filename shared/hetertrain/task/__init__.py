@@ -7,14 +7,13 @@ an agent that only relays vectors stays small.
 
 from hetertrain.errors import LayoutError, TaskError
 from hetertrain.task.evaluating import evaluate, measure
-from hetertrain.task.interface import Batch, Node, Step, Task
+from hetertrain.task.interface import MODEL_SEED, Batch, Node, Step, Task
 from hetertrain.task.loading import find_task, load_task, make_task
 from hetertrain.task.tensors import (
     COMPILED,
     COUNTERS_MAX,
     EXTRA_STATE,
     FLOAT_BYTES,
-    MODEL_SEED,
     build_model,
     check_node_model,
     check_tensors,

@@ -1,11 +1,13 @@
 """Where a trainer computes: on the processor, or on a graphics card if there is one.
 
 A task need not know. Its batches are moved there, and when it measures, its model can be called
-from the processor.
+from the processor. The random generators are seeded and restored here too, because each device has
+its own.
 """
 
 from __future__ import annotations
 
+import random
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -13,12 +15,14 @@ from contextvars import ContextVar
 from copy import copy
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
 from hetertrain.errors import TrainError
 
 AUTO = "auto"
+NUMPY_SEEDS = 1 << 32
 _stays_on_device = ContextVar("stays_on_device", default=False)
 
 
@@ -101,20 +105,37 @@ def called_on_device(model: nn.Module) -> Iterator[torch.device]:
         _stays_on_device.reset(token)
 
 
-@contextmanager
-def forked_rng(model: nn.Module, seed: int | None = None) -> Iterator[None]:
-    """Restore torch's generators afterwards: the CPU's, and those of the devices in use.
+def seed_rng(seed: int, *, seeds_devices: bool = True) -> None:
+    """Seed the global generators of Python, NumPy and PyTorch.
 
-    ``torch.manual_seed``, and so ``build_model``, seeds all devices. With a ``seed``, the
-    generators begin the block from that seed.
+    scikit-learn and pandas draw from NumPy's unless they are given a ``random_state``.
     """
-    devices = {each.device for each in model.parameters() if each.device.type != "cpu"}
+    random.seed(seed)
+    np.random.seed(seed % NUMPY_SEEDS)
+    (torch.manual_seed if seeds_devices else torch.default_generator.manual_seed)(seed)
+
+
+@contextmanager
+def forked_rng(
+    model: nn.Module | None, seed: int | None = None, *, restores_torch: bool = True
+) -> Iterator[None]:
+    """Restore the global generators of Python, NumPy and PyTorch after a block.
+
+    PyTorch's are those of the CPU, of the ``model``'s devices, and of all GPUs once one is in use.
+    With a ``seed``, the generators begin the block from that seed.
+    """
+    parameters = () if model is None else model.parameters()
+    devices = {each.device for each in parameters if each.device.type != "cpu"}
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch leaves it untyped
         devices |= {torch.device("cuda", index) for index in range(torch.cuda.device_count())}
-    with torch.random.fork_rng(()), ExitStack() as forks:
-        for device in devices:
-            forks.enter_context(torch.random.fork_rng([device], device_type=device.type))
+    with ExitStack() as forks:
+        forks.callback(random.setstate, random.getstate())
+        forks.callback(np.random.set_state, np.random.get_state())
+        if restores_torch:
+            forks.enter_context(torch.random.fork_rng(()))
+            for device in devices:
+                forks.enter_context(torch.random.fork_rng([device], device_type=device.type))
         if seed is not None:
             # A GPU that is not in use yet would keep the seed for later.
-            (torch.manual_seed if devices else torch.default_generator.manual_seed)(seed)
+            seed_rng(seed, seeds_devices=bool(devices) or not restores_torch)
         yield

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from math import isfinite
 from typing import TYPE_CHECKING
 
-import numpy as np
-
 from hetertrain.core.results.metrics import EXAMPLES, check_metrics, examples_in, pooled_examples
 from hetertrain.errors import TrainError
 from hetertrain.task.failures import code_of, summarise
-from hetertrain.task.interface import Node, Task
-from hetertrain.task.tensors import (
-    MODEL_SEED,
-    is_plain,
-)
+from hetertrain.task.interface import MODEL_SEED, Node, Task
+from hetertrain.task.tensors import is_plain
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -38,18 +32,21 @@ def evaluate(
 ) -> tuple[dict[str, float], int | None]:
     """Return a model's metrics, NaN included, and how many examples they rest on, if the task says.
 
-    The model is evaluated in eval mode under a fixed seed. Afterwards its modes, buffers, plain
-    attributes and trainable parameters and the global random generators are as before. A
-    torchmetrics object of the model or the task counts only this evaluation's updates.
+    The model is evaluated in eval mode under the seed that ``train_batches`` has, so that both draw
+    the same split. Afterwards its modes, buffers, plain attributes and trainable parameters and the
+    global random generators are as before. A torchmetrics object of the model or the task counts
+    only this evaluation's updates.
 
     Raises:
         TrainError: what the task returns are no metrics.
     """
     import torch
 
+    from hetertrain.task.device import forked_rng
     from hetertrain.task.metric_objects import fresh_metrics
 
-    with _preserved(model), fresh_metrics(task, model), seeded(model):
+    seed = MODEL_SEED if node is None else node.seed
+    with _preserved(model), fresh_metrics(task, model), forked_rng(model, seed):
         model.eval()
         with torch.set_grad_enabled(torch.is_grad_enabled()):  # The task may leave them off.
             returned = task.evaluate(model, node)
@@ -110,19 +107,3 @@ def _frozen_samples(model: nn.Module) -> list[Tensor]:
 
     frozen = (p for p in model.parameters() if type(p) is nn.Parameter and not p.requires_grad)
     return [each.flatten()[:64].to("cpu", copy=True) for each in frozen if is_plain("", each)]
-
-
-@contextmanager
-def seeded(model: nn.Module) -> Iterator[None]:
-    """Give Python, NumPy and PyTorch a fixed seed for a block, and restore their generators."""
-    from hetertrain.task.device import forked_rng
-
-    python, numpy = random.getstate(), np.random.get_state()
-    try:
-        with forked_rng(model, MODEL_SEED):
-            random.seed(MODEL_SEED)
-            np.random.seed(MODEL_SEED)
-            yield
-    finally:
-        random.setstate(python)
-        np.random.set_state(numpy)

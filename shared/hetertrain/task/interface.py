@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 Batch = Any
 """Whatever the task's ``train_batches`` gives and its ``loss`` understands."""
 
+MODEL_SEED = 0
+"""All nodes import the task, and build it and its model, under one seed."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
@@ -173,9 +176,9 @@ class Task(ABC):
         """Build and return the model. Heter-Train then moves it to the node's device.
 
         The tensors must have the same names on every node, and the same shapes unless they are
-        ``local``. PyTorch has the same seed everywhere during this call, so tensors that are never
-        transmitted start with equal values. A task that does not need ``node`` may define
-        ``model(self)``.
+        ``local``. PyTorch, NumPy and ``random`` have the same seed everywhere during this call, so
+        tensors that are never transmitted start with equal values. A task that does not need
+        ``node`` may define ``model(self)``.
 
         Args:
             node: the node that trains the model, or None when the model is built for version 0, for
@@ -186,9 +189,10 @@ class Task(ABC):
     def train_batches(self, node: Node) -> Iterable[Batch]:
         """Return the batches of the node's training data.
 
-        PyTorch is seeded with ``node.seed`` for this call, and with ``node.order_seed`` for the
-        iteration. Data in a fixed order continues where it stopped. When the data directory
-        changes, this method is called again on a new task object.
+        PyTorch, NumPy and ``random`` are seeded with ``node.seed`` for this call, as they are for
+        ``examples`` and ``evaluate``. They are seeded with ``node.order_seed`` for the iteration,
+        which includes the whole body of a generator. Data in a fixed order continues where it
+        stopped. When the data directory changes, this method is called again on a new task object.
 
         Args:
             node: the node that trains, with its ``data_directory`` and ``recordings``.

@@ -6,6 +6,7 @@ import importlib
 import inspect
 import sys
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from copy import copy
 from difflib import get_close_matches
 from pathlib import Path
@@ -16,7 +17,7 @@ from hetertrain.bundles import own_bundle
 from hetertrain.errors import TaskError
 from hetertrain.startup import fork_by_default
 from hetertrain.task.folders import TASK_FILE, TASK_MODULE, is_script_folder, is_task_folder
-from hetertrain.task.interface import Task
+from hetertrain.task.interface import MODEL_SEED, Task
 from hetertrain.task.lightning_advice import refuse_bare_module
 
 if TYPE_CHECKING:
@@ -39,11 +40,13 @@ def make_task(task_class: type[Task], parameters: Mapping[str, Any]) -> Task:
         TaskError: there is no such parameter, or it cannot have such a value.
     """
     if not parameters:
-        return task_class()
+        with _same_draws():
+            return task_class()
     values = _validated(task_class, parameters)
     task = task_class.__new__(task_class)
     task.parameters = values
-    task_class.__init__(task)
+    with _same_draws():
+        task_class.__init__(task)
     task.parameters = values  # Its ``__init__`` may have assigned the defaults.
     return task
 
@@ -55,6 +58,13 @@ def with_parameters(task: Task, parameters: Mapping[str, Any]) -> Task:
     other = copy(task)
     other.parameters = _validated(type(task), parameters)
     return other
+
+
+def _same_draws() -> AbstractContextManager[None]:
+    """Seed a block, so that a split that is drawn in it is the same at each start."""
+    from hetertrain.task.device import forked_rng
+
+    return forked_rng(None, MODEL_SEED)
 
 
 def _validated(task_class: type[Task], parameters: Mapping[str, Any]) -> BaseModel:
@@ -95,10 +105,11 @@ def find_task(reference: str) -> type[Task]:
             f"(one with {TASK_FILE} or __init__.py)"
         ).data_free()
     try:
-        module = import_file(module_name) if is_file else importlib.import_module(module_name)
-        has_task = hasattr(module, class_name) if class_name else _tasks_in(module)
-        if not has_task and any((each / TASK_FILE).is_file() for each in _folders_of(module)):
-            module = importlib.import_module(f"{module.__name__}.{TASK_MODULE}")
+        with _same_draws():
+            module = import_file(module_name) if is_file else importlib.import_module(module_name)
+            has_task = hasattr(module, class_name) if class_name else _tasks_in(module)
+            if not has_task and any((each / TASK_FILE).is_file() for each in _folders_of(module)):
+                module = importlib.import_module(f"{module.__name__}.{TASK_MODULE}")
         task_class = getattr(module, class_name) if class_name else _only_task(module)
     except ModuleNotFoundError as error:
         raise TaskError(f"task_unsupported: {error.name} is missing").data_free() from error

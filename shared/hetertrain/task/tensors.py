@@ -10,15 +10,12 @@ import numpy as np
 
 from hetertrain.core.layout import Array, ParameterLayout, check_patterns, matches
 from hetertrain.errors import LayoutError, TaskError
-from hetertrain.task.interface import Node, Task
+from hetertrain.task.interface import MODEL_SEED, Node, Task
+from hetertrain.task.loading import make_task
 
 if TYPE_CHECKING:
     import torch
     from torch import nn
-
-
-MODEL_SEED = 0
-"""All nodes build the model under one seed."""
 
 COUNTERS_MAX = 1024
 """A larger integer buffer is a table or a mask, which training leaves alone."""
@@ -33,14 +30,18 @@ EXTRA_STATE = "_extra_state"
 
 
 def build_model(task: Task, node: Node | None, seed: int = MODEL_SEED) -> nn.Module:
-    """Build a task's model. This seeds torch: whoever needs other chance afterwards seeds again."""
-    import torch
+    """Build a task's model under ``seed``.
 
-    torch.manual_seed(seed)
+    PyTorch stays seeded afterwards. The generators of Python and NumPy are restored, because the
+    caller may draw delays from them that must differ between machines.
+    """
+    from hetertrain.task.device import forked_rng
+
     build: Callable[..., nn.Module] = task.model
-    model = build(node) if _takes_node(build) else build()
-    if isinstance(task, Task):  # Any object with a method ``model`` can build one.
-        task._complete_model(model, node)
+    with forked_rng(None, seed, restores_torch=False):
+        model = build(node) if takes_node(build) else build()
+        if isinstance(task, Task):  # Any object with a method ``model`` can build one.
+            task._complete_model(model, node)
     return model
 
 
@@ -81,7 +82,7 @@ def check_optimizer(task: Task, optimizer: object) -> None:
         ).data_free()
 
 
-def _takes_node(build: Callable[..., object]) -> bool:
+def takes_node(build: Callable[..., object]) -> bool:
     """Tell ``model(self, node)`` from ``model(self)`` and from ``model(self, width=32)``."""
     first = next(iter(inspect.signature(build).parameters.values()), None)
     if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD):
@@ -216,8 +217,8 @@ def job_layout_of(task_class: type[Task]) -> ParameterLayout | None:
     own must do, because they cannot differ, or because that model needs the cloud's files.
     """
     try:
-        task = task_class()
-        if task.local and _takes_node(task.model):
+        task = make_task(task_class, {})
+        if task.local and takes_node(task.model):
             return layout_of(task, build_model(task, None))
     except Exception:  # A fault of the task shows when the node builds its own model.
         return None

@@ -39,6 +39,7 @@ from hetertrain.wire.questions import Question, Reply, ReplyTaken
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.statistics import consent, reading
 from hetertrain_vehicle.statistics.questions import TEMPORARY_FOLDER
+from hetertrain_vehicle.training.trainer_process import hash_environment
 
 Read = Callable[[VehicleSettings, Definition], Sequence[float]]
 Measure = Callable[[VehicleSettings, Evaluation], float | None]
@@ -146,7 +147,12 @@ def measure_apart(
     with tempfile.TemporaryFile(dir=settings.directory) as output:
         null = subprocess.DEVNULL
         process = subprocess.Popen(  # noqa: S603  # our own program
-            command, stdin=null, stdout=output, stderr=null, start_new_session=True
+            command,
+            stdin=null,
+            stdout=output,
+            stderr=null,
+            env=os.environ | hash_environment(),
+            start_new_session=True,
         )
         if interrupt.wait(ends_at - reserve_seconds - time.monotonic()):
             ends_at = min(ends_at, time.monotonic() + reserve_seconds)

@@ -48,8 +48,9 @@ def measure(order: Order) -> float:
     import torch
 
     from hetertrain.core.results.evaluation import Result
-    from hetertrain.task import Node, evaluate, load_model, load_task, read_weights
-    from hetertrain.task.device import called_from_processor, device_of, find_device
+    from hetertrain.task import Node, build_model, evaluate, load_model, load_task, read_weights
+    from hetertrain.task.device import called_from_processor, device_of, find_device, seed_rng
+    from hetertrain.task.tensors import takes_node
     from hetertrain.task.weights import PARAMETERS_KEY
 
     torch.set_num_threads(order.threads)
@@ -59,11 +60,13 @@ def measure(order: Order) -> float:
     }
     node = Node(**order.node | folders)
     node = replace(node, parameters=task.parameters, device=find_device(node.device))
+    # As in a trainer, a task may split off its held-out data in model(node) or train_batches.
+    if takes_node(task.model):
+        build_model(task, node)
     model = load_model(task, order.model, {})
     if device_of(model).type == "cpu":
         model.to(node.device)
-    # As in a trainer: a task may split off its held-out data here.
-    torch.manual_seed(node.seed)
+    seed_rng(node.seed)
     task.train_batches(node)
     with called_from_processor(model):
         metrics, examples = evaluate(task, model, node)

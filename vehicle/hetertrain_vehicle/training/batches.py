@@ -25,6 +25,7 @@ from hetertrain.camera.stream import FrameStream
 from hetertrain.errors import TaskError
 from hetertrain.logging import get_logger
 from hetertrain.task import Batch, Node
+from hetertrain.task.device import seed_rng
 from hetertrain_vehicle.training.bad_batches.suspects import Suspects
 
 SKIP_SECONDS = 3.0
@@ -82,7 +83,7 @@ class Batches:
         self._data, offset = data, 0
         if node.start:
             seed = node.order_seed + num_steps
-            torch.manual_seed(seed)
+            seed_rng(seed)
             offset = seed % len(data) if isinstance(data, list | tuple) and data else 0
         self._has_position = not isinstance(data, list | tuple) and not _shuffles(data, node)
         self._loader = _with_indices(data) if self._has_position else None

@@ -55,7 +55,13 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
-from hetertrain.task.device import called_from_processor, device_of, find_device, forked_rng
+from hetertrain.task.device import (
+    called_from_processor,
+    device_of,
+    find_device,
+    forked_rng,
+    seed_rng,
+)
 from hetertrain.task.evaluating import not_finite
 from hetertrain.task.failures import code_of, message_of, summarise
 from hetertrain.task.private import private_sgd, with_frozen
@@ -149,7 +155,7 @@ class Trainer:
         check_model(self.model)
         if device_of(self.model).type == "cpu":
             self.model.to(device)  # Else the task has chosen one.
-        torch.manual_seed(self.node.seed)
+        seed_rng(self.node.seed)
         self._built = built = layout_of(self.task, self.model)
         self.layout = built.with_shapes_of(self.job_layout or built, self.task.local)
         self.frozen = frozen_of(self.task, self.model)
@@ -160,14 +166,14 @@ class Trainer:
         try:
             self._build_optimizer()
         except (AttributeError, TypeError):  # A schedule may need the length of the loader.
-            own = self.task.train_batches(self.node)
+            own = self._open_data()
             data = own if data is None else data
             self._build_optimizer()
         self.layout = with_frozen(self.layout, self.task, self.model, self._optimizer)
         self.classes = ClassOffset(self.model, self.layout)
         self._modes = Modes(self.model, fixed, self.layout.frozen)
         self._watch_tensors()
-        data = self.task.train_batches(self.node) if data is None else data
+        data = self._open_data() if data is None else data
         if data is None:
             raise TaskError("train_batches returned nothing: return a DataLoader or other batches")
         reopen = partial(_reopen, self.task, self.model, self.node)
@@ -176,6 +182,10 @@ class Trainer:
         )
         self._batches = self._skipping = Skipping(self.task, self.model, self._data)
         self.declared = DeclaredState(self.task, self.model)
+
+    def _open_data(self) -> Iterable[Batch]:
+        seed_rng(self.node.seed)  # The task's ``optimizer`` may have drawn numbers.
+        return self.task.train_batches(self.node)
 
     def _watch_tensors(self) -> None:
         self._parameters = list(self.model.parameters())
@@ -203,6 +213,11 @@ class Trainer:
     def kept(self) -> Collection[str]:
         """The shared buffers that no version replaces: the weights of a loss."""
         return self._buffers.kept
+
+    @property
+    def source(self) -> Iterable[Batch]:
+        """What ``train_batches`` returned."""
+        return self._data.source
 
     @property
     def position(self) -> Position:
@@ -427,7 +442,7 @@ class Trainer:
         Raises:
             TaskError: the task counts no examples.
         """
-        examples = int(self.task.examples(self.node))
+        examples = count_examples(self.task, self.node)
         if examples < 1:
             raise TaskError(
                 f"examples() returned {examples}: updates are weighed by it, so nothing that this "
@@ -596,6 +611,12 @@ class Trainer:
         return value
 
 
+def count_examples(task: Task, node: Node) -> int:
+    """Call ``examples`` under the seed of ``train_batches``, as it may draw the split."""
+    with forked_rng(None, node.seed):
+        return int(task.examples(node))
+
+
 def _reopen(task: Task, model: nn.Module, node: Node, number: int) -> Iterable[Batch]:
     """Ask for the batches as a later start would: with the same split, and another order."""
     with forked_rng(model, node.seed):
@@ -619,7 +640,7 @@ def start_trainer(
     # Before the node's model, so that the memory never has both.
     usual = job_layout or job_layout_of(task_class)
     node = replace(node, start=state.count_start())
-    trainer = Trainer(task_class(), node, step_seconds_min, job_layout=usual)
+    trainer = Trainer(make_task(task_class, {}), node, step_seconds_min, job_layout=usual)
     if job_layout is not None:
         check_node_model(trainer.layout, job_layout)
     trainer.restore(state.load_personal(trainer.task, trainer.model))

@@ -37,6 +37,7 @@ from hetertrain.task import (
     build_model,
     find_task,
     layout_of,
+    make_task,
 )
 from hetertrain.task.device import find_device
 from hetertrain.task.failures import code_of, message_of, summarise
@@ -131,7 +132,7 @@ def serve(
 def _layout_without_data(task_class: type[Task], node: Node) -> ParameterLayout:
     """Return a task's layout as the cloud builds it; raises whatever the task does."""
     find_device(node.device)
-    task = task_class()
+    task = make_task(task_class, {})
     return layout_of(task, build_model(task, None))
 
 

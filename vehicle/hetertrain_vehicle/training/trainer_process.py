@@ -13,8 +13,8 @@ import signal
 import stat
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from multiprocessing.connection import Connection, Pipe, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
@@ -41,6 +41,7 @@ from hetertrain_vehicle.training.task_output import collect_output, redirect_out
 
 END_SECONDS, PINNED_END_SECONDS = 5.0, 0.01
 NODE_FOLDERS = ("data_directory", "recordings")
+HASH_SEED = "PYTHONHASHSEED"
 _PR_SET_PDEATHSIG = 1
 
 
@@ -222,11 +223,35 @@ def start_trainer(
         # A daemon may have no children, and a task's data may be loaded by some.
         daemon=False,
     )
-    process.start()
+    with _fixed_hashes():
+        process.start()
     theirs.close()
     if output is not None:
         output.close()
     return process, ours
+
+
+def hash_environment() -> dict[str, str]:
+    """Return the variable that gives a set of strings the same order in each process of a task.
+
+    A split of ``list(set(trips))``, or by ``hash(trip)``, would otherwise change at each start.
+    """
+    chosen = os.environ.get(HASH_SEED, "")
+    return {HASH_SEED: chosen if chosen.isdecimal() else "0"}
+
+
+@contextmanager
+def _fixed_hashes() -> Iterator[None]:
+    """Pass ``hash_environment`` to ``multiprocessing``, which takes no environment."""
+    before = os.environ.get(HASH_SEED)
+    os.environ.update(hash_environment())
+    try:
+        yield
+    finally:
+        if before is None:
+            os.environ.pop(HASH_SEED, None)
+        else:
+            os.environ[HASH_SEED] = before
 
 
 def group_seconds(leader: int) -> float:

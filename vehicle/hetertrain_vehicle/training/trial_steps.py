@@ -22,7 +22,7 @@ from hetertrain.errors import NoDataError
 from hetertrain.logs import cache_files
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import Stages, serve
-from hetertrain.task import Node, find_task, job_layout_of
+from hetertrain.task import Node, find_task, job_layout_of, make_task
 from hetertrain.task.evaluating import not_finite
 from hetertrain.task.failures import code_of
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
@@ -37,7 +37,7 @@ EVALUATION_SECONDS = 30.0
 def load(reference: str, node: Node) -> Trainer:
     """Build a trainer that keeps nothing on the disk."""
     task_class = find_task(reference)
-    return Trainer(task_class(), node, job_layout=job_layout_of(task_class))
+    return Trainer(make_task(task_class, {}), node, job_layout=job_layout_of(task_class))
 
 
 def train(trainer: Trainer, steps: int, *, share_log: bool = False) -> Trained:

@@ -22,7 +22,8 @@ from hetertrain.errors import TrainError
 from hetertrain.task import Task
 from hetertrain.task.attributes import AttributeCopy
 from hetertrain.task.buffer_copy import BufferCopy, are_finite
-from hetertrain.task.evaluating import seeded
+from hetertrain.task.device import forked_rng
+from hetertrain.task.interface import MODEL_SEED
 from hetertrain_vehicle.training.bad_batches.libraries import LibraryState, wrapped
 from hetertrain_vehicle.training.bad_batches.task_attributes import TaskAttributes
 
@@ -92,7 +93,7 @@ class StepGuard:
         self._passes_max = num_batches + 1  # A step that prefetches uses each one pass later.
         self.copy_weights()
         try:
-            with suppress(_ProbePassed), seeded(self._model), self.applied():
+            with suppress(_ProbePassed), forked_rng(self._model, MODEL_SEED), self.applied():
                 yield
         finally:
             self.undo()
