@@ -93,6 +93,7 @@ def _as_json(prediction: Prediction) -> dict[str, Any]:
         "version": release and release.version,
         "release": release and release.digest,
         "figures": release.manifest.get("metrics", {}) if release else {},
+        "caveat": release.manifest.get("caveat", "") if release else "",
     }
 
 

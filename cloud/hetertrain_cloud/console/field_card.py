@@ -13,7 +13,7 @@ from hetertrain_cloud.console.list_screen import Column, Columns, Table
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.schemas.field import FieldSampleShown, FieldStatus, GroupFigures
 from hetertrain_cloud.schemas.releases import ReleaseInUse, ReleaseShown, ReleaseStory
-from hetertrain_cloud.text import field_text, figure_text
+from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.figure_text import number
 
 ALL = "All vehicles"
@@ -34,6 +34,7 @@ class FieldCard:
         self._view = view
         self._key, self._metric = ALL, ""
         self._held_out: float | None = None
+        self._held_out_name = ""
         self._samples: Sequence[FieldSampleShown] = ()
         with card("Quality in production") as self._card:
             self._figures = Region(_show_figures, "stack")
@@ -50,6 +51,7 @@ class FieldCard:
         field = release.field
         self._samples = (await self._view.api.send(routes.list_field_errors(release.name))).items
         self._metric, self._held_out = field.metric, release.origin.metrics.get(field.metric)
+        self._held_out_name = "held-out" + ", before the export" * bool(release.export_caveat)
         self._absent.show(absence(release, has_history=bool(self._samples)))
         self._plot.set_visibility(bool(self._samples))
         # Until vehicles report a production error, a comparison is all that there is to show.
@@ -77,7 +79,7 @@ class FieldCard:
         samples = self._samples
         curves = {self._metric or "error": [each.value for each in samples]}
         if self._held_out is not None:
-            curves["held-out"] = [self._held_out] * len(samples)
+            curves[self._held_out_name] = [self._held_out] * len(samples)
         own: list[str] = []
         if self._key != ALL:
             labels = {label for each in samples for label in each.groups}
@@ -158,6 +160,8 @@ def _show_figures(release: ReleaseStory) -> None:
     ]
     if (held_out := origin.metrics.get(field.metric)) is not None:
         note = figure_text.basis(origin.evaluation, field.metric)
+        if release.export_caveat:
+            note = "; ".join(filter(None, (release_text.BEFORE_EXPORT, note)))
         shown.append((f"Held-out {field.metric}", number(held_out), note))
     if field.limit is not None:
         breaking = f"broken on {words.many(field.breaking, 'vehicle')}"

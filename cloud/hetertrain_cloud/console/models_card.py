@@ -9,7 +9,7 @@ from hetertrain_cloud.console.elements import Region, Tone, card, with_code
 from hetertrain_cloud.console.list_screen import Column, Columns, Table
 from hetertrain_cloud.console.view import View, link_cell
 from hetertrain_cloud.schemas.releases import ModelsInUse, ReleaseInUse
-from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text import figure_text, release_text
 
 Cell = dict[str, str]
 
@@ -38,7 +38,11 @@ def held_out_cell(release: ReleaseInUse) -> Cell:
     if found.poor_coverage:
         notes = [f"covers only {found.poor_coverage}"]
     notes += ["higher is better"] * (found.direction == "max")
-    return {"text": f"{found.metric} {figure_text.number(found.value)}", "note": "; ".join(notes)}
+    cell = {"text": f"{found.metric} {figure_text.number(found.value)}"}
+    if found.is_before_export:
+        cell["tone"] = "warning"
+        notes.insert(0, f"{release_text.BEFORE_EXPORT}; a file is {release_text.UNVERIFIED}")
+    return cell | {"note": "; ".join(notes)}
 
 
 def production_cell(release: ReleaseInUse) -> Cell | None:

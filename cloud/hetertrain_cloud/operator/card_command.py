@@ -122,6 +122,8 @@ def write_card(client: Client, a: argparse.Namespace) -> None:
             write_whole(files[ending], [text.encode()])
     gaps = list(_gaps(card))
     sys.stderr.writelines(f"warning: {gap}\n" for gap in gaps)
+    if caveat := card["signed"]["manifest"]["caveat"]:
+        sys.stderr.write(f"warning: {printable(caveat)}\n")
     if a.json:
         print_json(card)
         return

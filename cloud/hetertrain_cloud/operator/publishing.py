@@ -9,7 +9,7 @@ import re
 import sys
 import time
 from collections.abc import Collection, Mapping
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
@@ -29,10 +29,11 @@ from hetertrain_cloud.operator.answers import required
 from hetertrain_cloud.operator.calls import confirm_in_terminal
 from hetertrain_cloud.operator.publishers import Keys as Keys
 from hetertrain_cloud.operator.publishers import Signer
+from hetertrain_cloud.operator.release_audience import confirm_audience
 from hetertrain_cloud.operator.release_terms import Terms, read_manifest
 from hetertrain_cloud.operator.summaries import latest_figures
 from hetertrain_cloud.operator.transport import Client
-from hetertrain_cloud.text.release_text import comparison, is_convincing
+from hetertrain_cloud.text.release_text import RECREATE, comparison, is_convincing
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.releases import ReleaseStory
@@ -51,10 +52,11 @@ def create_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
         version = None if a.version == "best" else int(a.version)
     except ValueError:
         raise SettingsError(f"--version must be a number or best, not {a.version!r}") from None
+    labels = {key.removeprefix("label:"): value for key, value in a.labels.items()}
     body = {
         "job": a.job,
         "version": version,
-        "labels": {key.removeprefix("label:"): value for key, value in a.labels.items()},
+        "labels": labels,
         "share": a.share,
         "watch": a.watch,
         "reports": a.reports,
@@ -66,11 +68,7 @@ def create_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     body |= {flag: True for flag in flags if getattr(a, flag, False)}
     body |= {n: value for n in ("if_better", "model") if (value := getattr(a, n, None)) is not None}
     signer = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
-    give_up_at = time.monotonic() + (a.wait_seconds or 0.0)
-    with working("Waiting for the job's result") if a.wait_seconds else nullcontext():
-        if a.wait_seconds is not None:
-            _wait_for_end(client, a.job, a.wait_seconds)
-        release = _create_when_evaluated(client, body, give_up_at)
+    release, agreed = _create_when_agreed(client, body, a.wait_seconds)
     terms = Terms(
         name=_checked_name(client, release.name, a.job, body.get("model")),
         job=a.job,
@@ -80,12 +78,35 @@ def create_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
         shadow="shadow" in body,
     )
     sys.stderr.write(f"{terms.name}: version {terms.version} is being exported …\n")
-    said = _warn_of(release)
+    said = [f"{agreed}. {RECREATE}"]
+    said += _warn_of(release, said)
     release = _wait_for_export(client, release, terms)
     if release.state == Phase.FAILED:
         raise TaskError(f"{terms.name} cannot be exported: {release.reason}")
-    _warn_of(release, said)  # Only the export shows the task's input.
+    _warn_of(release, said)  # Only the export shows the task's input, and checks its files.
     return _sign(client, release, signer, terms)
+
+
+def _create_when_agreed(
+    client: Client, body: Mapping[str, Any], wait_seconds: float | None
+) -> tuple[ReleaseStory, str]:
+    """Create a release after any wait for its job. Also return what a person has agreed to.
+
+    The question about its vehicles comes first, so that a refusal leaves nothing in the cloud.
+    """
+
+    def confirm() -> str:
+        if "eligible_only" in body:
+            return ""
+        return confirm_audience(client, body["job"], body["labels"], is_created=False)
+
+    agreed = confirm()
+    give_up_at = time.monotonic() + (wait_seconds or 0.0)
+    if wait_seconds is not None:
+        with working("Waiting for the job's result") if wait_seconds else nullcontext():
+            _wait_for_end(client, body["job"], wait_seconds)
+        agreed = agreed or confirm()  # Vehicles may have enrolled meanwhile.
+    return _create_when_evaluated(client, body, give_up_at), agreed
 
 
 def _checked_name(client: Client, name: str, job: str, wanted: str | None) -> str:
@@ -131,15 +152,18 @@ def _create_when_evaluated(
 ) -> ReleaseStory:
     """Create a release, once the private evaluation that picks its version has ended."""
     said = ""
-    while True:
-        try:
-            return client.send(routes.create_release(body=body))
-        except ControlError as error:
-            if error.problem != "evaluation_open" or time.monotonic() >= give_up_at:
-                raise
-            if str(error) != said:
-                sys.stderr.write(f"{printable(said := str(error))}\n")
-        time.sleep(POLL_SECONDS)
+    with ExitStack() as waits:
+        while True:
+            try:
+                return client.send(routes.create_release(body=body))
+            except ControlError as error:
+                if error.problem != "evaluation_open" or time.monotonic() >= give_up_at:
+                    raise
+                if not said:
+                    waits.enter_context(working("Waiting for the evaluation"))
+                if str(error) != said:
+                    sys.stderr.write(f"{printable(said := str(error))}\n")
+            time.sleep(POLL_SECONDS)
 
 
 def _wait_for_end(client: Client, name: str, seconds: float) -> None:
@@ -181,7 +205,7 @@ def sign_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     release = client.send(routes.show_release(a.name))
     if release.state != Phase.UNSIGNED:
         raise ControlError("release_not_unsigned", f"{a.name} is {label(release.state)}")
-    _warn_of(release)
+    _warn_and_confirm(client, release)
     shown = Terms.shown(release)
     typed = {n: value for n in asdict(shown) if (value := getattr(a, n, None)) is not None}
     terms = replace(shown, **typed)
@@ -201,8 +225,8 @@ def promote_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
         raise ControlError(
             "release_not_shadow", f"{a.name} is {label(release.state)}, not a shadow"
         )
-    _warn_of(release)
     _warn_of_comparison(required(release.shadow))
+    _warn_and_confirm(client, release)
     keys = Keys.here()
     signer, proven = keys.signer(a.publisher), proofs.fetch(client, a.name, keys.fleet_key)
     if not proven.is_shadow or proven.text != release.manifest.encode():
@@ -228,10 +252,21 @@ def _warn_of_comparison(shadow: ShadowStatus) -> None:
     sys.stderr.writelines(f"warning: {printable(each)}\n" for each in warnings)
 
 
+def _warn_and_confirm(client: Client, release: ReleaseStory) -> None:
+    """Warn of an existing release, and then ask if it reaches vehicles outside its job's labels."""
+    _warn_of(release)
+    confirm_audience(client, release.job, release.labels, is_created=True)
+
+
 def _warn_of(release: ReleaseStory, said: Collection[str] = ()) -> list[str]:
-    """Print and return what a publisher should know before signing, unless it was ``said``."""
-    warnings = (release.origin.caveat, *release.warnings)
-    new = [each for each in warnings if each and each not in said]
+    """Print and return what a publisher should know before signing, unless it was ``said``.
+
+    The caveat comes last, where it is seen. Once there is a manifest, it is read from those bytes,
+    because nothing makes the cloud's other fields agree with what is signed.
+    """
+    text = release.state != Phase.EXPORTING and release.manifest.encode()
+    caveat = read_manifest(text).caveat if text else release.origin.caveat
+    new = [each for each in (*release.warnings, caveat) if each and each not in said]
     sys.stderr.writelines(f"warning: {printable(each)}\n" for each in new)
     return new
 

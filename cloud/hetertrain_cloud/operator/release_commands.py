@@ -9,6 +9,7 @@ import argparse
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hetertrain.cli import KeyValues
 from hetertrain.errors import ControlError
@@ -24,6 +25,9 @@ from hetertrain_cloud.operator.field_command import (
 )
 from hetertrain_cloud.operator.summaries import show_release
 from hetertrain_cloud.operator.transport import Client
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.releases import ReleaseShown
 
 NAME = argument("name", help="the release's name, such as driving-3")
 PUBLISHER = argument(
@@ -106,6 +110,12 @@ def _write_card(client: Client, a: argparse.Namespace) -> None:
     write_card(client, a)
 
 
+def _note(release: ReleaseShown) -> str:
+    """Return what ``release list`` says of a release below its table."""
+    caveat = release.export_caveat and f"{release.name}: {release.export_caveat}."
+    return " ".join(filter(None, (caveat, decay_note(release))))
+
+
 def _share(text: str) -> float:
     """Read 5%, or 0.05."""
     return float(text.removesuffix("%")) / 100 if text.endswith("%") else float(text)
@@ -172,7 +182,8 @@ RELEASE_COMMANDS = (
         argument(
             "--eligible-only",
             action="store_true",
-            help="only to vehicles with the job's eligible_labels",
+            help="only to vehicles with the job's eligible_labels; otherwise a terminal asks "
+            "before other vehicles get it",
         ),
         argument(
             "--share",
@@ -223,7 +234,7 @@ RELEASE_COMMANDS = (
         routes.list_releases,
         rows.release_row,
         argument("--job", help="filter by job"),
-        note=decay_note,
+        note=_note,
     ),
     command("release show", "show a release and its history", _release, NAME),
     listing(

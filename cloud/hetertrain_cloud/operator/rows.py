@@ -170,6 +170,7 @@ def release_row(release: ReleaseShown) -> Row:
         "unchecked?": release.unchecked,
         "failed": release.worse,
         "production error?": in_field,
+        "files?": release_text.UNVERIFIED if release.export_caveat else None,
         "reason": release.reason,
     }
 

@@ -336,10 +336,10 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
     if headline:
         yield "Headline", f"{headline.name}, {figure_text.direction(headline)}"
     yield "Metrics", figure_text.figures(origin.metrics, evaluation, headline) or "none"
+    yield "Caveat", origin.caveat
     yield "Coverage", coverage_text(origin.coverage)
     yield "ε spent", figure_text.epsilon(origin.privacy)
     yield "Key holder", figure_text.key_holder(origin.privacy)
-    yield "Caveat", origin.caveat
     yield "Problems", figure_text.problems(evaluation)
     yield "Parameters", _pairs(origin.parameters)
     yield "Package", origin.package or ""

@@ -94,7 +94,10 @@ class Origin(Body):
         description="the evaluation that the metrics were based on when the release was created",
     )
     coverage: Coverage | None = Field(None, description="at its creation; null: unknown")
-    caveat: str = Field("", description="why it has no metrics, or approximate ones")
+    caveat: str = Field(
+        "", description="why a file is not verified, and why it has no metrics or approximate ones"
+    )
+    export_caveat: str = Field("", exclude=True)  # The release itself has it, also in lists.
     doubts: list[str] = Field([], description="why the version may not be the one to release")
     downloads: list[DownloadShown] = Field([], description="empty: it is not exported yet")
     exporters: list[str] = Field([], exclude=True)  # The export's attempts, kept beside the rest.
@@ -144,6 +147,19 @@ class ReleaseShown(Body):
     last_field: FieldSampleShown | None = Field(
         None, description="its last production error, if it has had one and has none now"
     )
+    export_caveat: str = Field(
+        "",
+        description="the part of its caveat that says why a file is not verified; its metrics are "
+        "then those of the model before its export",
+    )
+
+
+class ReleasePreview(Body):
+    """The active vehicles that a release would be for, in whichever stage."""
+
+    eligible_labels: dict[str, str] = Field(description="those of its job")
+    vehicles: int = Field(description="those that have the release's labels")
+    outside: int = Field(description="those of `vehicles` that lack one of `eligible_labels`")
 
 
 class Reach(Body):
@@ -195,6 +211,9 @@ class HeldOut(Body):
     direction: str | None = Field(description="min: lower is better; max: higher; null: unknown")
     basis: str = Field(description="its nodes and examples in words; empty: unknown")
     poor_coverage: str = Field(description="the coverage in words if it is poor; else empty")
+    is_before_export: bool = Field(
+        False, description="a file is not verified, so the value may not hold for the release"
+    )
 
 
 class ReleaseInUse(Body):

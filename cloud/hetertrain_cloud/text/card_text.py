@@ -49,7 +49,7 @@ def _blocks(card: Row, release: ReleaseStory) -> Iterator[str]:
     basis = {name: each["text"] for name, each in manifest["basis"].items()}
     metrics = ((n, number(value), basis.get(n, "")) for n, value in manifest["metrics"].items())
     yield _table(("Metric", "Value", "Basis"), metrics) or "The release has no metrics."
-    yield _plain(manifest["caveat"])
+    yield manifest["caveat"] and f"**Caveat:** {_plain(manifest['caveat'])}"
     names = list({name: 0 for each in signed["groups"].values() for name in each["metrics"]})
     groups = (
         (pair, each["nodes"], *(number(each["metrics"].get(name)) for name in names))
@@ -88,6 +88,7 @@ def _about(card: Row) -> Iterator[tuple[str, object]]:
     yield "ε spent", figure_text.epsilon(parse(PrivacyShown, about.get("privacy")))
     yield "Rule", manifest["watch"] or "none"
     yield "Verified with", manifest["runtime"]
+    yield "Caveat", manifest["caveat"]
     yield "Evaluated model's digest", about.get("digest")
     yield "Manifest (SHA-256)", card["digest"]
     yield "Signed by", signature["publisher"] + ", as a shadow only" * signature["is_shadow"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from hetertrain.ota.fleet_comparison import describe_interval
@@ -12,6 +12,7 @@ from hetertrain_cloud.text.figure_text import number
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.jobs import JobShown
     from hetertrain_cloud.schemas.releases import (
+        ReleasePreview,
         ReleaseShown,
         ReleaseStory,
         StageEnded,
@@ -28,6 +29,9 @@ HARMED_SHARE = 0.05
 """A release that is clearly worse on this share of the vehicles needs a look. Chance alone puts a
 few vehicles of a large fleet there, and only a part of a harmed tenth has a clear result."""
 PERIODS = {"shadow": "As a shadow", "canary": "As a canary"}
+RECREATE = "To leave them out, roll it back and create it with --eligible-only"
+UNVERIFIED = "not verified"
+BEFORE_EXPORT = "measured before the export"
 
 
 def num_passed(counts: ReleaseShown | StageEnded) -> int:
@@ -68,6 +72,19 @@ def rule(release: ReleaseStory) -> str:
     if release.canary:
         text += "; the fleet's comparison decides, so a vehicle can pass despite a small miss"
     return text
+
+
+def outsiders(preview: ReleasePreview) -> str:
+    """Say how many of a release's vehicles lack its job's labels; empty if none does."""
+    if not (num := preview.outside):
+        return ""
+    who = f"{num:,} of its {many(preview.vehicles, 'vehicle')} {'is' if num == 1 else 'are'}"
+    return f"{who} outside {job_labels(preview.eligible_labels)}"
+
+
+def job_labels(eligible: Mapping[str, str]) -> str:
+    """Name the labels that a job asks of its vehicles."""
+    return f"the job's eligible_labels ({', '.join(map('='.join, eligible.items()))})"
 
 
 def vehicle_ratio(vehicle: VehicleShown) -> str:

@@ -47,10 +47,13 @@ def put_to_work(vehicle: VehicleSettings, weights: Path, version: int) -> Releas
     fleet_key, own_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     settings = vehicle.model_copy(update={"fleet_key": digest_of(public_bytes(fleet_key))})
     store = vehicle.directory / "files"
+    caveats: list[str] = []
     with tempfile.TemporaryDirectory(prefix="hetertrain-demo-") as folder:
-        exported = export_task(None, Path(folder) / "scratch", vehicle.task, {}, weights)
+        scratch = Path(folder) / "scratch"
+        exported = export_task(None, scratch, vehicle.task, {}, weights, on_caveat=caveats.append)
         files, packed = keep_files(exported, store, {})
-    manifest = Manifest(job=vehicle.job, number=1, version=version, files=files)
+    caveat = "; ".join(caveats)
+    manifest = Manifest(job=vehicle.job, number=1, version=version, files=files, caveat=caveat)
     publishers = name_publishers(1, {PUBLISHER: public_bytes(own_key)}, fleet_key)
     text = manifest.model_dump_json().encode()
     signature = sign_release(text, PUBLISHER, own_key, publishers).signature

@@ -300,7 +300,7 @@ class Manifest(BaseModel):
         20, ge=1, description="the reports that a vehicle needs to pass or fail it"
     )
     metrics: Metrics = Field(
-        default_factory=dict, description="this model's metrics on held-out data"
+        default_factory=dict, description="the model's metrics on held-out data, before its export"
     )
     basis: dict[str, NoisyBasis | Basis] = Field(
         default_factory=dict, description="what each metric was measured on"
@@ -308,7 +308,9 @@ class Manifest(BaseModel):
     headline: dict[str, str] | None = Field(
         None, description="the headline metric's name and direction"
     )
-    caveat: str = Field("", description="why there are no metrics, or approximate ones")
+    caveat: str = Field(
+        "", description="why a file is not verified, and why metrics are missing or approximate"
+    )
     parameters: dict[str, bool | int | float | str] = Field(
         default_factory=dict, description="the job's parameters, with which the model was built"
     )
@@ -316,7 +318,9 @@ class Manifest(BaseModel):
         None, description="the signals that the task declares"
     )
     runtime: str = Field(
-        "", description="the runtime that verified its graph, such as 'onnxruntime 1.20.1'"
+        "",
+        description="the runtime that verified its graph, such as 'onnxruntime 1.20.1'; empty if a "
+        "file is not verified",
     )
     trained_by: str = Field("", description="the job, if its name is not the model's")
     facts: str = Field("", description="the digest of the facts on its card")

@@ -80,7 +80,8 @@ class Released:
         """Return a metric from the evaluation of this model, such as a detector's threshold.
 
         The value is part of the signed manifest. ``manifest["basis"]`` describes the evaluation
-        that it comes from.
+        that it comes from. It was measured before the export, so it may not hold for a file that
+        ``manifest["caveat"]`` names, such as a quantised one.
 
         Args:
             name: the metric's name, as the task's ``evaluate`` returns it.

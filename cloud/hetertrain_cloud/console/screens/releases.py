@@ -75,10 +75,18 @@ def state_cell(release: ReleaseShown) -> dict[str, str]:
     return {"text": words.label(state), "tone": TONES.get(state, "quiet")}
 
 
+def noted_state_cell(release: ReleaseShown) -> dict[str, str]:
+    """Return a release's state, with a note if one of its files is not verified."""
+    note = {"note": f"a file is {release_text.UNVERIFIED}"} if release.export_caveat else {}
+    return state_cell(release) | note
+
+
 def show_state(release: ReleaseShown) -> None:
-    """Show a release's state in a word."""
+    """Show a release's state in a word, and whether one of its files is not verified."""
     cell = state_cell(release)
     pill(cell["text"], cast(Tone, cell["tone"]))
+    if release.export_caveat:
+        pill(release_text.UNVERIFIED, "warning")
 
 
 def recent_text(vehicle: VehicleShown) -> str:
@@ -126,7 +134,7 @@ def verdict_cell(vehicle: VehicleShown) -> dict[str, str] | None:
 VERDICT_TONES = {"passed": "good", "unchecked": "warning", "failed": "bad"}
 COLUMNS: Columns[ReleaseShown] = (
     Column("Release", lambda each: link_cell("releases", each.name), "link"),
-    Column("State", state_cell, "pill"),
+    Column("State", noted_state_cell, "pill"),
     Column("In production", production_cell, "figure"),
     Column("Job", lambda each: link_cell("jobs", each.job), "link"),
     Column("Version", lambda each: each.version, "number"),
@@ -273,6 +281,8 @@ def show_news(view: View, release: ReleaseStory) -> None:
     elif release.is_stalled:
         advice = "The table of vehicles shows each reason. Fix the cause, or roll the release back."
         _alert(view, "Release stalled", f"The rollout is stalled: {release.waiting_for}.", advice)
+    if release.export_caveat:
+        callout("A file is not verified.", words.sentence(release.export_caveat), "warning")
     if (num := release.unchecked) and release.watch and Standing.IN_USE in release.vehicles:
         who = words.many(num, "vehicle keeps", "vehicles keep")
         text = "The rule compares with `current`, but they have not measured an earlier release."
@@ -286,7 +296,7 @@ def _news_key(release: ReleaseStory) -> object:
         (release.state, release.reason, release.waiting_for, release.is_stalled, release.aftermath),
         (release.field, release.worse, release.unchecked, Standing.IN_USE in release.vehicles),
         (release.labels, release.shares, release.watch, release.origin.promotion),
-        bool(release.canary and release.stages),
+        (bool(release.canary and release.stages), release.export_caveat),
     )
 
 
@@ -376,11 +386,12 @@ async def build_one(view: View) -> None:
 
     async def refresh() -> None:
         now = await view.api.send(routes.show_release(name))
-        head.show(now, key=(now.state, state_cell(now)))
+        head.show(now, key=(now.state, noted_state_cell(now)))
         news.show(now, key=_news_key(now))
         compared.show(now, key=(now.shadow, now.canary, now.origin.promotion))
         rollout.show(now)
         warnings.show(now.warnings)
+        held_out.show(now.origin, key=now.origin.caveat)  # The export can add a caveat.
         terms = now.origin, now.labels, now.watch, now.input, now.model
         about.show(now, key=(terms, now.publisher, now.approved_by))
         await field.refresh(now)
@@ -409,7 +420,7 @@ async def build_one(view: View) -> None:
             nothing=("No vehicle is listed", "Vehicles report the release's status here."),
         )
     with card():
-        show_held_out(origin)
+        held_out = Region(show_held_out, "stack")
     if groups := groups_of(origin.groups):
         other = origin.current
         beside = f", beside {other.release}" if other and other.groups else ""

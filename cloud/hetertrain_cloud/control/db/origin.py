@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict
 
 Groups = dict[str, dict[str, Any]]
 """What nodes have measured, by label (``control.training.groups``)."""
+UNVERIFIED_GAIN = "judged before the export, whose result is not verified"
 
 
 class Document(BaseModel):
@@ -121,12 +122,24 @@ class Origin(Document):
     """The control planes that began the export, and were not heard of again."""
     code: str | None = None
     downloads: list[dict[str, Any]] = []
+    export_caveat: str = ""
+    """Why a file is not verified. ``caveat`` begins with it."""
 
     promotion: Promotion | None = None
     shadow: dict[str, Any] | None = None
     """The comparison at the promotion, which ``control.ota.shadows.ShadowStatus`` parses."""
     canary: dict[str, Any] | None = None
     """That of the canary period, once the release is retired."""
+
+    def with_export_caveat(self, text: str) -> Self:
+        """Return a copy that says why a file is not verified, and what its figures then mean."""
+        if not text:
+            return self
+        if self.metrics:
+            text += "; the metrics are those of the model before its export, and not of this file"
+        improvement = self.improvement and f"{self.improvement} ({UNVERIFIED_GAIN})"
+        caveat = "; ".join(filter(None, (text, self.caveat)))
+        return self.changed(export_caveat=text, caveat=caveat, improvement=improvement)
 
 
 def json_of(document: Document | None) -> dict[str, Any] | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
@@ -30,6 +30,8 @@ from hetertrain_cloud.control.ota.releases import (
     rollout_of,
 )
 from hetertrain_cloud.control.ota.verdicts import has_code, read
+from hetertrain_cloud.schemas.releases import ReleasePreview
+from hetertrain_cloud.text.release_text import RECREATE, outsiders
 
 REASONS_SHOWN, GROUPS_SHOWN = 3, 10
 UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
@@ -176,17 +178,19 @@ def _held_back(transaction: Transaction, release: Release) -> list[str]:
 
 def _beyond_job(transaction: Transaction, release: Release) -> list[str]:
     """Warn of vehicles that get a model which was trained on other kinds of vehicles only."""
-    eligible = eligible_labels(transaction, release.job).items()
-    if eligible <= release.labels.items():
-        return []
-    reached = list(filter(rollout_of(release).fits, active_vehicles(transaction).values()))
-    if not (num := sum(not eligible <= labels.items() for labels in reached)):
-        return []
-    return [
-        f"{num:,} of its {many(len(reached), 'vehicle')} {'is' if num == 1 else 'are'} outside the "
-        f"job's eligible_labels ({', '.join(map('='.join, eligible))}). To leave them out, roll it "
-        "back and create it with --eligible-only"
-    ]
+    if eligible_labels(transaction, release.job).items() <= release.labels.items():
+        return []  # Most releases need no look at the fleet.
+    text = outsiders(preview(transaction, release.job, release.labels))
+    return [f"{text}. {RECREATE}"] if text else []
+
+
+def preview(transaction: Transaction, job: str, labels: Mapping[str, str]) -> ReleasePreview:
+    """Count the vehicles with a release's labels, and those that its job did not train for."""
+    eligible = eligible_labels(transaction, job)
+    fleet = (each.items() for each in active_vehicles(transaction).values())
+    reached = [each for each in fleet if labels.items() <= each]
+    outside = sum(not eligible.items() <= each for each in reached)
+    return ReleasePreview(eligible_labels=eligible, vehicles=len(reached), outside=outside)
 
 
 def _left_out(transaction: Transaction, release: Release) -> list[str]:

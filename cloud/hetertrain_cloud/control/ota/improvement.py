@@ -109,6 +109,8 @@ def check_better(
         else:
             gain, verdict = _against_other_job(job, headline, evidence, release, compare)
         text = f"version {version} {verdict}"
+        if release.origin.export_caveat:
+            text += f" (by the model of {release.name} before its export, not by its file)"
         if not gain.reaches(wanted.if_better or 0.0):
             needed = f"{percent(wanted.if_better)} better" if wanted.if_better else "better"
             raise conflict("not_better", f"{text}, and must be {needed}")

@@ -143,4 +143,5 @@ def _held_out(origin: Origin, watched: str) -> HeldOut | None:
         direction=headline.direction if headline and headline.name == metric else None,
         basis=figure.basis if figure else "",
         poor_coverage=coverage["text"] if coverage.get("is_poor") else "",
+        is_before_export=bool(origin.export_caveat),
     )

@@ -96,7 +96,8 @@ def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
     if not field.vehicles:
         query = select(FieldSample).where(FieldSample.release == release.name)
         last = transaction.scalar(query.order_by(FieldSample.at.desc()).limit(1))
-    return shown | {"field": field, "last_field": last and _sample(last)}
+    caveat = release.origin.export_caveat
+    return shown | {"field": field, "last_field": last and _sample(last), "export_caveat": caveat}
 
 
 def _sample(row: FieldSample) -> FieldSampleShown:

@@ -177,9 +177,11 @@ def end_export(
     facts: list[str] | None = None,
     code: str | None = None,
     doubts: Sequence[str] = (),
+    caveat: str = "",
 ) -> None:
     """Note what was exported, to be signed; or why it was not. ``facts`` are those that the
-    manifest seals. The export adds the digest of the ``code``, and its ``doubts``, to the origin.
+    manifest seals. The export adds the digest of the ``code``, its ``doubts``, and its ``caveat``
+    about a file to the origin.
     """
     release = change.find(Release, name)
     if release.state != Phase.EXPORTING:
@@ -187,7 +189,8 @@ def end_export(
     with change.to(release, "release_failed" if failure else "release_exported"):
         release.manifest, release.packed = manifest, [list(each) for each in packed]
         doubts = [*release.origin.doubts, *doubts]
-        release.origin = release.origin.changed(downloads=downloads, code=code, doubts=doubts)
+        origin = release.origin.changed(downloads=downloads, code=code, doubts=doubts)
+        release.origin = origin if failure else origin.with_export_caveat(caveat)
         release.facts = facts
         _transition(change, release, Cause.EXPORT_FAILED if failure else Cause.EXPORTED, failure)
 

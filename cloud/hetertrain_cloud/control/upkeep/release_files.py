@@ -22,7 +22,7 @@ from hetertrain.ota.task_process import export_task
 from hetertrain.ota.ways import Way
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.text import first_of
-from hetertrain_cloud.control.db.origin import Figure, json_of
+from hetertrain_cloud.control.db.origin import Figure, Origin, json_of
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Release, number_after
 from hetertrain_cloud.control.ota import facts
@@ -47,6 +47,7 @@ ATTEMPTS_MAX = 2
 """When memory runs out, a container's processes are all killed, the control plane too."""
 SIGNAL_SECONDS = 0.5
 """A signal to all our processes may end the export this long before the control plane stops."""
+BRIEF_CAVEAT = "a file of this release is not verified"
 
 
 @dataclass(slots=True)
@@ -55,6 +56,7 @@ class _Told:
 
     input: SignalInput | None = None
     runtime: str = ""
+    caveat: str = ""
     warnings: list[str] = field(default_factory=list)
 
 
@@ -120,12 +122,11 @@ def _attempt(
 ) -> None:
     """Export it, with differences to the releases ``before``; ``last`` is the newest manifest."""
     manifest, packed, downloads, failure = "", Packed(), list[Json](), ""
-    sealed, code, doubts = None, None, list[str]()
+    sealed, code, doubts, told = None, None, list[str](), _Told()
     try:
         if job is None:
             raise TaskError(f"the job {release.job} was deleted")
         known = [Manifest.model_validate_json(each.manifest).files for each in before]
-        told = _Told()
         with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
             exported = _export(plane, job, release, Path(folder), told)
             doubts = told.warnings + _check_interface(plane, release, exported, told.input)
@@ -136,7 +137,7 @@ def _attempt(
         sealed, code = facts.seal(made_of), made_of[facts.ABOUT]["code"]
         origin = release.origin
         figures = origin.evaluation.figures if origin.evaluation else {}
-        manifest = Manifest(
+        described = Manifest(
             job=release.model,
             trained_by=release.job if release.job != release.model else "",
             facts=facts.digest_of(sealed),
@@ -149,11 +150,12 @@ def _attempt(
             metrics=origin.metrics,
             basis={name: _basis(figure) for name, figure in figures.items()},
             headline=json_of(origin.headline),
-            caveat=origin.caveat,
+            caveat=origin.with_export_caveat(told.caveat).caveat,
             parameters=origin.parameters,
             input=told.input,
             runtime=told.runtime,
-        ).text()
+        )
+        manifest = _text_of(described, origin, told)
     except (NotLeaderError, SQLAlchemyError):
         raise
     except (HetertrainError, OSError, ValueError) as error:
@@ -165,8 +167,19 @@ def _attempt(
         failure = f"the export crashed with {error!r}"
     if not (failure and plane.stopping.wait(SIGNAL_SECONDS)):
         with plane.change("exporter") as change:
-            end = partial(end_export, facts=sealed, code=code, doubts=doubts)
+            end = partial(end_export, facts=sealed, code=code, doubts=doubts, caveat=told.caveat)
             end(change, release.name, manifest, packed, failure, downloads)
+
+
+def _text_of(manifest: Manifest, origin: Origin, told: _Told) -> str:
+    """Return a manifest's JSON. If a caveat's details do not fit, only the origin has them."""
+    try:
+        return manifest.text()
+    except ValueError:
+        if not told.caveat:
+            raise
+    brief = origin.with_export_caveat(BRIEF_CAVEAT).caveat
+    return manifest.model_copy(update={"caveat": brief}).text()
 
 
 def _check_interface(
@@ -271,6 +284,7 @@ def _export(
         refuses_personal=refuses,
         on_input=partial(setattr, told, "input"),
         on_runtime=partial(setattr, told, "runtime"),
+        on_caveat=partial(setattr, told, "caveat"),
         on_warning=told.warnings.append,
     )
 

@@ -407,6 +407,7 @@ def test_the_command_calibrates_a_replay_without_saving_it(real, tmp_path, capsy
     assert main([*words, "--json"]) == 0
     last = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert (last["calibration"]["pairs"], last["uncalibrated"]) == (100, 4)
+    assert last["caveat"] == ""
     assert last["outputs"]["y"] == pytest.approx(7, abs=0.1)
     assert main(words) == 0
     text = capsys.readouterr().out
