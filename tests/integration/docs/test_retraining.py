@@ -137,7 +137,7 @@ def replace_through_a_shadow(terminal, commands, logs, cut_power):
     terminal.run(stop)
     assert "--as battery" in terminal.run(f"{create} --skip-export")
     ask_until(lambda: "Best" in terminal.run("hetertrain job status small"), "a best version")
-    terminal.run(shadow)
+    assert not shadow.missing(terminal.run(shadow))
     made = json.loads(terminal.run(f"hetertrain release show {releases()[0]['name']} --json"))
     name, before = made["name"], {printed(log)[-1][0] for log in logs}
     show, promote, card = (each.replace("battery-3", name) for each in (show, promote, card))
@@ -164,4 +164,5 @@ def replace_through_a_shadow(terminal, commands, logs, cut_power):
         ["model.onnx"],
         2,
     )
-    assert signed["manifest"]["runtime"].startswith("onnxruntime ")
+    assert signed["manifest"]["runtime"] == ""
+    assert signed["manifest"]["caveat"].startswith("model.onnx is not verified: it is quantised")
