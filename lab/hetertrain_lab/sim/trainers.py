@@ -254,6 +254,11 @@ class Lesson:
         parked = [each.progress for each in self._parked.values()]
         return [each.progress for each in self._trainers.values()] + parked
 
+    def progress_of(self, node: str) -> Progress | None:
+        """Return the training progress of a vehicle, or None if it has had no trainer."""
+        found = (*self._trainers.values(), *self._parked.values())
+        return next((each.progress for each in found if each.node.id == node), None)
+
     def _seed_of(self, index: int, life: int) -> int:
         return (self._seed * 1000 + index) * 1000 + life
 

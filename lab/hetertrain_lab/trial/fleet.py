@@ -35,6 +35,7 @@ from hetertrain_lab.trial.options import read_options
 from hetertrain_lab.trial.probe import Probe
 from hetertrain_lab.trial.timing import Timing
 from hetertrain_lab.trial.updates import UPDATES_MIN, Updates, count_updates
+from hetertrain_vehicle.training.schedules import Progress
 from hetertrain_vehicle.training.trainer import Trainer
 
 RATES = (1e6, 100e6)
@@ -112,6 +113,8 @@ class FleetRun:
     """The best version's headline metric on each vehicle, by id."""
     rate_collapsed_after: tuple[int, ...] = ()
     """For each vehicle, the steps after which its learning rate collapsed early, or else 0."""
+    progress: Progress | None = None
+    """How far the probe's ``sound`` vehicle has trained."""
     batch_norm: Status | None = None
     """Whether the job has fixed BatchNorm's statistics; None if the rule does not concern it."""
     model: Checkpoint
@@ -297,6 +300,7 @@ def run_fleet(
         num_parameters=fleet.layout.size,
         planned_seconds=scenario.seconds,
         rate_collapsed_after=tuple(each.rate_collapsed_after for each in fleet.lesson.progress()),
+        progress=fleet.lesson.progress_of(probe.sound.id),
         model=fleet.best_model,
         training=fleet.step_log.curves(),
         size=len(fleet.vehicles),

@@ -8,8 +8,8 @@ import io
 import logging
 import sys
 import tempfile
-from collections.abc import Mapping
-from contextlib import redirect_stdout
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -71,7 +71,8 @@ def rehearsal_warnings(
             exports=exports,
         )
         if reference.startswith(f"{IN_MEMORY}:"):
-            found = _in_this_process(plain)
+            with exporter_silenced():
+                found = rehearse_here(plain, run_stages)
         elif weak := weaknesses(allow_older_landlock=True):
             warnings.append(f"the dry run did not use a vehicle's sandbox ({weak[0]})")
             found = rehearse(plain)
@@ -88,13 +89,14 @@ def rehearsal_warnings(
     return warnings
 
 
-def _in_this_process(plan: Rehearsal) -> Rehearsed:
+@contextmanager
+def exporter_silenced() -> Iterator[None]:
     """Hide what the exporter prints about its own internals, as a separate process would."""
     level = logging.root.manager.disable
     logging.disable(max(level, logging.WARNING))
     try:
         with redirect_stdout(io.StringIO()), catch_warnings(action="ignore"):
-            return rehearse_here(plan, run_stages)
+            yield
     finally:
         logging.disable(level)
 

@@ -72,6 +72,7 @@ from hetertrain_lab.trial.model_file import MODEL_FILE, check_model_file, write_
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
 from hetertrain_lab.trial.probe import Probe, probe_task
 from hetertrain_lab.trial.rehearsal import library_warnings, rehearsal_warnings
+from hetertrain_lab.trial.release_check import check_release
 from hetertrain_lab.trial.result import TrialResult
 from hetertrain_lab.trial.settings import SIZES, TrialSettings, check_settings
 from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
@@ -169,9 +170,11 @@ def _run_private(
     with working("Loading the vehicles"):
         trial = PrivateTrial(probe.new_task(), probe.nodes, settings.steps, settings.seed)
     cost = trial.compare(privacy, probe)
-    cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *skipped(), *cost.warnings))))
     run, name = cost.noisy, cost.headline.name
     assert run.model is not None, "the trial has set it"
+    warnings, notes = check_release(probe, run.model, None, warnings)
+    sys.stderr.writelines(f"{printable(each)}\n" for each in notes)
+    cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *skipped(), *cost.warnings))))
     model, file = write_model_file(probe, run.model)
     page = write_privacy_report(cost, settings.directory)
     curves = _curves({name: list(run.curve.items())}, run.training)
@@ -228,6 +231,8 @@ def _conclude(
     if asked.days is not None and not run.is_in_turns:
         traffic = measured_traffic(run.scheduled, run.result)
         remarks.append(f"In the simulated fleet of {run.size}, {traffic.text}.")
+    warnings, notes = check_release(run.probe, run.model, sample.progress, warnings)
+    remarks += notes
     references = references_of(run, SECONDS)
     found = _baselines(references, is_parallel=asked.is_parallel)
     report = references.add_to(_report(chosen, traffic, warnings), found)

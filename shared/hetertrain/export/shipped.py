@@ -65,15 +65,16 @@ class ShippedGraph:
             ]
         return self.fitted(Example.of(model, inputs))
 
-    def fitted(self, example: Example) -> Example:
-        """Cut or repeat an example to the lengths that the file has fixed."""
+    def fitted(self, example: Example, first_axis: int = 0) -> Example:
+        """Cut or repeat an example to the lengths that the file has fixed, from an axis on."""
         pairs = zip(self.places(example.names), self._inputs, strict=True)
         return example.resized(
             {
                 (place, axis): length
                 for place, declared in pairs
-                for axis, length in enumerate(declared.shape[: example.tensors[place].dim()])
-                if isinstance(length, int)
+                if len(declared.shape) == example.tensors[place].dim()
+                for axis, length in enumerate(declared.shape)
+                if isinstance(length, int) and axis >= first_axis
             }
         )
 

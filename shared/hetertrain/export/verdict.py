@@ -200,16 +200,16 @@ def _weights_doubt(path: Path, model: nn.Module) -> str:
     except Exception as error:  # safetensors and the system have their own errors
         return f"it cannot be read ({reason_of(error)})"
     is_renamed = bool(written.keys() - own.keys())
-    known = {tensor_digest(each) for each in own.values()} if is_renamed else set()
+    known = {_digest(each) for each in own.values()} if is_renamed else set()
     for name, tensor in written.items():
-        if (found := tensor_digest(tensor)) not in known and (
-            name not in own or found != tensor_digest(own[name])
+        if (found := _digest(tensor)) not in known and (
+            name not in own or found != _digest(own[name])
         ):
             return f"its tensor {name!r} is not the model's"
     return "" if written else "it has no tensors"
 
 
-def tensor_digest(tensor: torch.Tensor) -> bytes:
+def _digest(tensor: torch.Tensor) -> bytes:
     """Identify a tensor by its values, which a conversion to a wider type does not change."""
     plain = tensor.dequantize() if tensor.is_quantized else tensor.detach().cpu()
     wide = plain if plain.is_complex() else plain.double()

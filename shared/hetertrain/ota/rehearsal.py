@@ -45,7 +45,7 @@ class Stage(StrEnum):
     EXAMINE = "examine the model for a private job"
     INSPECT = "inspect the training"
     EXPORT = "export"
-    COMPARE = "compare the export"
+    COMPARE = "compare the release with the model"
 
 
 _ACTIVITIES: dict[str, str] = {
@@ -57,7 +57,7 @@ _ACTIVITIES: dict[str, str] = {
     Stage.EXAMINE: "examining the model for a private job",
     Stage.INSPECT: "inspecting the training",
     Stage.EXPORT: "exporting",
-    Stage.COMPARE: "comparing the export",
+    Stage.COMPARE: "comparing the release with the model",
 }
 
 
@@ -143,6 +143,7 @@ def _judge(plan: Rehearsal, outcome: stages.Outcome) -> Rehearsed:
             sys.stderr.write(f"Dry run: lasting state beside the model: {listed}\n")
         if (heads := answer.get("heads")) is not None:
             sys.stderr.write(f"Dry run: {_offset_text(heads)}\n")
+        sys.stderr.writelines(f"Dry run: {printable(str(n))}\n" for n in answer.get("notes", ()))
     if not cause:
         return found
     if advice := _left_out(plan, cause):

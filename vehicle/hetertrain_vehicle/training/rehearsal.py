@@ -13,11 +13,10 @@ from contextlib import suppress
 from dataclasses import replace
 from math import isfinite
 from pathlib import Path
-from time import monotonic
+from time import monotonic, process_time
 
 import numpy as np
 import torch
-from torch import nn
 
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.description import differing
@@ -25,13 +24,20 @@ from hetertrain.core.layout import Integers, Vector
 from hetertrain.core.messages import TrainCommand
 from hetertrain.core.results.evaluation import Result, choose_headline
 from hetertrain.errors import TaskError
-from hetertrain.export.check import InputsError, difference_between
-from hetertrain.export.inputs import Example
+from hetertrain.export.check import InputsError
+from hetertrain.export.verdict import Verdict
 from hetertrain.export.verification import Verification
 from hetertrain.ota import hub_files
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import InconclusiveError, Stages, serve
-from hetertrain.ota.task_process import INITIAL_MODEL, Built, export, personal_warning, start_warm
+from hetertrain.ota.task_process import (
+    INITIAL_MODEL,
+    Built,
+    export,
+    judge_export,
+    personal_warning,
+    start_warm,
+)
 from hetertrain.task import (
     Node,
     Task,
@@ -48,6 +54,7 @@ from hetertrain.task.failures import causes, definition_of, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
 from hetertrain_vehicle.training import inspection
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
+from hetertrain_vehicle.training.inspection.rebuilt import Finding
 from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.real_calls import RealCalls
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
@@ -57,6 +64,8 @@ STEPS = 2
 """Of each stage that trains."""
 EVALUATION_SECONDS_MAX = 30.0
 """An evaluation that took longer is not repeated with other weights."""
+EPOCH_SHARE, EPOCH_SECONDS_MIN = 0.15, 0.3
+"""An epoch is finished if that takes this share of the CPU time so far, or these seconds."""
 CLOUD_TORCH = "2.13"
 """The oldest that the cloud exports with."""
 REMEDIES = {
@@ -86,6 +95,8 @@ class _Rehearsal:
         self._to_inspect: dict[str, float] = {}
         """The metrics, if they rest on examples and are quick to compute again."""
         self._warnings: list[str] = []
+        self._notes: list[str] = []
+        self._began = process_time()
         self._state: list[str] | None = None
         self._offsets_classes = self._asked["private_origin"] is None
         self._heads: dict[str, int] | None = None
@@ -129,11 +140,10 @@ class _Rehearsal:
             file = self._write("version.safetensors", self._evaluated)
         self._inspect(trainer, is_private=origin is not None)
         self._answer()
-        if self._asked["exports"]:
-            released = self._export(file)
-            if trainer is not None and not personal_warning(trainer.task, trainer.model):
-                self._compare(trainer, released)
-                self._answer()
+        exported = self._export(file) if self._asked["exports"] else None
+        if trainer is not None or (exported and self._class.export is not Task.export):
+            self._compare(trainer, exported)
+            self._answer()
 
     def visit(self) -> None:
         """Call each of the task's methods that may load a hub's file, with as little work as
@@ -155,7 +165,12 @@ class _Rehearsal:
 
     def _answer(self) -> None:
         warnings = list(dict.fromkeys(self._warnings))
-        found = {"warnings": warnings, "state": self._state, "heads": self._heads}
+        found = {
+            "warnings": warnings,
+            "notes": self._notes,
+            "state": self._state,
+            "heads": self._heads,
+        }
         self._stages.answer({"task": self._cloud.name, "metrics": self._metrics, **found})
 
     def _write(
@@ -196,6 +211,7 @@ class _Rehearsal:
         self._begin(Stage.EVALUATE, self._class.evaluate)
         trainer.load(*self._evaluated)
         self._evaluate(trainer)
+        self._values = inspection.TaskValues(trainer.task)
         return trainer
 
     def _check_state(self, trainer: Trainer) -> None:
@@ -283,24 +299,39 @@ class _Rehearsal:
                 self._warn(text, self._class.optimizer)
             return
         trainer.load(*self._evaluated)  # A task that caches its model has had it overwritten.
-        for text in inspection.inspect_evaluation(trainer, self._to_inspect):
+        of_evaluation = inspection.inspect_evaluation(trainer, self._to_inspect)
+        of_steps = inspection.inspect_steps(trainer, is_private=is_private)
+        if of_evaluation:
+            # Until an epoch's end has fitted a threshold, all weights may raise the same alarms.
+            with suppress(Exception, SystemExit):
+                if not inspection.finish_epoch(trainer, self._epoch_seconds()):
+                    metrics = trainer.measure()
+                    if metrics != self._to_inspect:
+                        of_evaluation = (
+                            inspection.inspect_evaluation(trainer, metrics) and of_evaluation
+                        )
+        for text in of_evaluation:
             self._warn(text, self._class.evaluate)
         has_own_step = self._class.local_step is not Task.local_step
-        for text in inspection.inspect_steps(trainer, is_private=is_private):
+        for text in of_steps:
             self._warn(text, self._class.local_step if has_own_step else None)
 
     def _warn(self, text: str, method: object) -> None:
         place = definition_of(method, self._stages.code)
         self._warnings.append(f"{text} ({place})" if place else text)
 
-    def _export(self, file: Path) -> nn.Module:
-        """Export a version as the cloud does; return the model that it was made from."""
+    def _export(self, file: Path) -> tuple[Path, Verdict]:
+        """Export a version as the cloud does; return the folder, and the cloud's verdict on it."""
         self._begin(Stage.EXPORT, self._class.model)
         task = self._new_task()
-        model = load_model(task, file, {})
+        model, verification = load_model(task, file, {}), Verification(self._real.calls)
         try:
-            with Verification(self._real.calls).applied():
+            with verification.applied():
                 folder = export(self._stages, task, model)
+            del model
+            verdict = judge_export(
+                task, lambda: load_model(self._new_task(), file, {}), folder, verification
+            )
         except InputsError as error:
             # Not the line of forward where it shows: the fault is in inputs().
             raise TaskError(str(error)) from None
@@ -310,11 +341,7 @@ class _Rehearsal:
             raise
         if not any(folder.iterdir()):
             raise TaskError("export() wrote no file: write the release's files into its directory")
-        model = load_model(self._new_task(), file, {})  # An export may convert its model in place.
-        for text in inspection.inspect_release(self._new_task(), model, folder):
-            self._warn(text, self._class.export)
-        self._answer()
-        return model
+        return folder, verdict
 
     def _differs_in_cloud(self, error: Exception) -> str:
         """Say why an export may work in the cloud although it failed here; empty: it cannot."""
@@ -331,28 +358,32 @@ class _Rehearsal:
             return f"{text}; but torch is {torch.__version__} here, and newer in the cloud"
         return ""
 
-    def _compare(self, trainer: Trainer, released: nn.Module) -> None:
-        """The export has compared its file with ``released``; compare that with the vehicle's."""
-        if trainer.has_own_shapes:  # The example input need not fit the vehicle's model.
-            self._warn(
-                "a release would not be the model that the vehicle evaluates: its 'local' tensors "
-                "have the shapes of model(None)",
-                self._class.model,
-            )
-            return
-        if (inputs := self._cloud.task.inputs()) is None:
-            return
+    def _compare(self, trainer: Trainer | None, exported: tuple[Path, Verdict] | None) -> None:
+        """Compare the vehicle's model with a release's, and that with the files of its export."""
         self._begin(Stage.COMPARE)
-        example = Example.of(getattr(released, "_orig_mod", released), inputs)
-        if difference := difference_between(
-            trainer.model.cpu().eval(), released, example.variations()
-        ):
-            self._warn(
-                f"a release would not be the model that the vehicle evaluates: its output "
-                f"{difference}. Keep all that forward needs in parameters and buffers, and build "
-                "the rest alike with and without a node",
-                self._class.model,
-            )
+        rebuilt, of_model = None, list[Finding]()
+        if trainer is not None:
+            with suppress(Exception):  # The inspection's steps may have broken the model.
+                trainer.load(*self._evaluated)
+                if error := inspection.finish_epoch(trainer, self._epoch_seconds()):
+                    cause = describe(error, code=self._stages.code)
+                    self._warnings.append(f"training fails at the end of an epoch: {cause}")
+                rebuilt = inspection.Rebuilt(
+                    trainer, self._new_task(), self._real.calls, evaluates=bool(self._to_inspect)
+                )
+                of_model = rebuilt.inspect(self._values.learnt(self._new_task()))
+                rebuilt.load(*self._evaluated)
+        if exported is not None and self._class.export is not Task.export:
+            files = inspection.inspect_files(rebuilt, *exported, is_trained=False)
+            self._notes += files.notes
+            of_model = files.still_true(of_model) + [
+                (w, self._class.export) for w in files.warnings
+            ]
+        for text, method in of_model:
+            self._warn(text, method)
+
+    def _epoch_seconds(self) -> float:
+        return max(EPOCH_SHARE * (process_time() - self._began), EPOCH_SECONDS_MIN)
 
 
 def run_stages(stages: Stages) -> None:

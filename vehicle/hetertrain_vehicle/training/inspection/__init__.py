@@ -1,17 +1,26 @@
-"""Finds the mistakes with which a task runs without an error, and learns little or nothing.
+"""Finds the mistakes with which a task runs without an error, but learns little or nothing, or
+releases something else than it evaluates.
 
 The rehearsal reports them as warnings. An inspection never raises: what it cannot examine, it does
-not judge. A sound task costs two more evaluations and two more steps.
+not judge. A sound task costs two more evaluations, and the steps of a short epoch.
 """
 
+from hetertrain_vehicle.training.inspection.attributes import TaskValues
+from hetertrain_vehicle.training.inspection.epoch import finish_epoch
 from hetertrain_vehicle.training.inspection.evaluation import inspect_evaluation
+from hetertrain_vehicle.training.inspection.files import inspect_files
 from hetertrain_vehicle.training.inspection.frozen import inspect_frozen
+from hetertrain_vehicle.training.inspection.rebuilt import Rebuilt
 from hetertrain_vehicle.training.inspection.release import inspect_release
 from hetertrain_vehicle.training.inspection.state import inspect_state, list_state
 from hetertrain_vehicle.training.inspection.steps import inspect_optimizer, inspect_steps
 
 __all__ = [
+    "Rebuilt",
+    "TaskValues",
+    "finish_epoch",
     "inspect_evaluation",
+    "inspect_files",
     "inspect_frozen",
     "inspect_optimizer",
     "inspect_release",

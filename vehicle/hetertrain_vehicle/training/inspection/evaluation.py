@@ -127,7 +127,7 @@ def _is_ignored(
     )
     random, reads, values = np.random.default_rng(0), list[set[_Mark]](), list[float]()
     for number, noise in enumerate(NOISES):
-        trainer.load(_disturbed(trainer.layout, vector, noise, random), integers)
+        trainer.load(disturbed(trainer.layout, vector, noise, random), integers)
         # Most tasks are cleared by the first call, which is therefore a plain one. Watching may
         # change the last digits, so the other calls are compared with each other.
         watcher = None if is_compiled or not number else _Reads(trainer)
@@ -142,9 +142,10 @@ def _is_ignored(
     return not (_is_coarse(value) or _is_coarse(value / 100))
 
 
-def _disturbed(
+def disturbed(
     layout: ParameterLayout, vector: Vector, noise: float, random: np.random.Generator
 ) -> Vector:
+    """Return other weights, with ``noise`` as a multiple of each tensor's root mean square."""
     result = vector.copy()
     for place in layout.places:
         if place.role in FLOATS and place.size and not place.tied_to:

@@ -1,0 +1,95 @@
+"""Checks a trial's best model as a release would have it.
+
+The dry run has made the same checks, but after a few steps. Only now does the model have the
+metrics that a file can lose, and the task the late epochs in which it may fit a threshold.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from torch import nn
+
+from hetertrain.cli.progress import working
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.export.verification import Verification
+from hetertrain.ota.task_process import judge_export
+from hetertrain.task import Task
+from hetertrain.task.device import forked_rng
+from hetertrain.task.failures import definition_of, describe
+from hetertrain_lab.trial.probe import Probe
+from hetertrain_lab.trial.rehearsal import exporter_silenced
+from hetertrain_vehicle.training import inspection
+from hetertrain_vehicle.training.inspection.files import OTHER_FILE, FileFindings
+from hetertrain_vehicle.training.inspection.rebuilt import OTHER_MODEL, Finding, Rebuilt, rebuild
+from hetertrain_vehicle.training.real_calls import RealCalls
+from hetertrain_vehicle.training.schedules import Progress
+
+EPOCH_SECONDS_MAX = 5.0
+
+
+@working("Checking the best model's release")
+def check_release(
+    probe: Probe, best: Checkpoint, progress: Progress | None, earlier: Sequence[str]
+) -> tuple[list[str], list[str]]:
+    """Compare the best version with its release, on the data of the dry run's vehicle.
+
+    Args:
+        probe: the trial's task and vehicles.
+        best: the best version.
+        progress: how far that vehicle has trained, or None if that is not known.
+        earlier: the trial's warnings so far.
+
+    Returns:
+        The warnings, in which these replace the dry run's on the same subject, and remarks.
+    """
+    warnings, notes = list(earlier), list[str]()
+    # The dry run has said what fails.
+    with suppress(Exception), forked_rng(nn.Module()):
+        rebuilt, of_model = _inspect_model(probe, best, progress)
+        kind, replaced = type(rebuilt.task), [OTHER_MODEL] * bool(of_model)
+        files = FileFindings()
+        if probe.settings.exports and kind.export is not Task.export:
+            try:
+                files = _inspect_files(probe, rebuilt)
+                replaced.append(OTHER_FILE)
+            except Exception as error:  # the user's code may raise anything
+                warnings.append(f"the best model could not be exported here: {describe(error)}")
+        warnings = [each for each in warnings if not each.startswith(tuple(replaced))]
+        for text, method in (
+            *files.still_true(of_model),
+            *((w, kind.export) for w in files.warnings),
+        ):
+            warnings.append(f"{text} ({place})" if (place := definition_of(method)) else text)
+        notes = [f"{each[0].upper()}{each[1:]}." for each in files.notes]
+    return warnings, notes
+
+
+def _inspect_model(
+    probe: Probe, best: Checkpoint, progress: Progress | None
+) -> tuple[Rebuilt, list[Finding]]:
+    fleet, real = probe.new_task(), RealCalls()
+    trainer = fleet.trainer(probe.sound)
+    trainer.load(best.vector, best.integers)
+    with real.recorded(trainer.model):
+        trainer.step()
+    values = inspection.TaskValues(trainer.task)
+    if progress is not None:
+        trainer.progress = progress
+    inspection.finish_epoch(trainer, EPOCH_SECONDS_MAX)
+    trainer.load(best.vector, best.integers)
+    rebuilt = Rebuilt(trainer, fleet.new_task(), real.calls, evaluates=True)
+    return rebuilt, rebuilt.inspect(values.learnt(fleet.new_task()))
+
+
+def _inspect_files(probe: Probe, rebuilt: Rebuilt) -> FileFindings:
+    task = probe.new_task().new_task()
+    model, verification = rebuild(rebuilt.trainer, task), Verification(refuses_extremes=False)
+    with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as name, exporter_silenced():
+        with verification.applied():
+            task.export(model, folder := Path(name))
+        verdict = judge_export(task, lambda: rebuilt.model, folder, verification)
+        return inspection.inspect_files(rebuilt, folder, verdict, is_trained=True)

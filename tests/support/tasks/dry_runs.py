@@ -1,0 +1,25 @@
+"""The dry run of a task class, in the test's own process."""
+
+import sys
+import types
+
+from hetertrain.ota.rehearsal import Rehearsal, rehearse_here
+from hetertrain.task import Node
+from hetertrain_lab.trial.rehearsal import exporter_silenced
+from hetertrain_vehicle.training.rehearsal import run_stages
+
+MODULE = "rehearsed_in_a_test"
+
+
+def dry_run(task_class, scratch, *, node=Node(id="car"), exports=False):  # noqa: B008
+    """Return the warnings of a dry run that passes."""
+    sys.modules[MODULE] = module = types.ModuleType(MODULE)
+    module.Mine = task_class
+    plan = Rehearsal(task=f"{MODULE}:Mine", code=None, scratch=scratch, node=node, exports=exports)
+    try:
+        with exporter_silenced():
+            found = rehearse_here(plan, run_stages)
+    finally:
+        del sys.modules[MODULE]
+    assert not found.failure, found.failure
+    return list(found.warnings)

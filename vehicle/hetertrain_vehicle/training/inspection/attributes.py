@@ -1,0 +1,162 @@
+"""Finds the values that a vehicle's model and task hold outside the tensors of a release."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from copy import copy
+from dataclasses import dataclass
+from numbers import Number
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from hetertrain.lightning.task import LightningTask
+from hetertrain.task import Task
+from hetertrain.task.attributes import TORCH_ATTRIBUTES, leaves_of
+from hetertrain.task.device import map_tensors
+
+MISSING: Any = object()
+COPIED_VALUES_MAX = 1 << 16
+"""A larger tensor of a task is data, and only its replacement is noticed."""
+_LOSS_WORDS = ("loss", "criterion", "weight")
+_MACHINERY = (nn.Module, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Attribute:
+    """An attribute or a buffer that has another value in a release than in a vehicle."""
+
+    name: str
+    holder: dict[str, Any]
+    """The dict in which an evaluation of the rebuilt model finds it, under ``key``."""
+    key: str
+    trained: Any
+    rebuilt: Any
+    """Either value may be ``MISSING``."""
+    is_suspect: bool = True
+    """False for what only serves the scoring, such as a list for outputs or a loss's weights."""
+
+
+@contextmanager
+def with_values(attributes: Iterable[Attribute], trained: Collection[Attribute]) -> Iterator[None]:
+    """Give the attributes their rebuilt values within the block, except the ``trained`` ones."""
+    before = [(each, each.holder.get(each.key, MISSING)) for each in attributes]
+    try:
+        for each, _ in before:
+            _set(each, each.trained if each in trained else each.rebuilt)
+        yield
+    finally:
+        for each, value in before:
+            _set(each, value)
+
+
+def _set(attribute: Attribute, value: Any) -> None:
+    if value is MISSING:
+        attribute.holder.pop(attribute.key, None)
+    else:
+        attribute.holder[attribute.key] = value
+
+
+def model_attributes(trained: nn.Module, rebuilt: nn.Module) -> list[Attribute]:
+    """Compare a vehicle's model with one that has only its version's tensors."""
+    found, others = [], dict(rebuilt.named_modules())
+    for path, module in trained.named_modules():
+        if (other := others.get(path)) is None or hasattr(module, "update_count"):
+            continue  # Each evaluation resets the objects of torchmetrics.
+        pairs: list[tuple[Any, Any]] = [(vars(module), vars(other))]
+        if not isinstance(module, torch.jit.ScriptModule):
+            pairs += [(module._buffers, other._buffers), (module._modules, other._modules)]
+        for own, holder in pairs:
+            for key in sorted(own.keys() - TORCH_ATTRIBUTES):
+                value, built = own[key], holder.get(key, MISSING)
+                if key.startswith("_hetertrain") or not _differs(value, built):
+                    continue
+                name = f"{path}.{key}".lstrip(".")
+                is_suspect = bool(_numbers(value)) and not is_of_loss(name, module)
+                found.append(Attribute(name, holder, key, value, built, is_suspect))
+    return found
+
+
+def is_of_loss(name: str, module: nn.Module) -> bool:
+    """Tell by its name or its module whether something belongs to a loss."""
+    return any(word in f"{name} {type(module).__name__}".lower() for word in _LOSS_WORDS)
+
+
+class TaskValues:
+    """The numbers that a task object holds now. It also holds its data, so only their change in
+    training shows which of them it has learnt.
+    """
+
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._before = {name: _copied(value) for name, value in self._own().items()}
+
+    def learnt(self, untrained: Task) -> list[Attribute]:
+        """Return those that have changed since, with their values in an ``untrained`` object."""
+        found = []
+        for name, value in self._own().items():
+            before = self._before.get(name, MISSING)
+            if _numbers(value) and _differs(value, before):
+                first = vars(untrained).get(name, vars(type(untrained)).get(name, before))
+                found.append(Attribute(f"{name} of the task", vars(self._task), name, value, first))
+        return found
+
+    def _own(self) -> dict[str, Any]:
+        return {n: value for n, value in vars(self._task).items() if not hasattr(LightningTask, n)}
+
+
+def _copied(value: Any) -> Any:
+    def other(each: Any) -> Any:
+        is_small_array = isinstance(each, np.ndarray) and each.size <= COPIED_VALUES_MAX
+        return copy(each) if is_small_array or _is_record(each) else each
+
+    def tensor(each: torch.Tensor) -> torch.Tensor:
+        is_kept = isinstance(each, nn.Parameter) or each.numel() > COPIED_VALUES_MAX
+        return each if is_kept else each.detach().clone()
+
+    with suppress(Exception):  # An object of the user's may refuse to be copied.
+        return map_tensors(tensor, value, other) if _numbers(value) else value
+    return value
+
+
+def _differs(value: Any, other: Any) -> bool:
+    """Compare two values' numbers and texts. Anything else only differs from a missing value."""
+    if value is other or other is MISSING or other is None:
+        return value is not other
+    if isinstance(value, str):
+        return value != other if isinstance(other, str) else True
+    first, second = _numbers(value), _numbers(other)
+    return len(first) != len(second) or not all(map(_are_equal, first, second))
+
+
+def _numbers(value: Any) -> list[Any]:
+    """Return the numbers and arrays in a value, in its containers, and in objects such as a fitted
+    scaler.
+    """
+    leaves = (vars(each) if _is_record(each) else each for each in leaves_of(value))
+    return [
+        each
+        for leaf in leaves
+        for each in leaves_of(leaf)
+        if isinstance(each, Number | np.ndarray | np.generic | torch.Tensor)
+        and not isinstance(each, nn.Parameter)
+    ]
+
+
+def _is_record(value: Any) -> bool:
+    is_data = isinstance(value, Iterable | torch.utils.data.Dataset | Mapping)
+    has_fields = isinstance(getattr(value, "__dict__", None), dict) and not isinstance(value, type)
+    return has_fields and not is_data and not isinstance(value, _MACHINERY)
+
+
+def _are_equal(first: Any, second: Any) -> bool:
+    if first is second:
+        return True
+    try:
+        a, b = (e.detach().double() if isinstance(e, torch.Tensor) else e for e in (first, second))
+        return np.array_equal(a, b) or np.array_equal(a, b, equal_nan=True)
+    except (TypeError, ValueError, RuntimeError):  # It has objects, or is sparse.
+        return False

@@ -1,0 +1,261 @@
+"""Finds what a vehicle's evaluation rests on, and a release lacks.
+
+A release is ``model(None)`` with a version's tensors, and an application calls only ``forward``.
+That model is built here, and compared with the vehicle's in its outputs and its metrics. An
+evaluation is costly, so it is only made if the two hold other values, if a transfer hook exists,
+or if ``forward`` leaves half of the model unused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from time import monotonic
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from hetertrain.core.layout import Integers, Vector
+from hetertrain.export.check import difference_between, run_model
+from hetertrain.export.inputs import Example
+from hetertrain.export.verification import Call
+from hetertrain.lightning.task import LightningTask
+from hetertrain.lightning.transfer import UndoneTransfers, has_transfer_hooks
+from hetertrain.ota.task_process import example_of, personal_warning
+from hetertrain.task import Task, build_model, write_tensors
+from hetertrain.task.attributes import AttributeCopy
+from hetertrain.task.device import forked_rng
+from hetertrain.text import first_of
+from hetertrain_vehicle.training.batch_norm.measuring import uncompiled
+from hetertrain_vehicle.training.inspection.attributes import (
+    Attribute,
+    model_attributes,
+    with_values,
+)
+from hetertrain_vehicle.training.inspection.evaluation import disturbed
+from hetertrain_vehicle.training.inspection.scoring import (
+    WHOLE,
+    Handler,
+    Score,
+    differing,
+    figures,
+    headline_of,
+    intercepted,
+    parts_of,
+    score,
+)
+from hetertrain_vehicle.training.inspection.steps import NAMES_SHOWN, restored
+from hetertrain_vehicle.training.trainer import Trainer
+
+OTHER_MODEL = "a release would not be the model that the vehicle evaluates"
+"""How each of these warnings begins."""
+SEARCH_SECONDS_MAX = 30.0
+"""No further attribute is tried as the cause after this time."""
+REAL_CALLS, REPEAT_TOLERANCE = 2, 1e-6
+Finding = tuple[str, object]
+"""A warning, and the task's method that it concerns."""
+
+
+def rebuild(trainer: Trainer, task: Task) -> nn.Module:
+    """Build a new task object's model without a node, and give it the trainer's version."""
+    model = build_model(task, None, trainer.model_seed)
+    write_tensors(model, trainer.layout.unflatten(*trainer.vector()))
+    return model.eval()
+
+
+class Rebuilt:
+    """The version that a trainer holds, as a release rebuilds it."""
+
+    def __init__(
+        self, trainer: Trainer, task: Task, calls: Sequence[Call], *, evaluates: bool
+    ) -> None:
+        """Build the model.
+
+        Args:
+            trainer: a vehicle's trainer, with the version.
+            task: a new task object.
+            calls: calls of the trainer's model on real data.
+            evaluates: whether there is held-out data, and time to evaluate it again.
+        """
+        self.trainer, self.task, self.calls, self.evaluates = trainer, task, calls, evaluates
+        with forked_rng(trainer.model):
+            self.model, self.inputs = rebuild(trainer, task), example_of(task)
+        self._attributes = model_attributes(trainer.model, self.model)
+        self._lent = list(self._attributes)
+        """The attributes that have the vehicle's values in ``score``."""
+        self.hooks: dict[str, object] = {}
+        """The transfer hooks that change the model's inputs, by name."""
+
+    def load(self, vector: Vector, integers: Integers) -> None:
+        """Give the model another version."""
+        write_tensors(self.model, self.trainer.layout.unflatten(vector, integers))
+
+    def score(
+        self, handler: Handler | None = None, transfers: UndoneTransfers | None = None
+    ) -> Score:
+        """Evaluate the model, with all that the vehicle's needs only for its scoring."""
+        with with_values(self._attributes, self._lent):
+            if transfers is None:
+                return score(self.trainer, self.model, handler)
+            with transfers.applied(self.model):
+                return score(self.trainer, self.model, handler)
+
+    def inspect(self, learnt: Sequence[Attribute]) -> list[Finding]:
+        """Return the warnings, given the task's attributes that training has changed."""
+        self._attributes += learnt
+        self._lent += learnt
+        found: list[Finding] = []
+        for check in (self._lost_values, self._transfer_hooks, self._other_part):
+            with suppress(Exception, SystemExit):  # the user's code may raise anything
+                found += [(f"{OTHER_MODEL}: {text}", method) for text, method in check()]
+        return found
+
+    def _lost_values(self) -> Iterator[Finding]:
+        trainer = self.trainer
+        if personal_warning(trainer.task, trainer.model):
+            return
+        if trainer.has_own_shapes:  # The example input need not fit the vehicle's model.
+            yield "its 'local' tensors have the shapes of model(None)", self.task.model
+            return
+        output, stated, rebuilt = self._output_difference([]), Score(), Score()
+        suspects = [each for each in self._attributes if each.is_suspect]
+        self._lent = [each for each in self._attributes if not each.is_suspect]
+        if output and self._output_difference(self._lent) != output:  # One of them is no such aid.
+            self._lent = []
+        if self.evaluates and (suspects or output):
+            stated, rebuilt = score(trainer, trainer.model), self.score()
+        names = differing(stated.metrics, rebuilt.metrics)
+        if output:
+            causes = _causes(self._attributes, lambda each: not self._output_difference([each]))
+        elif names := names and self._affected(names, stated, rebuilt):
+            causes = _causes(suspects, lambda each: self._restores(stated, names, each))
+        else:
+            self._lent = list(self._attributes)
+            return
+        where = ("in the vehicle", "as a release rebuilds it")
+        evidence = (
+            figures(self.task, names, stated, rebuilt, where),
+            output and f"its output {output}",
+        )
+        yield f"{'; '.join(filter(None, evidence))}. {_advice(causes)}", self.task.model
+
+    def _output_difference(self, trained: Sequence[Attribute]) -> str:
+        """Describe how the two models' outputs differ, if only some attributes are the same."""
+        live, plain = self.trainer.model, parts_of(self.model)[WHOLE]
+        if self.inputs is None:
+            return ""
+        example = Example.of(plain, self.inputs)
+        real = filter(None, (example.taken_from(plain, call) for call in self.calls[-REAL_CALLS:]))
+        modes = [(each, each.training) for each in live.modules()]
+        try:
+            with with_values(self._attributes, trained), uncompiled():
+                before = AttributeCopy([*live.modules(), *self.model.modules()])
+                try:
+                    return difference_between(live.eval(), plain, [*example.variations(), *real])
+                finally:
+                    before.restore()
+        finally:
+            for module, mode in modes:
+                module.training = mode
+
+    def _affected(self, names: Sequence[str], live: Score, rebuilt: Score) -> list[str]:
+        """Leave out the metrics that differ for another reason than what the release lacks."""
+        trainer = self.trainer
+        # A measured latency, for example, never repeats.
+        unsteady = differing(live.metrics, score(trainer, trainer.model).metrics, REPEAT_TOLERANCE)
+        changed = set(names) - set(unsteady)
+        if not rebuilt.failure and live.has_outputs_of(rebuilt):
+            # The weights of a loss's terms may follow a schedule.
+            changed = {name for name in changed if "loss" not in name.lower()}
+        if (headline := headline_of(self.task, live.metrics)) and changed - {headline.name}:
+            # A logged rate, step or threshold says nothing about the model.
+            with restored(trainer) as (vector, integers):
+                trainer.load(
+                    disturbed(trainer.layout, vector, 1, np.random.default_rng(0)), integers
+                )
+                other = score(trainer, trainer.model)
+            changed &= {headline.name, *differing(live.metrics, other.metrics)}
+        return [name for name in names if name in changed]
+
+    def _restores(self, stated: Score, names: Sequence[str], attribute: Attribute) -> bool:
+        self._lent.append(attribute)
+        try:
+            return not set(names) & set(differing(stated.metrics, self.score().metrics))
+        finally:
+            self._lent.pop()
+
+    def _transfer_hooks(self) -> Iterator[Finding]:
+        task = self.trainer.task
+        if not isinstance(task, LightningTask) or not self.evaluates:
+            return
+        if not has_transfer_hooks(self.model, task._fit_of(self.trainer.node)._trainer.datamodule):
+            return
+        without = self.score(transfers=(undone := UndoneTransfers()))
+        if not undone.hooks or (hooked := self.score()).has_outputs_of(without):
+            return
+        self.hooks = undone.hooks
+        names = differing(hooked.metrics, without.metrics) * undone.is_exact
+        shown = figures(task, names, hooked, without, ("with it", "on the loader's own values"))
+        text = (
+            f"{first_of(list(undone.hooks), NAMES_SHOWN)} changes the model's inputs, and a "
+            f"release has only forward{shown and f'. Here, {shown}'}. Move that change into "
+            "forward, or into the data set if the application makes it too"
+        )
+        yield text, next(iter(undone.hooks.values()))
+
+    def _other_part(self) -> Iterator[Finding]:
+        """Find an evaluation that calls only parts which ``forward`` does not, as an average."""
+        if self.inputs is None or not self.evaluates or type(self.task).export is not Task.export:
+            return
+        parts, used = parts_of(self.model), set[str]()
+        whole = parts.pop(WHOLE)
+
+        def note(name: str, forward: Callable[..., Any], call: Call) -> Any:
+            used.add(name)
+            return forward(*call[0], **call[1])
+
+        with uncompiled(), intercepted(parts, note):
+            run_model(whole, Example.of(whole, self.inputs))
+        exported = _parameters(parts, used)
+        unused = sum(each.numel() for each in whole.parameters() if id(each) not in exported)
+        # A copy is as large as the part that ``forward`` uses, unlike an auxiliary head.
+        if not exported or 2 * unused < sum(each.numel() for each in whole.parameters()):
+            return
+        called = list(self.score().calls)
+        if called and WHOLE not in called and exported.isdisjoint(_parameters(parts, called)):
+            text = (
+                f"evaluate calls {first_of(called, NAMES_SHOWN)}, but forward and so the ONNX file "
+                f"use {first_of(sorted(used), NAMES_SHOWN)}. Let forward use the evaluated part in "
+                "eval mode"
+            )
+            yield text, self.task.evaluate
+
+
+def _parameters(parts: Mapping[str, nn.Module], names: Iterable[str]) -> set[int]:
+    return {id(each) for name in names for each in parts[name].parameters()}
+
+
+def _causes(
+    suspects: Sequence[Attribute], restores: Callable[[Attribute], bool]
+) -> list[Attribute]:
+    """Return the one attribute whose trained value ends a difference, or else all suspects."""
+    give_up_at = monotonic() + SEARCH_SECONDS_MAX
+    for each in suspects:
+        if monotonic() < give_up_at and restores(each):
+            return [each]
+    return [each for each in suspects if each.is_suspect]
+
+
+def _advice(causes: Sequence[Attribute]) -> str:
+    if not causes:
+        return (
+            "Keep all that forward needs in parameters and buffers, and build the rest alike with "
+            "and without a node"
+        )
+    names = first_of([each.name for each in causes], NAMES_SHOWN)
+    return (
+        f"The likely cause is the attribute {names}, because a release has only the tensors of the "
+        "model's state_dict. Keep a learnt value in a persistent buffer of the model "
+        "(register_buffer), and give all vehicles and model(None) the same constants"
+    )
