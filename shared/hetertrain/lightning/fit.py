@@ -20,10 +20,11 @@ from torch.optim import Optimizer
 
 from hetertrain.errors import TaskError
 from hetertrain.lightning.data import Data
+from hetertrain.lightning.hyperparameters import Hyperparameters, holder, values_of
 from hetertrain.lightning.refusals import (
-    ADDS_GROUP,
     OWN_STEP,
     STOPS,
+    Arrangement,
     check_hooks,
     check_module,
     check_options,
@@ -58,6 +59,7 @@ class Fit:
     """Lightning's trainer for one node or for the cloud, with its data and its counters."""
 
     data: Data
+    _arrangement: Arrangement
 
     def __init__(self, module: Any, options: Mapping[str, Any], ignored: Collection[str]) -> None:
         self._library, self._module, self._ignored = library_of(module), module, ignored
@@ -66,13 +68,13 @@ class Fit:
         self._trainer = build_trainer(self._library, options)
         self._loop = self._trainer.fit_loop.epoch_loop
         self._configured: Optimizer | None = None
-        self._num_groups = 0
+        self._values = Hyperparameters()
+        self._before_update: Callable[[], None] = self._values.before_update
         self._setup_error: Exception | None = None
         self._losses: list[torch.Tensor] = []
         self._latest_loss = 0.0
         self.has_data = False
-        listener = self._library.callbacks.LambdaCallback(on_before_backward=self._note_loss)
-        self._trainer.callbacks = [listener]
+        self._listen()
 
     def set_up(self, node: Node | None, read: Callable[[Node], Any]) -> None:
         """Read a node's data, and run the hooks that may add layers to the module."""
@@ -115,7 +117,9 @@ class Fit:
             parser._validate_optimizers_attached(optimizers, configs)
             parser._validate_scheduler_api(configs, module)
             strategy.optimizers, strategy.lr_scheduler_configs = optimizers, configs
-            self._configured, self._num_groups = optimizers[0], len(optimizers[0].param_groups)
+            self._configured = optimizers[0]
+            self._arrangement = Arrangement(self._trainer, module)
+            self._values.adopt(optimizers[0], self._arrangement.schedulers)
             for each in configs:
                 self._attach_lambdas(each.scheduler, module)
         if self.has_data:  # No version is loaded yet, so these hooks cannot overwrite one.
@@ -135,18 +139,23 @@ class Fit:
             trainer.strategy.optimizers = [optimizer]
             # The schedulers stay with the module's optimiser, and would warn that it never steps.
             vars(self._configured)["_opt_called"] = True
+        is_own = optimizer is self._configured  # No hook may change a private job's plain SGD.
+        self._before_update = self._values.before_update if is_own else holder(optimizer)
         self._losses, restore_logged = [], self._save_logged()
         with self._attached(module), quiet():
             try:
                 self._begin_epoch(module)
-                self._advance(module, batches)
+                with self._values.stepping():
+                    self._advance(module, batches)
             except BaseException:  # A probe for bad batches does not end with an ``Exception``.
                 restore_logged()
                 raise
+            finally:
+                if not is_own:
+                    self._before_update()
         if trainer.should_stop and "should_stop" not in self._ignored:
             raise TaskError(f"the module {STOPS}").data_free()
-        if len(optimizer.param_groups) > self._num_groups and optimizer is self._configured:
-            raise TaskError(f"the module {ADDS_GROUP}").data_free()
+        self._arrangement.check(module, optimizer)
         if self._losses:
             mean = float(sum(self._losses)) / len(self._losses)
             self._latest_loss = mean * trainer.accumulate_grad_batches
@@ -156,7 +165,7 @@ class Fit:
         """Return the loss of ``training_step``, and restore the module's attributes."""
         before = AttributeCopy(module.modules())
         try:
-            with self._attached(module), quiet():
+            with self._attached(module), quiet(), self._values.unchanged():
                 module.log = lambda *_arguments, **_options: None
                 self._begin_epoch(module)
                 arguments = self._loop._build_kwargs(OrderedDict(), _transfer(module, batch), 0)
@@ -174,7 +183,7 @@ class Fit:
                 f"{type(module).__name__} has no validation_step, so the fleet cannot choose the "
                 "best version: add one that logs the headline metric, or override evaluate"
             ).data_free()
-        with self._attached(module), quiet():
+        with self._attached(module), quiet(), self._values.unchanged():
             if not any(self.data.held_out):
                 return {"examples": 0}
             metrics = validate_version(self._trainer, self.data.held_out, headline)
@@ -195,13 +204,34 @@ class Fit:
         return map_tensors(torch.Tensor.cpu, example)
 
     def save(self) -> dict[str, Any]:
-        """Return the counters, and the data module's state if it has any."""
+        """Return the counters, what hooks have set in the optimiser, and the data's state."""
         trainer = self._trainer
         own = trainer.datamodule is not None and trainer.datamodule.state_dict()
-        return self._counters() | ({"datamodule": own} if own else {})
+        return self._counters() | self._values.save() | ({"datamodule": own} if own else {})
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of ``save``."""
+        self._set_counters(state)
+        self._values.load(state)
+        if "datamodule" in state:
+            self._trainer.datamodule.load_state_dict(state["datamodule"])
+
+    def _listen(self) -> None:
+        plugin = self._trainer.precision_plugin
+        after_closure = plugin._after_closure
+
+        def before_update(*arguments: Any) -> None:
+            after_closure(*arguments)  # It calls the module's last hooks before the update.
+            self._before_update()
+
+        plugin._after_closure = before_update
+        listener = self._library.callbacks.LambdaCallback(
+            on_before_backward=self._note_loss,
+            on_train_batch_end=lambda *_: self._values.after_update(),
+        )
+        self._trainer.callbacks = [listener]
+
+    def _set_counters(self, state: Mapping[str, Any]) -> None:
         epochs, batches = self._trainer.fit_loop.epoch_progress, self._loop.batch_progress
         steps = self._loop.automatic_optimization.optim_progress.optimizer.step
         for tracker, count in (
@@ -211,8 +241,6 @@ class Fit:
             (steps.total, state["global_step"]),
         ):
             vars(tracker).update(dict.fromkeys(vars(tracker), count))
-        if "datamodule" in state:
-            self._trainer.datamodule.load_state_dict(state["datamodule"])
 
     def _counters(self) -> dict[str, Any]:
         return {
@@ -225,11 +253,11 @@ class Fit:
     def _rewound(self) -> Iterator[None]:
         """Set the counters to 0 within the block, as they are when Lightning builds a schedule."""
         counters = self._counters()
-        self.load(dict.fromkeys(counters, 0))
+        self._set_counters(dict.fromkeys(counters, 0))
         try:
             yield
         finally:
-            self.load(counters)
+            self._set_counters(counters)
 
     def _attach_lambdas(self, scheduler: Any, module: Any) -> None:
         """Let a schedule's functions read the trainer while the node replays it between calls."""
@@ -323,15 +351,17 @@ class Fit:
 
     def _start(self, module: Any) -> None:
         if _EPOCH not in vars(module):
-            rates = _rates_of(self._configured)
+            values, optimizers = values_of(self._configured), self._trainer.optimizers[:1]
             with quiet():
                 self._hook("on_fit_start")
                 self._hook("on_train_start")
-            if _rates_of(self._configured) != rates:
+            if values_of(self._configured) != values:
                 raise TaskError(
                     "on_fit_start or on_train_start changes the optimiser, but each "
                     "synchronisation builds it again: make the change in configure_optimizers"
                 ).data_free()
+            for optimizer in optimizers:  # ``loss`` may be called before there is one.
+                self._arrangement.check(module, optimizer)
             vars(module)[_EPOCH] = None
 
     def _begin_epoch(self, module: Any) -> None:
@@ -341,10 +371,13 @@ class Fit:
             for name in in_eval:
                 module.get_submodule(name).training = False
         self._start(module)
-        if vars(module)[_EPOCH] != (epoch := self._trainer.current_epoch):
+        epoch = self._trainer.current_epoch
+        # A rewind to an epoch's first batch takes back the hook's rate, but not the attribute.
+        if vars(module)[_EPOCH] != epoch or not self._loop.batch_progress.current.ready:
             for loader in self._trainer.fit_loop._combined_loader.flattened:
                 self._library.loops.fit_loop._set_sampler_epoch(loader, epoch)
-            self._hook("on_train_epoch_start")
+            if defines(module, "on_train_epoch_start"):
+                self._values.start_epoch(partial(self._hook, "on_train_epoch_start"))
             vars(module)[_EPOCH] = epoch
 
     def _advance(self, module: Any, batches: Iterator[Batch]) -> None:
@@ -382,6 +415,7 @@ class Fit:
         trainer.fit_loop.epoch_progress.increment_processed()
         trainer.fit_loop.epoch_progress.increment_completed()
         self._loop.batch_progress.reset_on_run()
+        self._values.end_epoch()
         vars(module)[_EPOCH] = None
 
     def _plateaus(self) -> list[Any]:
@@ -432,12 +466,6 @@ class _Fetcher:
 
 def _is_pair(given: object) -> bool:
     return isinstance(given, tuple | list) and len(given) == 2
-
-
-def _rates_of(optimizer: Optimizer | None) -> list[object]:
-    """Return the rates of each group. A new scheduler shows by its ``initial_lr``."""
-    groups = optimizer.param_groups if optimizer else []
-    return [(each.get("lr"), each.get("initial_lr")) for each in groups]
 
 
 def _logged_names(loop: Any) -> set[str]:

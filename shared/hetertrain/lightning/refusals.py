@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from itertools import pairwise
+from types import CodeType
 from typing import Any
 
 from hetertrain.errors import TaskError
@@ -32,7 +33,52 @@ ADDS_GROUP = (
     "calls add_param_group, but each synchronisation builds the optimiser again: give it all "
     "groups in configure_optimizers, and set requires_grad later"
 )
+REPLACES = (
+    "replaces the optimiser, its parameters or a scheduler, but each synchronisation builds them "
+    "again: create them once in configure_optimizers, with SequentialLR for a schedule in phases. "
+    f"A hook may set the values in param_groups. To switch optimisers, {OWN_STEP}"
+)
+_HELD_BY_TRAINER = ("optimizers", "lr_scheduler_configs")
+_LIST_CHANGES = ("append", "clear", "extend", "insert", "pop", "remove")
+_OUTSIDE_FIT = ("on_test", "on_predict", "on_load_checkpoint")
+_LIBRARIES = ("lightning", "pytorch_lightning", "torch")
+_STEP_HOOKS = ("optimizer_step", "lr_scheduler_step")
 _IDLE_OPERATIONS = {"RESUME", "NOP", "LOAD_CONST", "RETURN_CONST", "RETURN_VALUE"}
+
+
+class Arrangement:
+    """The optimiser and the schedulers as ``configure_optimizers`` has left them."""
+
+    def __init__(self, trainer: Any, module: Any) -> None:
+        self._trainer, self._optimizer = trainer, trainer.optimizers[0]
+        self._sizes, self._configs = self._group_sizes(), self._scheduled()
+        self.schedulers = [each[0] for each in self._configs] + self._held_by(module)
+        """Those that Lightning steps, and those that the module holds."""
+
+    def check(self, module: Any, optimizer: object) -> None:
+        """Raise a ``TaskError`` if a hook has replaced any of them, or a step's ``optimizer``."""
+        if len(sizes := self._group_sizes()) > len(self._sizes):
+            raise TaskError(f"the module {ADDS_GROUP}").data_free()
+        has_new = not set(map(id, self._held_by(module))) <= set(map(id, self.schedulers))
+        is_same = self._trainer.optimizers == [optimizer] and self._scheduled() == self._configs
+        if has_new or not is_same or sizes != self._sizes:
+            raise TaskError(f"the module {REPLACES}").data_free()
+
+    def _group_sizes(self) -> list[int]:
+        return [len(each["params"]) for each in self._optimizer.param_groups]
+
+    def _scheduled(self) -> list[tuple[object, str, int]]:
+        return [(c.scheduler, c.interval, c.frequency) for c in self._trainer.lr_scheduler_configs]
+
+    def _held_by(self, module: Any) -> list[object]:
+        def is_scheduler(value: object) -> bool:
+            if not hasattr(type(value), "step") or hasattr(type(value), "zero_grad"):
+                return False
+            own = getattr(value, "__dict__", {}).get("optimizer")
+            # Lightning's wrapper shares the groups with the optimiser.
+            return getattr(own, "param_groups", None) is self._optimizer.param_groups
+
+        return list(filter(is_scheduler, vars(module).values()))
 
 
 def defines(owner: object, hook: str) -> bool:
@@ -86,7 +132,8 @@ def check_module(module: Any, ignored: Collection[str]) -> None:
 def _check_late_changes(module: Any, ignored: Collection[str]) -> None:
     """Refuse at once what a hook's code would do only in a late epoch, perhaps after weeks."""
     for hook in dir(kind := type(module)):
-        if not hook.startswith(("on_", "training_step", "validation_step")) or hook in ignored:
+        is_hook = hook.startswith(("on_", "training_step", "validation_step", *_STEP_HOOKS))
+        if not is_hook or hook in ignored or hook.startswith(_OUTSIDE_FIT):
             continue
         if code := getattr(getattr(kind, hook), "__code__", None):
             pairs = pairwise(dis.get_instructions(code))
@@ -95,6 +142,51 @@ def _check_late_changes(module: Any, ignored: Collection[str]) -> None:
                 raise TaskError(f"{kind.__name__}.{hook} {ADDS_GROUP}").data_free()
             if ("trainer", "should_stop") in stored and "should_stop" not in ignored:
                 raise TaskError(f"{kind.__name__}.{hook} {STOPS}").data_free()
+            if any(map(_replaces, _reached(kind, code, set()))):
+                raise TaskError(f"{kind.__name__}.{hook} {REPLACES}").data_free()
+
+
+def _reached(kind: type, code: CodeType, seen: set[CodeType]) -> Iterator[CodeType]:
+    """Yield a hook's code, and that of the user's methods that it names."""
+    seen.add(code)
+    yield code
+    for name in code.co_names:
+        method = inspect.getattr_static(kind, name, None)
+        if not inspect.isfunction(method) or name == "configure_optimizers":
+            continue
+        is_library = str(method.__module__).partition(".")[0] in _LIBRARIES
+        if not is_library and method.__code__ not in seen:
+            yield from _reached(kind, method.__code__, seen)
+
+
+def _replaces(code: CodeType) -> bool:
+    """Tell whether code gives the trainer another optimiser or scheduler, or keeps a new one."""
+    names = set(code.co_names)
+    if "setup_optimizers" in names:
+        return True
+    if names.isdisjoint(_HELD_BY_TRAINER):
+        return False
+    steps = [(each.opname, each.argval) for each in dis.get_instructions(code)]
+    for index, ((_, owner), (operation, name)) in enumerate(pairwise(steps)):
+        if owner in ("trainer", "strategy") and name in _HELD_BY_TRAINER:
+            following = steps[index + 2 : index + 5]
+            if (
+                operation == "STORE_ATTR"
+                or following[0][1] in _LIST_CHANGES
+                or [each for each, _ in following[1:2]] == ["STORE_SUBSCR"]
+                or following[2:] == [("STORE_ATTR", "scheduler")]
+            ):
+                return True
+    from torch.optim import lr_scheduler
+
+    is_stored = any(
+        a[0].startswith("CALL") and b[0] == "STORE_ATTR"
+        for a, b in zip(steps, steps[2:], strict=False)
+    )
+    is_named = not names.isdisjoint(lr_scheduler.__all__) and names.isdisjoint(
+        ("isinstance", "type")
+    )
+    return is_named and is_stored
 
 
 def check_options(options: Mapping[str, Any]) -> None:

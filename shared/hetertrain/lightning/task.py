@@ -143,7 +143,7 @@ class LightningTask(Task):
         return self._fit_of(node).evaluate(model, self.headline_metric)
 
     def state_dict(self) -> Mapping[str, Any]:
-        """Return Lightning's counters, and the state of the data module."""
+        """Return Lightning's counters, the optimiser's changed values and the data's state."""
         return self._current.save()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -10,7 +10,8 @@ number has fallen to half or less.
 
 An object with ``step`` and ``optimizer`` but no ``state_dict`` continues too, unless it holds
 tensors. It may do more than schedule, so it is never stepped or wrapped. Without any scheduler, a
-rate that the task has lowered in the optimiser itself is carried over.
+rate that the task has lowered in the optimiser itself is carried over, and so is any rate that the
+hooks of a Lightning module have set.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ import torch
 from torch.optim import Optimizer
 
 from hetertrain.core.results.collapse import COLLAPSED_SHARE, collapsed_after
+from hetertrain.lightning.hyperparameters import KEEPS_RATES
 from hetertrain.logging import get_logger
 from hetertrain.task.attributes import leaves_of
 
@@ -71,7 +73,11 @@ class SchedulerState:
         """Whether the schedule has lowered the rate of each parameter group to almost nothing."""
         groups = zip(self.first_rates, self.changes, strict=False)
         shares = [(changed.get("lr", first) or 0) / first for first, changed in groups if first]
-        return max(shares, default=1.0) < SPENT_SHARE
+        share = max(shares, default=1.0)
+        own = self.changes[-1] if self.changes else {}
+        is_rates = own.keys() == {"peak", "collapsed"}
+        # A rate that a hook has set far below the built one has not run out unless it has fallen.
+        return share < SPENT_SHARE and (not is_rates or share < own["peak"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +204,7 @@ class _Rates:
     def __init__(self, optimizer: object, *, is_manual: bool = False) -> None:
         """If it ``is_manual``, no scheduler was found, so a decay is carried over."""
         self.optimizer, self._is_manual = optimizer, is_manual
+        self._keeps_any = bool(getattr(optimizer, KEEPS_RATES, False))
         self._first_rates = [_base_rate(each) for each in self._groups]
         self._steps, self._collapsed_steps, self._peak = 0, 0, 0.0
         self._num_keys, self._has_stepped = sum(map(len, self._groups)), False
@@ -228,7 +235,7 @@ class _Rates:
         # A warm-up may rely on the new optimiser's rate, and so may a task that notes its base rate
         # in the groups.
         is_decay = self._share() < self._peak and sum(map(len, self._groups)) == self._num_keys
-        is_carried = self._is_manual and not self.has_scheduler and is_decay
+        is_carried = self._is_manual and (self._keeps_any or (is_decay and not self.has_scheduler))
         groups = zip(self.read(), self._first_rates, strict=False)
         changes = [{"lr": rate if is_carried else first, "own": rate} for rate, first in groups]
         own = {"peak": self._peak, "collapsed": self._collapsed_steps}
@@ -238,7 +245,7 @@ class _Rates:
         *changes, own = state.changes if state else [Values(peak=0.0, collapsed=0)]
         self._steps = state.steps if state else 0
         self._peak, self._collapsed_steps = own["peak"], own["collapsed"]
-        if not self._is_manual or self.has_scheduler:
+        if not self._is_manual or (self.has_scheduler and not self._keeps_any):
             return
         # A task that builds its optimiser with another rate means that one.
         if state is None or state.first_rates != self._first_rates:
