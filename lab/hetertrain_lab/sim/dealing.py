@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import json
 import tarfile
 import zipfile
 from collections.abc import Iterable, Iterator, Sequence
@@ -12,6 +13,10 @@ from dataclasses import dataclass
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from hetertrain.csv_file import COMPRESSIONS, CsvFile
 from hetertrain.csv_file.cells import POINT_NUMBER
@@ -19,6 +24,9 @@ from hetertrain.errors import SettingsError, StoreError, TableError
 from hetertrain.storage.outputs import replacing
 from hetertrain.tables import Columns, is_parquet, read_parquet
 from hetertrain_lab.page import is_page
+
+ROW_NUMBER_MAX = 10**8
+"""Larger integers in an index are times or identifiers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,11 +148,8 @@ class _ParquetRows:
     converted, rows_skipped = (), 0
 
     def __init__(self, table: Path, by: str | None) -> None:
-        rows = read_parquet(table)
-        # An unnamed pandas index numbers the whole table's rows, not a vehicle's.
-        index = [name for name in rows.column_names if name.startswith("__index_level_")]
         # Otherwise each take() would join the chunks again.
-        self._rows = rows.drop_columns(index).combine_chunks()
+        self._rows = _with_portable_index(read_parquet(table)).combine_chunks()
         column = self._rows.column(_vehicle_column(table, self._rows.column_names, by))
         cells = zip(column.to_pylist(), column.is_null(nan_is_null=True).to_pylist(), strict=True)
         self.owners = ["" if is_missing else str(cell).strip() for cell, is_missing in cells]
@@ -153,6 +158,37 @@ class _ParquetRows:
         from pyarrow import parquet
 
         parquet.write_table(self._rows.take(indices), path)
+
+
+def numbers_rows(level: NDArray[np.integer], *, is_alone: bool) -> bool:
+    """Tell whether an unnamed level of a pandas index only numbers rows, in any order.
+
+    Joined frames repeat their numbers. Beside other levels, a repeated number names a group.
+    """
+    is_small = bool(((level >= 0) & (level < ROW_NUMBER_MAX)).all())
+    return is_small and (is_alone or len(np.unique(level)) == len(level))
+
+
+def _with_portable_index(rows: Any) -> Any:
+    """Drop a pandas index that numbers the whole table's rows, and keep any other."""
+    pandas = rows.schema.pandas_metadata or {}
+    levels = pandas.get("index_columns", [])
+    if len(levels) == 1 and isinstance(span := levels[0], dict):  # Only its ends are stored.
+        values, name = np.arange(span["start"], span["stop"], span["step"]), span["name"]
+        is_free = name is not None and str(name) not in rows.column_names
+        if len(values) == len(rows):
+            levels[0] = field = str(name) if is_free else "__index_level_0__"
+            types = {"pandas_type": "int64", "numpy_type": "int64", "metadata": None}
+            pandas["columns"].append({"name": name, "field_name": field, **types})
+            metadata = rows.schema.metadata | {b"pandas": json.dumps(pandas)}
+            rows = rows.append_column(field, [values]).replace_schema_metadata(metadata)
+    named = {each.get("field_name") for each in pandas.get("columns", ()) if each["name"]}
+    for field in rows.column_names:
+        if field.startswith("__index_level_") and field not in named:
+            values = rows.column(field).to_numpy()
+            if values.dtype.kind in "iu" and numbers_rows(values, is_alone=len(levels) < 2):
+                rows = rows.drop_columns(field)
+    return rows
 
 
 def _vehicle_column(table: Path, names: Sequence[str], by: str | None) -> int:

@@ -59,7 +59,8 @@ def try_task(
     Args:
         task: a subclass of ``Task``, a task's file or folder, or ``"module:Class"``.
         data: a DataFrame, a CSV or Parquet table, or a folder with a subfolder for each vehicle.
-            Omit it if the task finds its own data.
+            Omit it if the task finds its own data. A DataFrame's index becomes its first columns,
+            unless it only numbers the rows.
         by: the column that names each row's vehicle, for a table or a DataFrame.
         file_name: the CSV or Parquet file in ``node.data_directory`` that gets a vehicle's rows of
             a DataFrame. The default is ``data.csv``.

@@ -43,32 +43,24 @@ class TrialData:
 
 
 def as_path(data: Any, file_name: str | None, scratch: Path) -> Path | None:
-    """Return the path of a trial's data. A pandas DataFrame is written into ``scratch`` first.
+    """Return the path of a trial's data. A DataFrame is written into ``scratch`` first.
 
     Raises:
-        SettingsError: the data is of another type, or ``file_name`` does not suit it.
+        SettingsError: the data is of another type, or its file cannot hold it.
     """
     if data is None or isinstance(data, str | os.PathLike):
         if file_name is not None:
             raise SettingsError("file_name is for a DataFrame: files keep their own names")
         return None if data is None else Path(data).expanduser()
-    import pandas as pd
+    from hetertrain_lab.trial.frames import as_frame, write_frame
 
-    frame = data.to_pandas() if hasattr(data, "to_pandas") else data
-    if not isinstance(frame, pd.DataFrame):
-        raise SettingsError(f"data must be a path or a DataFrame, not {type(data).__name__}")
+    frame = as_frame(data)
     path = scratch / (file_name or FRAME_FILE)
     if path.parent != scratch or path.suffix not in (".csv", ".parquet"):
         raise SettingsError(
             f"file_name must be a name such as rows.csv or rows.parquet: {file_name!r}"
         )
-    # An index without a name only numbers the rows.
-    named = [name for name in frame.index.names if name is not None and name not in frame.columns]
-    frame = frame.reset_index(named) if named else frame
-    try:
-        (frame.to_csv if path.suffix == ".csv" else frame.to_parquet)(path, index=False)
-    except (ValueError, TypeError, NotImplementedError) as error:
-        raise SettingsError(f"the DataFrame cannot be saved as {path.name}: {error}") from error
+    write_frame(frame, path)
     return path
 
 
