@@ -21,6 +21,7 @@ from hetertrain_lab.sim.scenario import Learning
 from hetertrain_lab.trial.data import (
     TrialData,
 )
+from hetertrain_lab.trial.fits.own_fits import OwnFits
 from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.timing import time_step
 
@@ -94,12 +95,12 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
     if differing(fleet.frozen, of_job.frozen):  # Other frozen tensors would not fit a job's model.
         fleet, learning = of_job, learning.model_copy(update={"model_seed": MODEL_SEED})
     left_out, failures, examples = {}, {}, {}
+    fits = OwnFits(fleet)
     for done, node in enumerate(nodes):
         on_progress(done)
         try:
-            trainer = fleet.trainer(node)
-            with attributed_to(fleet.name(node)):
-                examples[node.id] = trainer.ready().examples
+            with fits.watched(node) as trainer, attributed_to(fleet.name(node)):
+                examples[node.id] = trainer.examples = trainer.ready().examples
                 trainer.step()
                 trainer.write(fleet.initial.vector.copy())
         except TaskError as error:
@@ -108,6 +109,7 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
             elif isinstance(error.__cause__, TaskError | FileNotFoundError):
                 left_out[node.id] = str(error.__cause__)
             else:
+                fits.explain(error)
                 raise
         else:
             result = fleet.result(trainer.model, trainer)
@@ -127,7 +129,7 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
         typical=sorted(nodes, key=lambda node: examples[node.id])[len(nodes) // 2],
         examples={node.id: examples[node.id] for node in nodes},
         has_batch_norm=fleet.has_batch_norm,
-        warnings=(SHARED_MODEL,) * is_shared,
+        warnings=(SHARED_MODEL,) * is_shared + fits.warnings(),
     )
 
 
