@@ -64,7 +64,7 @@ def check_release(
             *((w, kind.export) for w in files.warnings),
         ):
             warnings.append(f"{text} ({place})" if (place := definition_of(method)) else text)
-        notes = [f"{each[0].upper()}{each[1:]}." for each in files.notes]
+        notes = [f"{each[0].upper()}{each[1:]}." for each in (*rebuilt.notes, *files.notes)]
     return warnings, notes
 
 

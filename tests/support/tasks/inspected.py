@@ -1,5 +1,7 @@
 """What the rehearsal's inspection says about a task, without the rehearsal's process."""
 
+from copy import copy
+
 from hetertrain.task import Node, build_model, evaluate
 from hetertrain_vehicle.training import inspection
 from hetertrain_vehicle.training.trainer import Trainer
@@ -11,8 +13,14 @@ def warnings_of(task, node=None, *, is_private=False):
     for _ in range(2):
         trainer.step()
     metrics, examples = evaluate(task, trainer.model, trainer.node)
-    return [
+    values = inspection.TaskValues(task)
+    found = [
         *frozen,
         *inspection.inspect_evaluation(trainer, {} if examples == 0 else metrics),
         *inspection.inspect_steps(trainer, is_private=is_private),
     ]
+    if found:  # A faulty task may not get any further.
+        return found
+    assert inspection.finish_epoch(trainer, 0.1) is None
+    rebuilt = inspection.Rebuilt(trainer, copy(task), (), evaluates=examples != 0)
+    return [text for text, _ in rebuilt.inspect(values.learnt(task))] + rebuilt.notes

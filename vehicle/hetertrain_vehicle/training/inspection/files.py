@@ -8,7 +8,6 @@ has hardly been trained are near chance with any file, so then the outputs count
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from math import isfinite, isnan
 from pathlib import Path
@@ -36,6 +35,7 @@ from hetertrain.export.verdict import (
 from hetertrain.export.verification import Call
 from hetertrain.lightning.transfer import UndoneTransfers
 from hetertrain.task import Task, read_tensors, write_tensors
+from hetertrain.task.failures import cause_of
 from hetertrain.task.tensors import StateArrays
 from hetertrain_vehicle.training.inspection.rebuilt import Finding, Rebuilt
 from hetertrain_vehicle.training.inspection.release import inspect_release
@@ -104,10 +104,13 @@ def inspect_files(
     """
     found = FileFindings()
     if rebuilt is not None:
-        with suppress(Exception, SystemExit):  # the user's code may raise anything
+        try:
             found.warnings += inspect_release(rebuilt.task, rebuilt.model, folder)
             if not found.warnings:
                 _Files(rebuilt, found, is_trained).inspect(folder, verdict)
+        except (Exception, SystemExit) as error:  # the user's code may raise anything
+            text = f"its files cannot be compared with the model on the sample ({cause_of(error)})"
+            found.warnings.append(f"{OTHER_FILE}: {text}")
     if verdict.caveat:
         found.notes.append(f"a release will have a caveat such as: {verdict.caveat}")
     return found

@@ -9,7 +9,6 @@ or if ``forward`` leaves half of the model unused.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from time import monotonic
 from typing import Any
 
@@ -26,6 +25,7 @@ from hetertrain.ota.task_process import example_of, personal_warning
 from hetertrain.task import Task, build_model, write_tensors
 from hetertrain.task.attributes import AttributeCopy
 from hetertrain.task.device import forked_rng
+from hetertrain.task.failures import cause_of
 from hetertrain.text import first_of
 from hetertrain_vehicle.training.batch_norm.measuring import uncompiled
 from hetertrain_vehicle.training.inspection.attributes import (
@@ -50,6 +50,7 @@ from hetertrain_vehicle.training.trainer import Trainer
 
 OTHER_MODEL = "a release would not be the model that the vehicle evaluates"
 """How each of these warnings begins."""
+NOT_COMPARED = "the model of a release could not be compared with the vehicle's"
 SEARCH_SECONDS_MAX = 30.0
 """No further attribute is tried as the cause after this time."""
 REAL_CALLS, REPEAT_TOLERANCE = 2, 1e-6
@@ -86,6 +87,8 @@ class Rebuilt:
         """The attributes that have the vehicle's values in ``score``."""
         self.hooks: dict[str, object] = {}
         """The transfer hooks that change the model's inputs, by name."""
+        self.notes: list[str] = []
+        """What has kept a check from its result."""
 
     def load(self, vector: Vector, integers: Integers) -> None:
         """Give the model another version."""
@@ -107,8 +110,10 @@ class Rebuilt:
         self._lent += learnt
         found: list[Finding] = []
         for check in (self._lost_values, self._transfer_hooks, self._other_part):
-            with suppress(Exception, SystemExit):  # the user's code may raise anything
+            try:
                 found += [(f"{OTHER_MODEL}: {text}", method) for text, method in check()]
+            except (Exception, SystemExit) as error:  # the user's code may raise anything
+                self.notes.append(f"{NOT_COMPARED}: {cause_of(error)}")
         return found
 
     def _lost_values(self) -> Iterator[Finding]:
