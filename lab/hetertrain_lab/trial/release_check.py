@@ -28,20 +28,27 @@ from hetertrain_vehicle.training.inspection.rebuilt import OTHER_MODEL, Finding,
 from hetertrain_vehicle.training.real_calls import RealCalls
 from hetertrain_vehicle.training.schedules import Progress
 
-EPOCH_SECONDS_MAX = 5.0
+EPOCH_SECONDS_MAX, VEHICLES_MAX = 5.0, 32
 
 
 @working("Checking the best model's release")
 def check_release(
-    probe: Probe, best: Checkpoint, progress: Progress | None, earlier: Sequence[str]
+    probe: Probe,
+    best: Checkpoint,
+    earlier: Sequence[str],
+    *,
+    progress: Progress | None = None,
+    is_trained: bool = False,
 ) -> tuple[list[str], list[str]]:
-    """Compare the best version with its release, on the data of the dry run's vehicle.
+    """Compare the best version with its release: the rebuilt model on the data of the dry run's
+    vehicle, and the files of a task's own export on all vehicles' data.
 
     Args:
         probe: the trial's task and vehicles.
         best: the best version.
-        progress: how far that vehicle has trained, or None if that is not known.
         earlier: the trial's warnings so far.
+        progress: how far the dry run's vehicle has trained, if that is known.
+        is_trained: whether the trial was long enough for its metrics to rank anything.
 
     Returns:
         The warnings, in which these replace the dry run's on the same subject, and remarks.
@@ -54,7 +61,7 @@ def check_release(
         files = FileFindings()
         if probe.settings.exports and kind.export is not Task.export:
             try:
-                files = _inspect_files(probe, rebuilt)
+                files = _inspect_files(probe, rebuilt, is_trained=is_trained)
                 replaced.append(OTHER_FILE)
             except Exception as error:  # the user's code may raise anything
                 warnings.append(f"the best model could not be exported here: {describe(error)}")
@@ -85,11 +92,14 @@ def _inspect_model(
     return rebuilt, rebuilt.inspect(values.learnt(fleet.new_task()))
 
 
-def _inspect_files(probe: Probe, rebuilt: Rebuilt) -> FileFindings:
-    task = probe.new_task().new_task()
+def _inspect_files(probe: Probe, rebuilt: Rebuilt, *, is_trained: bool) -> FileFindings:
+    fleet = probe.new_task()
+    others = (fleet.trainer(node) for node in probe.nodes[:VEHICLES_MAX] if node != probe.sound)
+    rebuilt.others = [each for each in others if not fleet.result(rebuilt.model, each).failure]
+    task = fleet.new_task()
     model, verification = rebuild(rebuilt.trainer, task), Verification(refuses_extremes=False)
     with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as name, exporter_silenced():
         with verification.applied():
             task.export(model, folder := Path(name))
         verdict = judge_export(task, lambda: rebuilt.model, folder, verification)
-        return inspection.inspect_files(rebuilt, folder, verdict, is_trained=True)
+        return inspection.inspect_files(rebuilt, folder, verdict, is_trained=is_trained)

@@ -172,7 +172,7 @@ def _run_private(
     cost = trial.compare(privacy, probe)
     run, name = cost.noisy, cost.headline.name
     assert run.model is not None, "the trial has set it"
-    warnings, notes = check_release(probe, run.model, None, warnings)
+    warnings, notes = check_release(probe, run.model, warnings)
     sys.stderr.writelines(f"{printable(each)}\n" for each in notes)
     cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *skipped(), *cost.warnings))))
     model, file = write_model_file(probe, run.model)
@@ -231,7 +231,9 @@ def _conclude(
     if asked.days is not None and not run.is_in_turns:
         traffic = measured_traffic(run.scheduled, run.result)
         remarks.append(f"In the simulated fleet of {run.size}, {traffic.text}.")
-    warnings, notes = check_release(run.probe, run.model, sample.progress, warnings)
+    warnings, notes = check_release(
+        run.probe, run.model, warnings, progress=sample.progress, is_trained=not run.too_short
+    )
     remarks += notes
     references = references_of(run, SECONDS)
     found = _baselines(references, is_parallel=asked.is_parallel)

@@ -242,19 +242,23 @@ def test_a_graph_that_does_a_transfer_hook_s_work_gets_no_warning(warned):
     assert "on_after_batch_transfer changes the model's inputs" in text
 
 
-def tried(task, tmp_path):
+def tried(task, tmp_path, steps=60):
     return try_task(
-        task, vehicles=2, steps=60, step_seconds=0.1, equal_hardware=True, output=tmp_path
+        task, vehicles=2, steps=steps, step_seconds=0.1, equal_hardware=True, output=tmp_path
     )
 
 
 @pytest.mark.slow
-def test_try_gives_the_figures_of_its_best_model_once(tmp_path):
-    result = tried(exporting(int8(torch.zeros(1, 3, 8, 8))), tmp_path)
+def test_try_gives_the_whole_fleet_s_figures_for_its_best_model_once(tmp_path):
+    def evaluate(self, model, node):
+        found = Segments.evaluate(self, model, node)
+        return found | {"accuracy": found["accuracy"] - 0.1 * int(node.labels["index"])}
+
+    result = tried(exporting(int8(torch.zeros(1, 3, 8, 8)), evaluate=evaluate), tmp_path)
     (text,) = (each for each in result.warnings if each.startswith("a release"))
     stated, released = figures_in(text)
     assert stated == pytest.approx(result.metrics["accuracy"], abs=1e-3)
-    assert released < 0.8 < 0.9 < stated
+    assert released < 0.75 < 0.85 < stated
 
 
 @pytest.mark.slow
@@ -262,7 +266,10 @@ def test_try_lets_the_trained_model_s_metrics_clear_a_softmax(tmp_path, capsys):
     def write(model, path):
         float32(Wrapped(model, after=lambda logits: logits.softmax(1)), path)
 
-    result = tried(exporting(write), tmp_path)
+    short = tried(exporting(write), tmp_path / "short", steps=4)
+    assert [each for each in short.warnings if each.startswith(OTHER_FILE)]
+    result = tried(exporting(write), tmp_path / "long", steps=200)
+    assert not result.is_too_short
     assert OTHER_FILE in capsys.readouterr().err
     assert not [each for each in result.warnings if each.startswith("a release")]
     stated, released = figures_in(" ".join(result.details["advice"]))

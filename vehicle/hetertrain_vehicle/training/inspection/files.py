@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from math import isfinite, isnan
+from math import isclose, isfinite, isnan, nan
 from pathlib import Path
 from typing import Any
 
@@ -100,7 +100,7 @@ def inspect_files(
         rebuilt: that version, or None if there is no data.
         folder: the folder that ``export`` has written.
         verdict: what the cloud would know about it.
-        is_trained: whether the version is good enough for its metrics to decide alone.
+        is_trained: whether the version is good enough for equal metrics to clear other outputs.
     """
     found = FileFindings()
     if rebuilt is not None:
@@ -230,7 +230,7 @@ class _Files:
 
     def _judge(self, name: str, comparison: _Comparison, rounding: str) -> None:
         share, scored, task = comparison.deviation.share, comparison.scored, self.rebuilt.task
-        evidence, is_worse = [str(comparison.deviation)] * (not isnan(share)), None
+        evidence, loss = [str(comparison.deviation)] * (not isnan(share)), nan
         if scored is not None:
             plain = self.plain
             names = [
@@ -239,13 +239,13 @@ class _Files:
             evidence.insert(
                 0, figures(task, names, plain, scored, ("with the model", "with the file"))
             )
-            is_worse = _is_worse(task, plain, scored)
+            loss = _loss(task, plain, scored)
             if not rounding and share <= SHARE_MAX and not differing(plain.metrics, scored.metrics):
                 return
         elif isnan(share) or (not rounding and share <= SHARE_MAX):
             return
         text = f"for {name} on the sample, {'; '.join(filter(None, evidence))}"
-        if is_worse or (share > FAR_SHARE and not (self.is_trained and is_worse is False)):
+        if loss > 1 or (share > FAR_SHARE and not (self.is_trained and abs(loss) <= 1)):
             self.found.warnings.append(f"{OTHER_FILE}: {text}. {_CAUSES[rounding]}")
         else:
             self.found.notes.append(text)
@@ -272,16 +272,14 @@ def _in_place_of(leaf: Any, given: torch.Tensor | None) -> Any:
     return None if leaf.dim() else leaf * torch.nan
 
 
-def _is_worse(task: Task, plain: Score, scored: Score) -> bool | None:
-    """Compare the headline metrics; return None if one is missing."""
+def _loss(task: Task, plain: Score, scored: Score) -> float:
+    """Return how much worse the headline is, where 1 is the margin; NaN if it is missing."""
     if (headline := headline_of(task, plain.metrics)) is None:
-        return None
-    before, after = plain.metrics[headline.name], scored.metrics.get(headline.name, float("nan"))
-    if isnan(before) or isnan(after):
-        return None
-    margin = WORSE_SHARE * abs(before)
+        return nan
+    before, after = plain.metrics[headline.name], scored.metrics.get(headline.name, nan)
+    margin = max(WORSE_SHARE * abs(before), 1e-12)
     if headline.direction == "max" and 0 <= before <= 1:  # A single example proves nothing either.
         count = plain.examples or 0
-        is_count = count and abs(before * count - round(before * count)) < 1e-3
+        is_count = count and isclose(before * count, round(before * count), abs_tol=1e-3)
         margin = max(margin, WORSE_POINTS, 1.5 / count if is_count else 0)
-    return headline.score(before) - headline.score(after) > margin
+    return (headline.score(before) - headline.score(after)) / margin

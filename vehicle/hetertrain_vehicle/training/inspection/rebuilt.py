@@ -9,6 +9,7 @@ or if ``forward`` leaves half of the model unused.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from time import monotonic
 from typing import Any
 
@@ -43,6 +44,7 @@ from hetertrain_vehicle.training.inspection.scoring import (
     headline_of,
     intercepted,
     parts_of,
+    pooled,
     score,
 )
 from hetertrain_vehicle.training.inspection.steps import NAMES_SHOWN, restored
@@ -87,6 +89,8 @@ class Rebuilt:
         """The attributes that have the vehicle's values in ``score``."""
         self.hooks: dict[str, object] = {}
         """The transfer hooks that change the model's inputs, by name."""
+        self.others: Sequence[Trainer] = ()
+        """Further vehicles whose held-out data ``score`` uses."""
         self.notes: list[str] = []
         """What has kept a check from its result."""
 
@@ -98,11 +102,15 @@ class Rebuilt:
         self, handler: Handler | None = None, transfers: UndoneTransfers | None = None
     ) -> Score:
         """Evaluate the model, with all that the vehicle's needs only for its scoring."""
-        with with_values(self._attributes, self._lent):
-            if transfers is None:
-                return score(self.trainer, self.model, handler)
-            with transfers.applied(self.model):
-                return score(self.trainer, self.model, handler)
+        vehicles = [self.trainer, *self.others]
+        undone = nullcontext() if transfers is None else transfers.applied(self.model)
+        with with_values(self._attributes, self._lent), undone:
+            scores = [score(each, self.model, handler) for each in vehicles]
+        return (
+            pooled(scores, [each.ready().examples for each in vehicles])
+            if self.others
+            else scores[0]
+        )
 
     def inspect(self, learnt: Sequence[Attribute]) -> list[Finding]:
         """Return the warnings, given the task's attributes that training has changed."""

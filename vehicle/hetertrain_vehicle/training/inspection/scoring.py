@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import wraps
 from math import isclose, isnan
 from typing import Any
@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import nn
 from torch.utils import _pytree
 
-from hetertrain.core.results.evaluation import Headline, Result, choose_headline
+from hetertrain.core.results.evaluation import Headline, Result, choose_headline, summarise
 from hetertrain.core.results.metrics import EXAMPLES
 from hetertrain.export.verification import Call
 from hetertrain.task import Task, evaluate
@@ -76,6 +76,24 @@ def score(trainer: Trainer, model: nn.Module, handler: Handler | None = None) ->
         found.failure = cause_of(error)
     found.metrics.pop(EXAMPLES, None)
     return found
+
+
+def pooled(scores: Sequence[Score], examples: Sequence[int]) -> Score:
+    """Join vehicles' evaluations as a job does, given their numbers of training examples."""
+    results = [
+        Result(
+            node=str(index),
+            metrics=each.metrics,
+            examples=count if each.examples is None else each.examples,
+            is_held_out=each.examples is not None,
+        )
+        for index, (each, count) in enumerate(zip(scores, examples, strict=True))
+    ]
+    failure = next(filter(None, (each.failure for each in scores)), "")
+    held_out = sum(each.examples or 0 for each in scores)
+    return replace(
+        scores[0], metrics=summarise(results).metrics, examples=held_out, failure=failure
+    )
 
 
 def _copy(tensor: torch.Tensor) -> torch.Tensor:
