@@ -282,7 +282,7 @@ def show_news(view: View, release: ReleaseStory) -> None:
         advice = "The table of vehicles shows each reason. Fix the cause, or roll the release back."
         _alert(view, "Release stalled", f"The rollout is stalled: {release.waiting_for}.", advice)
     if release.export_caveat:
-        callout("A file is not verified.", words.sentence(release.export_caveat), "warning")
+        callout(words.sentence(release.export_caveat), tone="warning")
     if (num := release.unchecked) and release.watch and Standing.IN_USE in release.vehicles:
         who = words.many(num, "vehicle keeps", "vehicles keep")
         text = "The rule compares with `current`, but they have not measured an earlier release."
