@@ -68,6 +68,7 @@ from hetertrain_lab.trial.fleet import (
     run_fleet,
 )
 from hetertrain_lab.trial.forecast import forecast
+from hetertrain_lab.trial.growth import growth_warnings
 from hetertrain_lab.trial.model_file import MODEL_FILE, check_model_file, write_model_file
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
 from hetertrain_lab.trial.probe import Probe, probe_task
@@ -204,6 +205,8 @@ def _rehearse(probe: Probe, data: TrialData) -> list[str]:
         settings.task, settings.parameters, sound, exports=settings.exports, original=original
     )
     warnings += (*probe.warnings, *data.warnings)
+    if settings.days is not None:
+        warnings += growth_warnings(probe)
     if probe.left_out:
         reasons = by_reason(probe.left_out, data.names)
         warnings.append(f"{len(probe.left_out)} left out, unable to train: {reasons}")

@@ -115,6 +115,12 @@ def seed_rng(seed: int, *, seeds_devices: bool = True) -> None:
     (torch.manual_seed if seeds_devices else torch.default_generator.manual_seed)(seed)
 
 
+def rng_state() -> object:
+    """Return a value that changes when one of the CPU's global generators is used."""
+    state: Any = np.random.get_state()
+    return random.getstate(), bytes(state[1]), state[2:], torch.get_rng_state().numpy().tobytes()
+
+
 @contextmanager
 def forked_rng(
     model: nn.Module | None, seed: int | None = None, *, restores_torch: bool = True

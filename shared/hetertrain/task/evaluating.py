@@ -1,8 +1,8 @@
-"""Calls a task's ``evaluate`` so that it changes no state."""
+"""Calls a task's ``evaluate`` so that it changes no state, and has the split of its training."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from math import isfinite
 from typing import TYPE_CHECKING
@@ -10,11 +10,26 @@ from typing import TYPE_CHECKING
 from hetertrain.core.results.metrics import EXAMPLES, check_metrics, examples_in, pooled_examples
 from hetertrain.errors import TrainError
 from hetertrain.task.failures import code_of, summarise
-from hetertrain.task.interface import MODEL_SEED, Node, Task
+from hetertrain.task.interface import MODEL_SEED, Batch, Node, Task
 from hetertrain.task.tensors import is_plain
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
+
+
+def open_batches(task: Task, node: Node) -> Iterable[Batch]:
+    """Seed the global generators with the node's seed, and call ``train_batches``.
+
+    If that draws numbers, they may be a split that ``evaluate`` draws again, so this task object
+    then evaluates under the node's seed too. Other tasks evaluate under one seed on all nodes.
+    """
+    from hetertrain.task.device import rng_state, seed_rng
+
+    seed_rng(node.seed)
+    before, batches = rng_state(), task.train_batches(node)
+    if rng_state() != before:
+        task._may_draw_split = True
+    return batches
 
 
 def measure(task: Task, model: nn.Module, node: Node | None) -> dict[str, float]:
@@ -32,10 +47,10 @@ def evaluate(
 ) -> tuple[dict[str, float], int | None]:
     """Return a model's metrics, NaN included, and how many examples they rest on, if the task says.
 
-    The model is evaluated in eval mode under the seed that ``train_batches`` has, so that both draw
-    the same split. Afterwards its modes, buffers, plain attributes and trainable parameters and the
-    global random generators are as before. A torchmetrics object of the model or the task counts
-    only this evaluation's updates.
+    The model is evaluated in eval mode under a fixed seed, which ``open_batches`` may have chosen.
+    Afterwards its modes, buffers, plain attributes and trainable parameters and the global random
+    generators are as before. A torchmetrics object of the model or the task counts only this
+    evaluation's updates.
 
     Raises:
         TrainError: what the task returns are no metrics.
@@ -45,7 +60,7 @@ def evaluate(
     from hetertrain.task.device import forked_rng
     from hetertrain.task.metric_objects import fresh_metrics
 
-    seed = MODEL_SEED if node is None else node.seed
+    seed = node.seed if node and getattr(task, "_may_draw_split", False) else MODEL_SEED
     with _preserved(model), fresh_metrics(task, model), forked_rng(model, seed):
         model.eval()
         with torch.set_grad_enabled(torch.is_grad_enabled()):  # The task may leave them off.

@@ -140,6 +140,8 @@ class Task(ABC):
     """The job's hyperparameters as an instance of ``Parameters``, set before ``__init__`` runs.
     When a job changes them, the task and the model are built again, and the model's tensors must
     keep their names and shapes."""
+    _may_draw_split: bool = False
+    """Whether ``train_batches`` has drawn random numbers; see ``open_batches``."""
 
     def __init_subclass__(cls) -> None:
         """Set ``parameters`` to the defaults of the subclass's ``Parameters``.
@@ -189,8 +191,8 @@ class Task(ABC):
     def train_batches(self, node: Node) -> Iterable[Batch]:
         """Return the batches of the node's training data.
 
-        PyTorch, NumPy and ``random`` are seeded with ``node.seed`` for this call, as they are for
-        ``examples`` and ``evaluate``. They are seeded with ``node.order_seed`` for the iteration,
+        PyTorch, NumPy and ``random`` are seeded with ``node.seed`` for this call, and ``examples``
+        and ``evaluate`` can draw the same split again. ``node.order_seed`` seeds the iteration,
         which includes the whole body of a generator. Data in a fixed order continues where it
         stopped. When the data directory changes, this method is called again on a new task object.
 

@@ -49,7 +49,8 @@ def measure(order: Order) -> float:
 
     from hetertrain.core.results.evaluation import Result
     from hetertrain.task import Node, build_model, evaluate, load_model, load_task, read_weights
-    from hetertrain.task.device import called_from_processor, device_of, find_device, seed_rng
+    from hetertrain.task.device import called_from_processor, device_of, find_device
+    from hetertrain.task.evaluating import open_batches
     from hetertrain.task.tensors import takes_node
     from hetertrain.task.weights import PARAMETERS_KEY
 
@@ -66,8 +67,7 @@ def measure(order: Order) -> float:
     model = load_model(task, order.model, {})
     if device_of(model).type == "cpu":
         model.to(node.device)
-    seed_rng(node.seed)
-    task.train_batches(node)
+    open_batches(task, node)
     with called_from_processor(model):
         metrics, examples = evaluate(task, model, node)
     is_counted = examples is not None

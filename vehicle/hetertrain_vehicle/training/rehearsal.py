@@ -107,7 +107,9 @@ class _Rehearsal:
         self._begin(Stage.BUILD)
         sys.path[:0] = self._asked["path"]
         self._scratch.mkdir(parents=True, exist_ok=True)
-        self._class = find_task(self._asked["task"])
+        self._split = inspection.SplitCheck(self._asked["task"])
+        with self._split.entropy.applied():
+            self._class = find_task(self._asked["task"])
         stages.method = self._class.model
         self._cloud = cloud = Built.of(self._class, self._asked["parameters"])
         if (file := self._asked["warm_start"]) is not None:
@@ -223,11 +225,12 @@ class _Rehearsal:
     def _start(self, node: Node, state: TrainerState) -> Trainer:
         """Start as a vehicle does: with default parameters, until it hears the job's."""
         self._stages.method = self._class.model
-        trainer = start_trainer(self._class, node, state, "", job_layout=self._cloud.layout)
-        self._stages.method = self._class.examples
-        trainer.ready()
-        if parameters := self._asked["parameters"]:
-            trainer = trainer.with_parameters(json.dumps(parameters))
+        with self._split.entropy.applied():
+            trainer = start_trainer(self._class, node, state, "", job_layout=self._cloud.layout)
+            self._stages.method = self._class.examples
+            trainer.ready()
+            if parameters := self._asked["parameters"]:
+                trainer = trainer.with_parameters(json.dumps(parameters))
         return trainer
 
     def _train(
@@ -246,7 +249,7 @@ class _Rehearsal:
             offsets_classes=self._offsets_classes,
         )
         self._rates.append([])
-        with self._real.recorded(trainer.model):
+        with self._real.recorded(trainer.model), self._split.trained.recorded(trainer.model):
             for _ in range(STEPS):
                 report = train_order(trainer, command, trained, skips=False)
                 command = replace(command, is_fresh=False, has_start=False)
@@ -257,7 +260,11 @@ class _Rehearsal:
     def _evaluate(self, trainer: Trainer) -> None:
         task, cloud, began = trainer.task, self._cloud, monotonic()
         schedules = trainer.schedules.state
-        with called_from_processor(trainer.model), self._real.recorded(trainer.model):
+        with (
+            called_from_processor(trainer.model),
+            self._real.recorded(trainer.model),
+            self._split.evaluating(trainer.model),
+        ):
             metrics, examples = evaluate(task, trainer.model, trainer.node)
         if trainer.schedules.state != schedules:
             self._warn(
@@ -315,6 +322,7 @@ class _Rehearsal:
         has_own_step = self._class.local_step is not Task.local_step
         for text in of_steps:
             self._warn(text, self._class.local_step if has_own_step else None)
+        self._warnings += self._split.inspect(trainer, self._asked["parameters"])
 
     def _warn(self, text: str, method: object) -> None:
         place = definition_of(method, self._stages.code)

@@ -62,7 +62,7 @@ from hetertrain.task.device import (
     forked_rng,
     seed_rng,
 )
-from hetertrain.task.evaluating import not_finite
+from hetertrain.task.evaluating import not_finite, open_batches
 from hetertrain.task.failures import code_of, message_of, summarise
 from hetertrain.task.private import private_sgd, with_frozen
 from hetertrain.task.proximal import ProximalTerm
@@ -166,14 +166,14 @@ class Trainer:
         try:
             self._build_optimizer()
         except (AttributeError, TypeError):  # A schedule may need the length of the loader.
-            own = self._open_data()
+            own = open_batches(self.task, self.node)
             data = own if data is None else data
             self._build_optimizer()
         self.layout = with_frozen(self.layout, self.task, self.model, self._optimizer)
         self.classes = ClassOffset(self.model, self.layout)
         self._modes = Modes(self.model, fixed, self.layout.frozen)
         self._watch_tensors()
-        data = self._open_data() if data is None else data
+        data = open_batches(self.task, self.node) if data is None else data
         if data is None:
             raise TaskError("train_batches returned nothing: return a DataLoader or other batches")
         reopen = partial(_reopen, self.task, self.model, self.node)
@@ -182,10 +182,6 @@ class Trainer:
         )
         self._batches = self._skipping = Skipping(self.task, self.model, self._data)
         self.declared = DeclaredState(self.task, self.model)
-
-    def _open_data(self) -> Iterable[Batch]:
-        seed_rng(self.node.seed)  # The task's ``optimizer`` may have drawn numbers.
-        return self.task.train_batches(self.node)
 
     def _watch_tensors(self) -> None:
         self._parameters = list(self.model.parameters())

@@ -12,11 +12,13 @@ from hetertrain_vehicle.training.inspection.files import inspect_files
 from hetertrain_vehicle.training.inspection.frozen import inspect_frozen
 from hetertrain_vehicle.training.inspection.rebuilt import Rebuilt
 from hetertrain_vehicle.training.inspection.release import inspect_release
+from hetertrain_vehicle.training.inspection.split import SplitCheck
 from hetertrain_vehicle.training.inspection.state import inspect_state, list_state
 from hetertrain_vehicle.training.inspection.steps import inspect_optimizer, inspect_steps
 
 __all__ = [
     "Rebuilt",
+    "SplitCheck",
     "TaskValues",
     "finish_epoch",
     "inspect_evaluation",

@@ -1,0 +1,49 @@
+"""Finds a split that holds out rows that a vehicle has trained on while it had less data."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from hetertrain.task import Node
+from hetertrain.task.device import forked_rng
+from hetertrain_lab.sim.arrival import GrowingFolder, with_share
+from hetertrain_lab.trial.probe import Probe
+from hetertrain_vehicle.training.inspection.rows import count_moved, read_split
+from hetertrain_vehicle.training.inspection.split import BY_KEY
+
+SHARES = (0.5, 1.0)
+VEHICLES_MAX = 3
+"""A vehicle with few trips may keep a random split by chance, so several are examined."""
+
+
+def growth_warnings(probe: Probe) -> list[str]:
+    """Compare vehicles' splits of half their data and of all of it. This never raises."""
+    largest = sorted(probe.nodes, key=lambda node: -probe.examples[node.id])
+    with forked_rng(None), tempfile.TemporaryDirectory(prefix="hetertrain-growth-") as folder:
+        for node in islice(largest, VEHICLES_MAX):
+            with suppress(Exception):  # The simulation reports a task that fails on less data.
+                fleet = probe.new_task()
+                stages = _stages(probe, node, Path(folder))
+                earlier, later = (read_split(fleet.trainer(each)) for each in stages)
+                if count := count_moved(earlier, later):
+                    return [
+                        f"growing data moves rows across the split: {count} of the "
+                        f"{len(later.held_out)} held-out rows of {fleet.name(node)} were training "
+                        "rows when it had half of its data, so the metrics are too good. A fixed "
+                        f"seed does not prevent that. {BY_KEY}"
+                    ]
+    return []
+
+
+def _stages(probe: Probe, node: Node, folder: Path) -> Iterator[Node]:
+    """Yield the vehicle with each share of its data, which replaces the share before."""
+    if node.data_directory is None:
+        yield from (with_share(node, share, 0.0) for share in SHARES)
+    else:
+        whole_files = probe.learning.whole_files
+        growing = GrowingFolder(probe.new_task(), node, folder / node.id, whole_files=whole_files)
+        yield from map(growing.reveal, SHARES)
