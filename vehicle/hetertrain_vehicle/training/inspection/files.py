@@ -52,8 +52,10 @@ OTHER_FILE = "a release's file may not have the stated metrics"
 """How each warning about a compared file begins."""
 WORSE_SHARE, WORSE_POINTS = 0.02, 0.01
 """A file is worse if its headline metric is by this share, or by more points of a score."""
-FAR_SHARE = 0.2
-"""Of the ``Deviation`` of a file that is named without any worse metric."""
+NEAR_SHARE, FAR_SHARE = 0.1, 0.25
+"""Of a file's ``Deviation``. Below the first, an untrained model's metric changes only by chance.
+Above the second, a file is named without a worse metric. In dry runs of three image networks, sound
+int8 files had up to 0.2, and those calibrated on zeros at least 0.3."""
 REAL_CALLS = 4
 _CAUSES = {
     QUANTISED: (
@@ -245,7 +247,8 @@ class _Files:
         elif isnan(share) or (not rounding and share <= SHARE_MAX):
             return
         text = f"for {name} on the sample, {'; '.join(filter(None, evidence))}"
-        if loss > 1 or (share > FAR_SHARE and not (self.is_trained and abs(loss) <= 1)):
+        is_worse = loss > 1 and (self.is_trained or not rounding or share > NEAR_SHARE)
+        if is_worse or (share > FAR_SHARE and not (self.is_trained and abs(loss) <= 1)):
             self.found.warnings.append(f"{OTHER_FILE}: {text}. {_CAUSES[rounding]}")
         else:
             self.found.notes.append(text)
