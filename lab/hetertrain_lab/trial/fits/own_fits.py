@@ -7,10 +7,9 @@ and the first steps another outcome.
 
 from __future__ import annotations
 
-import random
 import warnings
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
@@ -222,13 +221,7 @@ def _has_own_classes(trainer: Trainer) -> bool:
 @contextmanager
 def _same_draws() -> Iterator[None]:
     """Seed the global generators within the block, which leaves them as they were and is quiet."""
-    with ExitStack() as undo:
-        undo.enter_context(warnings.catch_warnings(action="ignore"))
-        undo.enter_context(forked_rng(nn.Module(), 0))
-        undo.callback(random.setstate, random.getstate())
-        undo.callback(np.random.set_state, np.random.get_state())
-        random.seed(0)
-        np.random.seed(0)
+    with warnings.catch_warnings(action="ignore"), forked_rng(nn.Module(), 0):
         yield
 
 

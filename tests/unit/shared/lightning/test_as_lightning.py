@@ -14,6 +14,7 @@ from torchmetrics import MeanAbsoluteError, MeanSquaredError, MetricCollection, 
 
 from hetertrain.errors import TaskError
 from hetertrain.lightning.refusals import REFUSED_HOOKS
+from tests.support.tasks.dry_runs import dry_run
 from tests.support.tasks.lightning_modules import (
     EPOCH,
     ROWS,
@@ -179,6 +180,18 @@ def test_weights_and_metrics_equal_those_of_lightning(name):
     torch.testing.assert_close(trainer.model.state_dict(), module.state_dict(), rtol=0, atol=0)
     assert trainer.model.seen == module.seen
     assert trainer.measure() == pytest.approx(metrics)
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("name", CASES)
+def test_the_dry_run_warns_of_a_release_only_if_a_hook_scales_the_inputs(name, tmp_path, capsys):
+    case = CASES[name] | {"options": {"max_epochs": 3} | CASES[name].get("options", {})}
+    members = {"headline_metric": None, "inputs": lambda _: torch.zeros(2, 3)}
+    warnings = dry_run(type("Any", (type(task_of(**case)),), members), tmp_path)
+    others = [each for each in warnings if "looks like an error" not in each]
+    assert len(others) == (name == "data module")
+    assert all("Rows.on_after_batch_transfer changes the model's inputs" in each for each in others)
+    assert "release" not in capsys.readouterr().err
 
 
 NOT_HOOKS = {
