@@ -162,6 +162,11 @@ class Deviation:
         shares = [each.share for each in self._sums.values()]
         return max((each for each in shares if not math.isnan(each)), default=math.nan)
 
+    @property
+    def has_other_shape(self) -> bool:
+        """Whether an output of the file has had another shape than the model's."""
+        return any(each.has_other_shape for each in self._sums.values())
+
     def __str__(self) -> str:
         worst = ((name, each) for name, each in self._sums.items() if each.share == self.share)
         name, sums = next(worst, ("", _Sums()))
@@ -179,11 +184,13 @@ class _Sums:
     squares: float = 0.0
     errors: float = 0.0
     is_discrete: bool = False
+    has_other_shape: bool = False
     fault: str = ""
 
     def add(self, ours: NDArray[Any], theirs: NDArray[Any]) -> None:
         if ours.squeeze().shape != theirs.squeeze().shape or theirs.dtype.hasobject:
             self.fault = f"has shape {list(theirs.shape)} instead of {list(ours.shape)}"
+            self.has_other_shape = True
             return
         self.is_discrete, is_defined = ours.dtype.kind != "f", np.isfinite(ours.ravel())
         ours, theirs = (each.ravel()[is_defined].astype(np.float64) for each in (ours, theirs))

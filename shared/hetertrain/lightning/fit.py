@@ -453,6 +453,20 @@ class Fit:
         self._losses.append(loss.detach())
 
 
+@contextmanager
+def without_late_setup(module: Any) -> Iterator[bool]:
+    """Keep a module whose ``setup`` needs data as a release has it, even if it meets a node's data.
+
+    Yields whether it is such a module.
+    """
+    lacks_setup = bool(vars(module).pop(_LACKS_SETUP, False))
+    try:
+        yield lacks_setup
+    finally:
+        if lacks_setup:
+            vars(module)[_LACKS_SETUP] = True
+
+
 @dataclass(frozen=True, slots=True)
 class _Fetcher:
     """Gives Lightning's loop one batch, and tells it whether that is the last of its epoch."""

@@ -3,14 +3,20 @@
 import copy
 import re
 import time
+from collections import deque
 from dataclasses import dataclass
 from types import SimpleNamespace
 
 import lightning.pytorch as pl
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 import torchmetrics
+from sklearn.ensemble import BaggingRegressor
+from sklearn.linear_model import Ridge
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -198,7 +204,23 @@ def buffer(*, persistent):
     return lambda self, limit: self.register_buffer("limit", torch.tensor(limit), persistent)
 
 
+def held_in(make, read):
+    return {
+        "keep": lambda self, limit: setattr(self, "limit", make(limit)),
+        "read": lambda self: float(read(self.limit)),
+    }
+
+
+def fitted(make):
+    return held_in(lambda limit: make().fit([[0]] * 9, [limit] * 9), lambda e: e.predict([[0]])[0])
+
+
 KEPT = {
+    "a deque": held_in(lambda limit: deque([limit]), max),
+    "a long list": held_in(lambda limit: [limit] * 2000, max),
+    "a series": held_in(lambda limit: pd.Series([limit]), max),
+    "a pipeline": fitted(lambda: make_pipeline(StandardScaler(), Ridge())),
+    "an ensemble": fitted(lambda: BaggingRegressor(Ridge(), 2, random_state=0)),
     "a float": {},
     "a tensor": {"keep": lambda self, limit: setattr(self, "limit", torch.tensor(limit))},
     "a NumPy number": {"keep": lambda self, limit: setattr(self, "limit", np.float32(limit))},
@@ -299,6 +321,92 @@ def test_scaling_by_a_learnt_attribute_before_forward_is_named_for_a_loss_too(wa
 
     (text,) = warned(Alarm, headline="val_loss", validation_step=validation_step)
     assert "the attribute limit," in text
+
+
+@pytest.mark.parametrize(
+    "hooks", [{}, {"on_train_epoch_start": lambda self: setattr(self, "beta", 0.5)}]
+)
+def test_an_annealed_weight_gets_no_warning_whatever_the_loss_is_called(warned, hooks):
+    def training_step(self, batch, index):
+        return Plain.training_step(self, batch, index) + self.beta * self(batch[0]).std()
+
+    def validation_step(self, batch, index):
+        self.log("elbo", self.training_step(batch, index))
+
+    steps = {"training_step": training_step, "validation_step": validation_step}
+    assert warned(Annealed, headline="elbo", **steps, **hooks) == []
+
+
+def test_a_learnt_offset_of_the_targets_is_no_weight_of_the_loss(warned):
+    def training_step(self, batch, _index):
+        return (self(batch[0]) + self.beta - batch[1]).abs().mean()
+
+    def validation_step(self, batch, index):
+        self.log("mae", self.training_step(batch, index))
+
+    (text,) = warned(Annealed, training_step=training_step, validation_step=validation_step)
+    assert "the attribute beta," in text
+
+
+class Measured(pl.LightningDataModule):
+    def setup(self, **_):
+        self.mean, self.scaler = X.mean(0), StandardScaler().fit(X.numpy())
+
+    def train_dataloader(self):
+        return loaders(X)[0]
+
+    def val_dataloader(self):
+        return loaders(X)[1]
+
+
+FROM_SETUP = {
+    "a tensor": ({}, lambda data: data.mean, lambda mean, x: x - mean),
+    "a default": ({"fit": 0.0}, lambda data: data.mean, lambda mean, x: x - mean),
+    "a scaler": ({}, lambda data: data.scaler, lambda fit, x: torch.tensor(fit.transform(x)).to(x)),
+}
+
+
+@pytest.mark.parametrize("case", FROM_SETUP)
+def test_scaling_that_setup_takes_from_the_data_module_is_named(warned, case):
+    default, read, apply = FROM_SETUP[case]
+
+    def setup(self, **_):
+        self.fit = read(self.trainer.datamodule)
+
+    def validation_step(self, batch, index):
+        Plain.validation_step(self, [apply(self.fit, batch[0]), batch[1]], index)
+
+    (text,) = warned(data=Measured, setup=setup, validation_step=validation_step, **default)
+    assert text.startswith(OTHER_MODEL)
+    assert "the attribute fit," in text
+
+
+def test_sizes_names_and_weights_that_setup_takes_from_the_data_get_no_warning(warned):
+    class Scoring(Plain):
+        def __init__(self):
+            super().__init__()
+            self.names = []
+
+        def setup(self, **_):
+            self.alpha, self.count = 1 / self.trainer.datamodule.mean, 2
+            self.names, self.error = ["first", "second"], torchmetrics.MeanAbsoluteError()
+
+        def validation_step(self, batch, _index):
+            self.log("mae", self.error(found := self(batch[0]), batch[1]))
+            self.log("val_loss", self.alpha.sum() * found.abs().mean())
+            self.log_dict({self.names[each]: found[each] for each in range(self.count)})
+
+    assert warned(Scoring, data=Measured) == []
+
+
+@pytest.mark.parametrize("counter", ["current_epoch", "global_step"])
+def test_a_forward_that_reads_the_trainer_s_progress_is_named(warned, counter):
+    def forward(self, x):
+        return self.net(x)[:, 0] * (1 + getattr(self, counter))
+
+    (text,) = warned(Collecting, forward=forward)
+    assert text.startswith(f"{OTHER_MODEL}its output differs")
+    assert "also a step or an epoch" in text
 
 
 class Averaged(Plain):

@@ -192,6 +192,28 @@ def test_a_file_that_cannot_be_compared_is_never_taken_to_be_good(warned, write,
     assert f"model.onnx cannot be compared with the model on the sample, because {why}" in text
 
 
+def test_a_part_of_the_model_beside_the_whole_gets_no_warning(warned):
+    def write(model, path):
+        float32(model, path)
+        float32(model[:3], path.with_name("encoder.onnx"))
+
+    assert warned(exporting(write)) == []
+
+
+def test_a_part_of_the_model_alone_is_named(warned):
+    (text,) = warned(exporting(lambda model, path: float32(model[:3], path.with_name("a.onnx"))))
+    assert "has shape" in text
+
+
+def test_a_subfolder_is_named_before_the_cloud_refuses_it(warned):
+    def write(model, path):
+        (folder := path.with_name("onnx")).mkdir()
+        float32(model, folder / GRAPH)
+
+    (text,) = warned(exporting(write), node=None)
+    assert "export writes onnx, which is not a plain file" in text
+
+
 def test_changed_weights_are_named_with_both_figures(warned):
     def write(model, path):
         model[3].weight.data[0] *= -1

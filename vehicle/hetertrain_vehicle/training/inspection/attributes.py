@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from numbers import Number
 from typing import Any
 
@@ -15,12 +16,14 @@ from torch import nn
 
 from hetertrain.lightning.task import LightningTask
 from hetertrain.task import Task
-from hetertrain.task.attributes import TORCH_ATTRIBUTES, leaves_of
+from hetertrain.task.attributes import ITEMS_MAX, TORCH_ATTRIBUTES, leaves_of
 from hetertrain.task.device import map_tensors
 
 MISSING: Any = object()
 COPIED_VALUES_MAX = 1 << 16
 """A larger tensor of a task is data, and only its replacement is noticed."""
+OBJECT_DEPTH = 3
+"""Estimators are searched to this depth, because a pipeline or an ensemble holds others."""
 _LOSS_WORDS = ("loss", "criterion", "weight")
 _MACHINERY = (nn.Module, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler)
 
@@ -85,6 +88,41 @@ def is_of_loss(name: str, module: nn.Module) -> bool:
     return any(word in f"{name} {type(module).__name__}".lower() for word in _LOSS_WORDS)
 
 
+def with_stand_in(attribute: Attribute) -> Attribute:
+    """Give an attribute that a release lacks other values, which show what depends on it.
+
+    Integers are sizes or labels, and keep their values. An object stays missing.
+    """
+    if attribute.rebuilt is not MISSING and attribute.rebuilt is not None:
+        return attribute
+    if any(map(_is_record, leaves_of(attribute.trained))):
+        return attribute
+
+    def alter(value: Any) -> Any:
+        is_real = isinstance(value, float) or "float" in str(getattr(value, "dtype", ""))
+        return 2 * value + 1 if is_real else value
+
+    return replace(attribute, rebuilt=map_tensors(alter, attribute.trained, alter))
+
+
+def weighs_a_term(attribute: Attribute, loss: Callable[[], float]) -> bool:
+    """Tell whether an attribute is the weight of one of a loss's terms, as an annealed beta is.
+
+    The loss is then linear in it. It ignores a threshold, and is curved in a centre or a scale.
+    """
+    losses = []
+    with suppress(Exception):  # The value may be no number, or a divisor.
+        if np.ndim(attribute.trained):
+            return False
+        for factor in (0, 1, 2):
+            with with_values([replace(attribute, rebuilt=factor * attribute.trained)], ()):
+                losses.append(loss())
+        without, once, twice = losses
+        is_linear = abs(without - 2 * once + twice) < 0.01 * abs(twice - without)
+        return is_linear and without != 0
+    return False
+
+
 class TaskValues:
     """The numbers that a task object holds now. It also holds its data, so only their change in
     training shows which of them it has learnt.
@@ -117,6 +155,8 @@ def _copied(value: Any) -> Any:
         is_kept = isinstance(each, nn.Parameter) or each.numel() > COPIED_VALUES_MAX
         return each if is_kept else each.detach().clone()
 
+    if isinstance(value, list | deque) and len(value) > ITEMS_MAX:
+        return value  # It is data, like a large tensor.
     with suppress(Exception):  # An object of the user's may refuse to be copied.
         return map_tensors(tensor, value, other) if _numbers(value) else value
     return value
@@ -128,26 +168,40 @@ def _differs(value: Any, other: Any) -> bool:
         return value is not other
     if isinstance(value, str):
         return value != other if isinstance(other, str) else True
+    if _texts(value) != _texts(other):
+        return True
     first, second = _numbers(value), _numbers(other)
     return len(first) != len(second) or not all(map(_are_equal, first, second))
 
 
-def _numbers(value: Any) -> list[Any]:
+def _texts(value: Any) -> list[str]:
+    return [each for each in leaves_of(value) if isinstance(each, str)]
+
+
+def _numbers(value: Any, depth: int = OBJECT_DEPTH) -> list[Any]:
     """Return the numbers and arrays in a value, in its containers, and in objects such as a fitted
     scaler.
     """
-    leaves = (vars(each) if _is_record(each) else each for each in leaves_of(value))
-    return [
-        each
-        for leaf in leaves
-        for each in leaves_of(leaf)
-        if isinstance(each, Number | np.ndarray | np.generic | torch.Tensor)
-        and not isinstance(each, nn.Parameter)
-    ]
+    if isinstance(value, list | deque):  # Of a long collection, the newest entries are enough.
+        value = list(value)[-ITEMS_MAX:]
+    found: list[Any] = []
+    for leaf in leaves_of(value):
+        if isinstance(leaf, Number | np.ndarray | np.generic | torch.Tensor):
+            found += [leaf] * (not isinstance(leaf, nn.Parameter))
+        elif getattr(type(leaf), "to_numpy", None) and getattr(leaf, "ndim", 0) == 1:
+            found.append(leaf.to_numpy())  # A series may be a table's means; a table is data.
+        elif _is_record(leaf) and (depth == OBJECT_DEPTH or (depth and _is_estimator(leaf))):
+            found += _numbers(vars(leaf), depth - 1)
+    return found
+
+
+def _is_estimator(value: Any) -> bool:
+    return hasattr(type(value), "get_params")
 
 
 def _is_record(value: Any) -> bool:
     is_data = isinstance(value, Iterable | torch.utils.data.Dataset | Mapping)
+    is_data = is_data and not _is_estimator(value)  # An ensemble iterates over its members.
     has_fields = isinstance(getattr(value, "__dict__", None), dict) and not isinstance(value, type)
     return has_fields and not is_data and not isinstance(value, _MACHINERY)
 

@@ -105,7 +105,12 @@ def inspect_files(
         is_trained: whether the version is good enough for equal metrics to clear other outputs.
     """
     found = FileFindings()
-    if rebuilt is not None:
+    if other := sorted(e.name for e in folder.iterdir() if e.is_symlink() or not e.is_file()):
+        found.warnings.append(
+            f"{OTHER_FILE}: export writes {other[0]}, which is not a plain file, so the cloud "
+            "will refuse the release. Write each file directly into export's directory"
+        )
+    elif rebuilt is not None:
         try:
             found.warnings += inspect_release(rebuilt.task, rebuilt.model, folder)
             if not found.warnings:
@@ -136,11 +141,16 @@ class _Files:
         graphs = sorted(each for each in folder.iterdir() if each.suffix.lower() in GRAPHS)
         compared = {each: self._compare(each, each.name in verdict.doubts) for each in graphs}
         # Beside a file of the whole model, others may hold parts of it or other steps.
-        has_whole = any(not each.obstacle for each in compared.values())
+        fitting = [each for each in compared.values() if not each.obstacle]
+        has_whole = any(not each.deviation.has_other_shape for each in fitting)
         for path, comparison in compared.items():
+            rounding = rounding_of(path, self.rebuilt.model)
+            is_other_step = comparison.deviation.has_other_shape and not rounding
+            if has_whole and is_other_step and path.name != GRAPH:
+                continue
             if not comparison.obstacle:
-                self._judge(path.name, comparison, rounding_of(path, self.rebuilt.model))
-            elif path.name in verdict.doubts and (path.name == GRAPH or not has_whole):
+                self._judge(path.name, comparison, rounding)
+            elif path.name in verdict.doubts and (path.name == GRAPH or not fitting):
                 self.found.warnings.append(
                     f"{OTHER_FILE}: {path.name} cannot be compared with the model on "
                     f"the sample, because {comparison.obstacle}. Let the file take and return what "

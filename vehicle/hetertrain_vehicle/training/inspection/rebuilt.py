@@ -9,7 +9,8 @@ or if ``forward`` leaves half of the model unused.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from time import monotonic
 from typing import Any
 
@@ -20,6 +21,7 @@ from hetertrain.core.layout import Integers, Vector
 from hetertrain.export.check import difference_between, run_model
 from hetertrain.export.inputs import Example
 from hetertrain.export.verification import Call
+from hetertrain.lightning.fit import without_late_setup
 from hetertrain.lightning.task import LightningTask
 from hetertrain.lightning.transfer import UndoneTransfers, has_transfer_hooks
 from hetertrain.ota.task_process import example_of, personal_warning
@@ -32,6 +34,8 @@ from hetertrain_vehicle.training.batch_norm.measuring import uncompiled
 from hetertrain_vehicle.training.inspection.attributes import (
     Attribute,
     model_attributes,
+    weighs_a_term,
+    with_stand_in,
     with_values,
 )
 from hetertrain_vehicle.training.inspection.evaluation import disturbed
@@ -56,6 +60,8 @@ NOT_COMPARED = "the model of a release could not be compared with the vehicle's"
 SEARCH_SECONDS_MAX = 30.0
 """No further attribute is tried as the cause after this time."""
 REAL_CALLS, REPEAT_TOLERANCE = 2, 1e-6
+_START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
+"""Lightning would call these before a model's first loss, and they would set attributes again."""
 Finding = tuple[str, object]
 """A warning, and the task's method that it concerns."""
 
@@ -136,22 +142,64 @@ class Rebuilt:
         self._lent = [each for each in self._attributes if not each.is_suspect]
         if output and self._output_difference(self._lent) != output:  # One of them is no such aid.
             self._lent = []
-        if self.evaluates and (suspects or output):
-            stated, rebuilt = score(trainer, trainer.model), self.score()
-        names = differing(stated.metrics, rebuilt.metrics)
-        if output:
-            causes = _causes(self._attributes, lambda each: not self._output_difference([each]))
-        elif names := names and self._affected(names, stated, rebuilt):
-            causes = _causes(suspects, lambda each: self._restores(stated, names, each))
-        else:
-            self._lent = list(self._attributes)
-            return
+        with without_late_setup(self.model) as lacks_setup:
+            if self.evaluates and (suspects or output):
+                stated, rebuilt = score(trainer, trainer.model), self.score()
+            names = differing(stated.metrics, rebuilt.metrics)
+            if names and not output and (weights := self._loss_weights(suspects)):
+                self._lent += weights
+                suspects, rebuilt = [each for each in suspects if each not in weights], self.score()
+                names = differing(stated.metrics, rebuilt.metrics)
+            # What setup reads from the data is often only there for the scoring.
+            tried = self._score_stand_ins() if rebuilt.failure and lacks_setup else rebuilt
+            if output:
+                # If the outputs differ even with all of the vehicle's attributes, none is a cause.
+                possible = [] if self._output_difference(self._attributes) else self._attributes
+                causes = _causes(possible, lambda each: not self._output_difference([each]))
+            elif names := self._affected(stated, tried):
+                causes = _causes(suspects, lambda each: self._restores(stated, names, each))
+            else:
+                self._lent = list(self._attributes)
+                return
         where = ("in the vehicle", "as a release rebuilds it")
         evidence = (
             figures(self.task, names, stated, rebuilt, where),
             output and f"its output {output}",
         )
         yield f"{'; '.join(filter(None, evidence))}. {_advice(causes)}", self.task.model
+
+    def _score_stand_ins(self) -> Score:
+        stand_ins = [with_stand_in(each) for each in self._attributes if each not in self._lent]
+        with with_values(self._attributes, self._lent), with_values(stand_ins, ()):
+            return score(self.trainer, self.model)
+
+    def _loss_weights(self, suspects: Sequence[Attribute]) -> list[Attribute]:
+        """Return the attributes that only weigh a term of the loss, whatever its logged name is."""
+        trainer, give_up_at = self.trainer, monotonic() + SEARCH_SECONDS_MAX
+        batch = cache(lambda: next(trainer._batches))
+
+        def loss() -> float:
+            before, given = AttributeCopy(self.model.modules()), batch()
+            vars(self.model).update(dict.fromkeys(_START_HOOKS, lambda: None))
+            try:
+                with forked_rng(self.model, 0), uncompiled():
+                    return float(trainer.task.loss(self.model, given).detach())
+            finally:
+                before.restore()
+
+        version = trainer.vector()
+        try:
+            with with_values(self._attributes, self._attributes):
+                return [e for e in suspects if monotonic() < give_up_at and weighs_a_term(e, loss)]
+        finally:
+            self.load(*version)  # A training step may write to buffers.
+
+    def _as_evaluated(self) -> AbstractContextManager[None]:
+        """Let the vehicle's Lightning module read its trainer, which a release does not have."""
+        trainer = self.trainer
+        if not isinstance(trainer.task, LightningTask):
+            return nullcontext()
+        return trainer.task._fit_of(trainer.node)._attached(trainer.model)
 
     def _output_difference(self, trained: Sequence[Attribute]) -> str:
         """Describe how the two models' outputs differ, if only some attributes are the same."""
@@ -162,7 +210,7 @@ class Rebuilt:
         real = filter(None, (example.taken_from(plain, call) for call in self.calls[-REAL_CALLS:]))
         modes = [(each, each.training) for each in live.modules()]
         try:
-            with with_values(self._attributes, trained), uncompiled():
+            with with_values(self._attributes, trained), uncompiled(), self._as_evaluated():
                 before = AttributeCopy([*live.modules(), *self.model.modules()])
                 try:
                     return difference_between(live.eval(), plain, [*example.variations(), *real])
@@ -172,9 +220,11 @@ class Rebuilt:
             for module, mode in modes:
                 module.training = mode
 
-    def _affected(self, names: Sequence[str], live: Score, rebuilt: Score) -> list[str]:
-        """Leave out the metrics that differ for another reason than what the release lacks."""
+    def _affected(self, live: Score, rebuilt: Score) -> list[str]:
+        """Name the metrics that differ because of what the release lacks."""
         trainer = self.trainer
+        if not (names := differing(live.metrics, rebuilt.metrics)):
+            return []
         # A measured latency, for example, never repeats.
         unsteady = differing(live.metrics, score(trainer, trainer.model).metrics, REPEAT_TOLERANCE)
         changed = set(names) - set(unsteady)
@@ -263,8 +313,8 @@ def _causes(
 def _advice(causes: Sequence[Attribute]) -> str:
     if not causes:
         return (
-            "Keep all that forward needs in parameters and buffers, and build the rest alike with "
-            "and without a node"
+            "Keep all that forward needs in parameters and buffers, also a step or an epoch, and "
+            "build the rest alike with and without a node"
         )
     names = first_of([each.name for each in causes], NAMES_SHOWN)
     return (
