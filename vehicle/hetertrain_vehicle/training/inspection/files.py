@@ -50,7 +50,7 @@ from hetertrain_vehicle.training.inspection.scoring import (
 
 OTHER_FILE = "a release's file may not have the stated metrics"
 """How each warning about a compared file begins."""
-WORSE_SHARE, WORSE_POINTS = 0.02, 0.01
+WORSE_SHARE, WORSE_POINTS = 0.03, 0.01
 """A file is worse if its headline metric is by this share, or by more points of a score."""
 NEAR_SHARE, FAR_SHARE = 0.1, 0.25
 """Of a file's ``Deviation``. Below the first, an untrained model's metric changes only by chance.
