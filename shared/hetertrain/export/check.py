@@ -1,7 +1,8 @@
 """Verifies an ONNX file against its PyTorch model, on other values and sizes than were traced.
 
 PyTorch defines the model's domain: a variation that it rejects is skipped, and so is a value for
-which it returns NaN. Every output must be compared at least once without any NaN.
+which it returns NaN. Every output must be compared at least once without any NaN. Neither an empty
+output nor an order of tied scores verifies anything; if there is no other, ``other_weights`` helps.
 
 Large values magnify rounding errors without any fault in the file. So a difference counts only if
 it is well above what a tiny change of the inputs does to PyTorch's own result.
@@ -11,8 +12,10 @@ from __future__ import annotations
 
 import math
 import os
+import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 from typing import Any
@@ -25,6 +28,7 @@ from torch.utils import _pytree
 
 from hetertrain.errors import TaskError
 from hetertrain.export.inputs import BATCH, Axis, Example
+from hetertrain.export.ties import Ties
 from hetertrain.export.verification import Call, current_verification
 
 HALF_TOLERANCE = 1e-2
@@ -35,6 +39,7 @@ NUDGE, EXTREME_NUDGE, NUDGE_FACTOR = 1e-6, 1e-4, 10
 """Outputs may also differ by ``NUDGE_FACTOR`` times the effect of changing inputs by this share."""
 ROWS_MAX, VALUES_MAX = 256, 1 << 18
 """They limit a batch of real or extreme inputs; the values of its outputs count too."""
+TIED_SHARE_MAX = 1e-3
 REASON_CHARACTERS_MAX = 180
 """Only 500 characters of an error reach the operator, and its advice comes last."""
 _LOG_FATAL = 4
@@ -138,15 +143,15 @@ def verify(
     is_half = any(t.dtype == torch.float16 for t in (*model.parameters(), *example.tensors))
     if is_half:
         tolerance = (HALF_TOLERANCE, HALF_TOLERANCE)
-    unverified = {each.name for each in session.get_outputs()}
-    for probe in (each for sized in _sizes(model, example, axes) for each in sized.variations()):
-        unverified -= _compare(model, session, probe, tolerance)
-    if unverified:
-        raise TaskError(
-            f"output {min(unverified)!r} contains NaN for every input tried, so it cannot be "
-            "verified: check the weights, and return realistic values from inputs()"
-        )
     verification, rows = current_verification(), _rows_max(model, example, axes)
+    verification.doubt = ""
+    probes = (each for sized in _sizes(model, example, axes) for each in sized.variations())
+    unverified = _unverified(model, session, probes, tolerance)
+    if unverified and not _agrees_with_other_weights(model, example, path, unverified, tolerance):
+        verification.doubt = (
+            f"its output {min(unverified)!r} is empty, or follows from tied scores, for every "
+            "generated input. Return a real frame with objects from inputs()"
+        )
     for probe in _real(model, example, axes, verification.calls, rows):
         if fault := _fault(model, session, probe, tolerance, NUDGE):
             raise ValuesError(f"on real inputs from the task's batches, {fault}")
@@ -159,6 +164,51 @@ def verify(
             if verification.refuses_extremes:
                 raise ValuesError(verification.warning)
             return
+
+
+def _unverified(
+    model: nn.Module, session: Any, probes: Iterable[Example], tolerance: tuple[float, float]
+) -> set[str]:
+    """Compare some calls, and return the outputs that none of them has shown to be right."""
+    undefined = {each.name for each in session.get_outputs()}
+    unverified = set(undefined)
+    for probe in probes:
+        compared = _compare(model, session, probe, tolerance)
+        undefined -= compared.keys()
+        unverified -= {name for name, is_shown in compared.items() if is_shown}
+    if undefined:
+        raise TaskError(
+            f"output {min(undefined)!r} contains NaN for every input tried, so it cannot be "
+            "verified: check the weights, and return realistic values from inputs()"
+        )
+    return unverified
+
+
+def _agrees_with_other_weights(
+    model: nn.Module, example: Example, path: Path, names: set[str], tolerance: tuple[float, float]
+) -> bool:
+    """Tell whether other weights give some outputs values, and the file has the same."""
+    from hetertrain.export.other_weights import with_other_weights
+
+    probes, left = list(example.variations())[1:3], set(names)
+    # The exporter may have copied a weight into a constant, so a difference proves nothing.
+    with tempfile.TemporaryDirectory() as folder, suppress(Exception):
+        run = partial(outputs_for, example=probes[0])
+        for other, file in with_other_weights(model, path, run, Path(folder)):
+            session = open_session(file)
+            for probe in probes:
+                compared = _compare(other, session, probe, tolerance, NUDGE)
+                left -= {name for name, is_shown in compared.items() if is_shown}
+            if not left:
+                break
+    return not left
+
+
+def has_ties(model: nn.Module, example: Example) -> bool:
+    """Tell whether a model ranks equal scores for an example, which another runtime may reorder."""
+    with (ties := Ties()):
+        outputs_for(model, example)
+    return ties.are_found
 
 
 def open_session(path: Path) -> Any:
@@ -207,13 +257,17 @@ def _compare(
     probe: Example,
     tolerance: tuple[float, float],
     nudge: float = 0.0,
-) -> set[str]:
-    """Compare one call; return the names of the outputs that had no NaN. With a ``nudge``, allow
-    for the effect of changing the inputs by that share.
+) -> dict[str, bool]:
+    """Compare one call. With a ``nudge``, allow for a change of the inputs by that share.
+
+    Returns:
+        For each output that had no NaN, whether it has shown the file to be right.
     """
     if not (expected := _arrays(model, probe)):
-        return set()
+        return {}
     names, found = [each.name for each in session.get_outputs()], _run_file(session, probe)
+    pairs = zip(names, expected, strict=True)
+    shown = {name: bool(ours.size) for name, ours in pairs if not np.isnan(ours).any()}
     for index, (name, ours, theirs) in enumerate(zip(names, expected, found, strict=True)):
         if not (difference := _difference(ours, theirs, tolerance)):
             continue
@@ -224,9 +278,15 @@ def _compare(
         if nudge:  # Where PyTorch overflows, it gives nothing to compare with.
             plain = np.where(np.isfinite(plain), plain, np.nan)
         slack = NUDGE_FACTOR * _spread(plain, [each[index] for each in nearby if each])
-        if slack < math.inf and _difference(plain, theirs, tolerance, slack):
+        if not _difference(plain, theirs, tolerance):
+            continue
+        is_wrong = slack < math.inf and _difference(plain, theirs, tolerance, slack)
+        if is_wrong and not (np.isfinite(theirs).all() and has_ties(model, probe)):
             raise TaskError(f"output {name!r} of the ONNX model {difference} for {probe}")
-    return {name for name, ours in zip(names, expected, strict=True) if not np.isnan(ours).any()}
+        # A tie in a few pixels of a mask leaves the others as evidence.
+        if ours.shape != theirs.shape or np.mean(ours != theirs) > TIED_SHARE_MAX:
+            shown = dict.fromkeys(shown, False)
+    return shown
 
 
 def _arrays(model: nn.Module, example: Example) -> list[NDArray[Any]]:

@@ -2,15 +2,16 @@
 
 The exporter can bake a length into a graph while declaring it free: any length of 1, and whatever
 ``len(x)`` returns. So there are several ways to trace, and the first whose file passes
-verification is kept.
+verification is kept. PyTorch's older exporter is for models that the present one cannot trace.
 """
 
 from __future__ import annotations
 
+import io
 import json
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, redirect_stderr, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ import torch
 from torch import nn
 
 from hetertrain.errors import TaskError
+from hetertrain.export import torchscript
 from hetertrain.export.check import (
     ValuesError,
     check_axes,
@@ -36,6 +38,8 @@ from hetertrain.export.verification import current_verification, digest_of
 
 OPSET, IR_VERSION = 20, 10
 """Fixed, so that an upgrade of PyTorch cannot make releases that vehicles' runtimes refuse."""
+_FIRST_ITEM = "output_0_"
+"""How the outputs of a detector's list of one dict would be named."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +48,8 @@ class _Attempt:
     axes: Mapping[Axis, str]
     is_strict: bool = False
     """Trace bytecode, which keeps ``len(x)`` symbolic but supports less of Python."""
+    is_scripted: bool = False
+    """Use the older exporter."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,16 +70,18 @@ class GraphExport:
         example = Example.of(self.model, inputs)
         declared = example.declared_axes(dynamic_axes)
         errors: list[Exception] = []
+        is_traceable = False
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # They are about the exporter's own code.
             names = _output_names(self.model, example, outputs)
             check_axes(self.model, example, declared)
             for attempt in self._attempts(example, declared):
+                if attempt.is_scripted and is_traceable:
+                    break
                 try:
-                    with _free_recurrence(), _plain_signature(self.model, attempt) as plain:
-                        graph = _trace(self.model, plain)
+                    graph = self._graph(attempt, example, outputs, names)
+                    is_traceable |= not attempt.is_scripted
                     _refer(graph, self.weights)
-                    _name_values(graph.graph, example, names)
                     axes = _name_axes(graph.graph, attempt, example, declared)
                     _strip(graph)
                     ir.save(graph, self.path)
@@ -88,6 +96,26 @@ class GraphExport:
                     return
         raise self._refusal(errors[0], example) from errors[0]
 
+    def _graph(
+        self, attempt: _Attempt, example: Example, given: Sequence[str], names: Sequence[str]
+    ) -> ir.Model:
+        if attempt.is_scripted:
+            if not given and all(each.startswith(_FIRST_ITEM) for each in names):
+                short = [each.removeprefix(_FIRST_ITEM) for each in names]
+                names = names if {*short} & {*example.names} else short
+            graph = torchscript.trace(self.model, attempt.example, attempt.axes, names, OPSET)
+            graph.ir_version = IR_VERSION
+            return graph
+        # A failed trace prints all of its graph, although a later attempt may succeed.
+        with (
+            _free_recurrence(),
+            _plain_signature(self.model, attempt) as plain,
+            redirect_stderr(io.StringIO()),
+        ):
+            graph = _trace(self.model, plain)
+        _name_values(graph.graph, example, names)
+        return graph
+
     def _attempts(self, example: Example, declared: Mapping[Axis, str]) -> Iterator[_Attempt]:
         batch = example.batch_axes(declared)
         axes = {**batch, **declared}
@@ -96,9 +124,17 @@ class GraphExport:
         yield _Attempt(enlarged, axes, is_strict=True)
         if enlarged is not example:
             yield _Attempt(example, axes)
-        if batch and all(example.size(axis) == 1 for axis in batch):
+        is_one_row = bool(batch) and all(example.size(axis) == 1 for axis in batch)
+        if is_one_row:
             # One row at a time is how most vehicles run a model; the file declares that limit.
             yield _Attempt(self._enlarged(example, declared), declared)
+        # The first axis of an image in a list holds its colours, and the model takes no more.
+        larger = example.resized({axis: example.size(axis) + 1 for axis in batch})
+        count = len(outputs_for(self.model, larger))
+        if count == len(outputs_for(self.model, example)):
+            yield _Attempt(example, axes, is_scripted=True)
+        if is_one_row or not count:
+            yield _Attempt(example, declared, is_scripted=True)
 
     def _enlarged(self, example: Example, axes: Mapping[Axis, str]) -> Example:
         sizes = {axis: 2 for axis in axes if example.size(axis) == 1}
@@ -201,7 +237,9 @@ def _trace(model: nn.Module, attempt: _Attempt) -> ir.Model:
         traced = torch.export.export(model, args, kwargs, dynamic_shapes=shapes, strict=True)
         program = to_onnx(traced)
     else:
-        program = to_onnx(model, args, kwargs=kwargs, dynamic_shapes=shapes)
+        # Without keywords, the exporter takes a last dict for them.
+        ending = ({},) if not kwargs and args and isinstance(args[-1], dict) else ()
+        program = to_onnx(model, (*args, *ending), kwargs=kwargs, dynamic_shapes=shapes)
     assert program is not None, "it was asked for"
     graph = simplified(program)
     if (opset := graph.opset_imports.get("", OPSET)) != OPSET:  # A failed conversion only warns.

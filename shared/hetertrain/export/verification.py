@@ -27,6 +27,8 @@ class Verification:
     refuses_extremes: bool = True
     """Whether a difference on large values or single zeros is an error instead of a warning."""
     warning: str = ""
+    doubt: str = ""
+    """Why the file that has passed is not verified, although no difference was found."""
     digest: bytes = b""
     """Of the file that has passed; empty if none has."""
 

@@ -230,6 +230,8 @@ def judge_export(
     from hetertrain.export.verdict import Verdict, judge_files, runtime_name
 
     if type(task).export is Task.export:
+        if verification.doubt:
+            return Verdict({GRAPH: verification.doubt})
         return Verdict(runtime=runtime_name() if verification.digest else "")
     try:
         model = rebuild()

@@ -1,0 +1,75 @@
+"""Exports with PyTorch's older exporter, for which torchvision's detectors are written.
+
+That exporter records one run, so it silently keeps only the branch that its example takes. It
+warns wherever that can happen. torchvision guards those places itself, but any other code with such
+a warning is refused.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import warnings
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import onnx_ir as ir
+import torch
+from torch import nn
+from torch.utils import _pytree
+
+from hetertrain.errors import TaskError
+from hetertrain.export.inputs import Axis, Example
+
+_GUARDED = frozenset(("torch", "torchvision"))
+_PREFIX = "model."
+
+
+class _Flat(nn.Module):
+    """A model that takes and returns plain tensors, whatever containers it has them in."""
+
+    def __init__(self, model: nn.Module, example: Example) -> None:
+        super().__init__()
+        self.model, self._example, self.training = model, example, False
+
+    def forward(self, *tensors: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        positional, named = self._example.arguments(tensors)
+        leaves = _pytree.tree_leaves(self.model(*positional, **named))
+        return tuple(each for each in leaves if each is not None)
+
+
+def trace(
+    model: nn.Module, example: Example, axes: Mapping[Axis, str], outputs: Sequence[str], opset: int
+) -> ir.Model:
+    """Return a model's graph, with the free ``axes`` and with its weights under their own names.
+
+    Raises:
+        TaskError: the trace may hold for its example only. The exporter's own errors pass.
+    """
+    free: dict[str, dict[int, str]] = {}
+    for (index, axis), name in axes.items():
+        free.setdefault(example.names[index], {})[axis] = name
+    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        torch.onnx.export(
+            _Flat(model, example),
+            tuple(example.copies()),
+            path := Path(folder) / "traced.onnx",
+            dynamo=False,
+            opset_version=opset,
+            input_names=list(example.names),
+            output_names=list(outputs),
+            dynamic_axes=free,
+            do_constant_folding=False,  # Folded or merged weights would be downloaded twice.
+            keep_initializers_as_inputs=True,
+        )
+        traced = ir.external_data.load_to_model(ir.load(path))
+    for each in caught:
+        is_guarded = not _GUARDED.isdisjoint(Path(each.filename).parts)
+        if issubclass(each.category, torch.jit.TracerWarning) and not is_guarded:
+            raise TaskError(f"{Path(each.filename).name}:{each.lineno} may depend on its example")
+    graph = traced.graph
+    for value in list(graph.initializers.values()):
+        if value in graph.inputs:
+            graph.inputs.remove(value)
+        value.name = str(value.name).removeprefix(_PREFIX)
+    return traced

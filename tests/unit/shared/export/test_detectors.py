@@ -1,0 +1,126 @@
+"""Detectors export, and neither tied scores nor empty lists decide their verification."""
+
+import logging
+
+import numpy as np
+import onnx
+import pytest
+import torch
+from torch import nn
+
+from hetertrain.errors import TaskError
+from hetertrain.export import GRAPH, WEIGHTS, export_model
+from hetertrain.export.check import open_session, verify
+from hetertrain.export.inputs import Example
+from hetertrain.export.verification import Verification
+from tests.support.tasks.detectors import Listed
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+IMAGE = torch.rand(3, 32, 48, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.fixture
+def exported(tmp_path):
+    def exported(model, inputs, **options):
+        with (verification := Verification()).applied():
+            export_model(model, inputs, tmp_path, **options)
+        return open_session(tmp_path / GRAPH), verification.doubt
+
+    torch.manual_seed(0)
+    return exported
+
+
+class Best(nn.Module):
+    """Ranks the cells of an image. Rounding breaks their ties in another way in an export."""
+
+    def __init__(self, rank):
+        super().__init__()
+        self.score, self.rank = nn.Conv2d(3, 1, 4, 4), rank
+
+    def forward(self, image):
+        scores = self.score(image).flatten(1)
+        return self.rank(scores), scores.amax(1)
+
+
+def exchanged(rank):
+    """Prefer the last of equal scores in PyTorch, and the first in the file."""
+
+    def ranked(scores):
+        if torch.compiler.is_exporting():
+            return rank(scores)
+        return scores.shape[1] - 1 - rank(scores.flip(1))
+
+    return ranked
+
+
+RANKS = {
+    "topk": lambda scores: scores.topk(5).indices,
+    "sort": exchanged(lambda scores: scores.sort(dim=1, descending=True).indices[:, :5]),
+    "max": exchanged(lambda scores: scores.max(1).indices),
+}
+
+
+@pytest.mark.parametrize("rank", RANKS)
+def test_tied_scores_on_an_example_of_zeros_cause_no_refusal(exported, rank):
+    assert exported(Best(RANKS[rank]), torch.zeros(2, 3, 32, 32))[1] == ""
+
+
+def test_ties_on_the_example_do_not_excuse_another_order_on_other_inputs(exported):
+    def rank(scores):
+        return scores.topk(5, largest=not torch.compiler.is_exporting()).indices
+
+    with pytest.raises(TaskError, match="differs by"):
+        exported(Best(rank), torch.zeros(2, 3, 32, 32))
+
+
+def test_a_detector_for_the_older_exporter_needs_no_export_of_its_own(exported, tmp_path):
+    model = Listed(prior=-0.2).eval()
+    session, doubt = exported(model, ([IMAGE],), dynamic_axes={0: {1: "height", 2: "width"}})
+    assert (doubt, session.get_inputs()[0].shape) == ("", [3, "height", "width"])
+    assert [each.name for each in session.get_outputs()] == ["boxes", "scores", "labels"]
+    other = 2 * torch.rand(3, 40, 24)
+    found, (expected,) = session.run(None, {"images_0": other.numpy()}), model([other])
+    assert len(found[0])
+    for ours, theirs in zip(expected.values(), found, strict=True):
+        np.testing.assert_allclose(ours.detach(), theirs, 1e-4, 1e-4)
+    weights = onnx.load(tmp_path / GRAPH, load_external_data=False).graph.initializer
+    assert {each.external_data[0].value for each in weights} == {WEIGHTS}
+
+
+def test_a_detector_that_finds_nothing_is_verified_with_other_weights(exported):
+    session, doubt = exported(Listed(prior=-5).eval(), torch.zeros(1, 3, 32, 48))
+    assert doubt == ""
+    assert session.run(None, {"images": IMAGE[None].numpy()})[0].shape == (0, 4)
+
+
+def test_wrong_boxes_are_not_verified_by_empty_lists(exported, tmp_path):
+    exported(model := Listed(prior=-5).eval(), inputs := ([IMAGE],))
+    model.stride += 1
+    with (verification := Verification()).applied():
+        verify(model, Example.of(model, inputs), tmp_path / GRAPH, axes={}, tolerance=(1e-3, 1e-4))
+    assert "'boxes' is empty" in verification.doubt
+
+
+def test_a_detector_that_no_weights_let_find_anything_is_exported_with_a_doubt(exported):
+    assert "Return a real frame" in exported(Listed(prior=-500).eval(), ([IMAGE],))[1]
+
+
+def test_the_older_exporter_never_keeps_one_branch_of_the_user_s_code(exported):
+    class Cleaning(Listed):
+        def forward(self, images):
+            return super().forward([x.nan_to_num() if x.isnan().any() else x for x in images])
+
+    with pytest.raises(TaskError, match="depends on the values"):
+        exported(Cleaning(prior=0).eval(), ([IMAGE],))
+
+
+@pytest.mark.parametrize("positional", [False, True])
+def test_a_model_that_takes_a_dict_exports_without_strict_tracing(exported, positional):
+    class Logging(nn.Linear):
+        def forward(self, batch):
+            logging.getLogger("unused").debug("strict tracing cannot follow this")
+            return super().forward(batch["x"]) * len(batch)
+
+    example = {"x": torch.ones(2, 4)}
+    session, _ = exported(Logging(4, 4).eval(), (example,) if positional else example)
+    assert session.get_inputs()[0].shape == ["batch", 4]
