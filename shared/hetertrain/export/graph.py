@@ -238,7 +238,8 @@ def _trace(model: nn.Module, attempt: _Attempt) -> ir.Model:
         program = to_onnx(traced)
     else:
         # Without keywords, the exporter takes a last dict for them.
-        ending = ({},) if not kwargs and args and isinstance(args[-1], dict) else ()
+        ends_in_dict = not kwargs and args and isinstance(args[-1], dict)
+        ending: list[dict[str, Any]] = [{}] if ends_in_dict else []
         program = to_onnx(model, (*args, *ending), kwargs=kwargs, dynamic_shapes=shapes)
     assert program is not None, "it was asked for"
     graph = simplified(program)

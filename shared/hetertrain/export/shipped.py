@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from hetertrain.errors import TaskError
-from hetertrain.export.check import open_session, reason_of
+from hetertrain.export.check import open_session, outputs_for, reason_of
 from hetertrain.export.inputs import BATCH, Axis, Example
 
 FREE_BATCH, FREE_LENGTH = 2, 64
@@ -63,6 +63,9 @@ class ShippedGraph:
                 torch.from_numpy(np.zeros(_filled(each.shape), _dtype(each)))
                 for each in self._inputs
             ]
+            listed = Example.of(model, [inputs])  # A detector takes a list of images.
+            if not outputs_for(model, Example.of(model, inputs)) and outputs_for(model, listed):
+                inputs = [inputs]
         return self.fitted(Example.of(model, inputs))
 
     def fitted(self, example: Example, first_axis: int = 0) -> Example:
@@ -87,6 +90,10 @@ class ShippedGraph:
             for axis, length in enumerate(each.shape)
             if not isinstance(length, int)
         }
+
+    def takes_one(self, item: torch.Tensor) -> bool:
+        """Tell whether the file has one input, of an item's axes and no batch axis."""
+        return [len(each.shape) for each in self._inputs] == [item.dim()]
 
     def run(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
         """Return the outputs for a call's tensors, in several runs if the batch size is fixed."""

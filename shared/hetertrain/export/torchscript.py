@@ -65,7 +65,7 @@ def trace(
         traced = ir.external_data.load_to_model(ir.load(path))
     for each in caught:
         is_guarded = not _GUARDED.isdisjoint(Path(each.filename).parts)
-        if issubclass(each.category, torch.jit.TracerWarning) and not is_guarded:
+        if each.category.__name__ == "TracerWarning" and not is_guarded:
             raise TaskError(f"{Path(each.filename).name}:{each.lineno} may depend on its example")
     graph = traced.graph
     for value in list(graph.initializers.values()):

@@ -22,9 +22,9 @@ from torch import nn
 
 from hetertrain.errors import TaskError
 from hetertrain.export import ABSOLUTE, CAVEAT_CHARACTERS_MAX, GRAPH, RELATIVE
-from hetertrain.export.check import reason_of, run_model, verify, without_fast_path
+from hetertrain.export.check import has_ties, reason_of, run_model, verify, without_fast_path
 from hetertrain.export.inputs import COMPILED, Example
-from hetertrain.export.shipped import Deviation, ShippedGraph
+from hetertrain.export.shipped import Deviation, ShippedGraph, pair_outputs
 from hetertrain.export.verification import Verification, digest_of
 
 SHARE_MAX = 0.01
@@ -49,6 +49,9 @@ _QUANTISING = (
     "QAttention",
 )
 """Parts of the names of ONNX's and onnxruntime's operators for quantised values."""
+
+
+_SELECTING = ("NonMaxSuppression", "NonZero", "TopK")
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,18 +129,28 @@ def rounding_of(path: Path, model: nn.Module) -> str:
     return HALVED * (is_half and all(each.dtype != torch.float16 for each in model.parameters()))
 
 
+def selects(path: Path) -> bool:
+    """Tell whether a graph selects or ranks, so that a small error can reorder its outputs."""
+    import onnx_ir as ir
+
+    try:
+        graph = ir.load(path).graph
+    except Exception:  # onnxruntime's own format is none of ONNX's
+        return False
+    return any(node.op_type in _SELECTING for node in graph.all_nodes())
+
+
 def _graph_doubt(path: Path, model: nn.Module, inputs: Any, inner: Verification) -> str:
     rounding = rounding_of(path, model)
     try:
         graph = ShippedGraph(path)
         example, deviation = graph.example(model, inputs), Deviation()
         pairs = _compare(graph, model, example, deviation)
-        if isnan(deviation.share):
-            raise TaskError("the model returns nothing to compare for generated inputs")
         if rounding or deviation.share > SHARE_MAX:
             raise TaskError(f"on generated inputs, {deviation}" * (deviation.share > 0))
-        if digest_of(path) != inner.digest:
-            _verify(graph, _AsFile(model, example, graph, list(pairs.values())), inner)
+        # Without any outputs, even the same bytes may have been verified against another model.
+        if digest_of(path) != inner.digest or isnan(deviation.share):
+            return _verify(graph, _AsFile(model, example, graph, list(pairs.values())), inner)
     except ImportError:
         raise
     except Exception as error:  # the user's code may raise anything
@@ -159,17 +172,22 @@ def _compare(
             rejection = rejection or reason_of(error)
         else:
             found = graph.run(dict(zip(probe.names, probe.tensors, strict=True)))
-            pairs = deviation.add(found, leaves)
+            (own := Deviation()).add(found, leaves)
+            is_tied = own.share > SHARE_MAX and has_ties(model, probe)
+            pairs = pair_outputs(found, leaves) if is_tied else deviation.add(found, leaves)
     if pairs is None:
         raise TaskError(f"the model does not take the inputs {example} ({rejection})")
     return pairs
 
 
-def _verify(graph: ShippedGraph, model: _AsFile, inner: Verification) -> None:
-    """Verify a file as the default export does. A weakness that its file had too is no change."""
-    with Verification(refuses_extremes=not inner.warning).applied():
+def _verify(graph: ShippedGraph, model: _AsFile, inner: Verification) -> str:
+    """Verify a file as the default export does, and return any doubt. A weakness that the default
+    export's file had too is no change.
+    """
+    with (own := Verification(refuses_extremes=not inner.warning)).applied():
         axes, tolerance = graph.free_axes, (RELATIVE, ABSOLUTE)
         verify(model, model.example, graph.path, axes=axes, tolerance=tolerance)
+    return own.doubt
 
 
 class _AsFile(nn.Module):

@@ -1,5 +1,6 @@
 """What tasks do in an ``export`` of their own."""
 
+import onnx
 import torch
 from torch import nn
 
@@ -23,8 +24,8 @@ def write_graph(model, path, example, *, is_free=True, input_names=("x",), **opt
     torch.onnx.export(model, (example,), path, dynamo=False, **options)
 
 
-def quantise(path, calibration=None, *, to=None):
-    """Quantise a graph whose input is ``x``: statically on some batches, or else dynamically."""
+def quantise(path, calibration=None, *, to=None, name="x", **options):
+    """Quantise a graph of one input: statically on some batches, or else dynamically."""
     from onnxruntime import quantization
 
     if calibration is None:
@@ -35,7 +36,8 @@ def quantise(path, calibration=None, *, to=None):
         left = iter(calibration)
 
         def get_next(self):
-            return next(({"x": each.numpy()} for each in self.left), None)
+            return next(({name: each.numpy()} for each in self.left), None)
 
-    quantization.quant_pre_process(path, to or path)
-    quantization.quantize_static(to or path, to or path, Batches(), reduce_range=True)
+    onnx.save(onnx.load(path), to := to or path)  # The next step cannot find external weights.
+    quantization.quant_pre_process(to, to, skip_symbolic_shape=True)
+    quantization.quantize_static(to, to, Batches(), reduce_range=True, **options)

@@ -12,6 +12,7 @@ from hetertrain.errors import TaskError
 from hetertrain.export import GRAPH, WEIGHTS, export_model
 from hetertrain.export.check import open_session, verify
 from hetertrain.export.inputs import Example
+from hetertrain.export.verdict import judge_files
 from hetertrain.export.verification import Verification
 from tests.support.tasks.detectors import Listed
 
@@ -124,3 +125,16 @@ def test_a_model_that_takes_a_dict_exports_without_strict_tracing(exported, posi
     example = {"x": torch.ones(2, 4)}
     session, _ = exported(Logging(4, 4).eval(), (example,) if positional else example)
     assert session.get_inputs()[0].shape == ["batch", 4]
+
+
+@pytest.mark.parametrize("inputs", [([IMAGE],), None], ids=["example", "no example"])
+def test_a_detector_s_own_export_is_verified_although_it_finds_nothing(exported, tmp_path, inputs):
+    class Strict(Listed):
+        def forward(self, images):
+            assert isinstance(images, list)
+            return super().forward(images)
+
+    exported(model := Strict(prior=-5).eval(), ([IMAGE],))
+    assert judge_files(tmp_path, model, inputs, Verification()).doubts == {}
+    model.stride += 1
+    assert GRAPH in judge_files(tmp_path, model, inputs, Verification()).doubts

@@ -153,7 +153,7 @@ def test_equal_classes_for_generated_inputs_do_not_verify_a_quantised_file(tmp_p
 def test_no_detections_verify_nothing(tmp_path, judged, model):
     detector = wrapped(model, lambda out: out["out"][out["out"] > 100])
     write_graph(detector, tmp_path / GRAPH, X)
-    assert "nothing to compare" in judged(against=detector).caveat
+    assert "is empty, or follows from tied scores" in judged(against=detector).caveat
 
 
 def test_half_precision_gets_a_caveat_unless_the_model_has_it(tmp_path, judged, model):

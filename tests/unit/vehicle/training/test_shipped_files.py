@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from hetertrain import Task, try_task
 from hetertrain.export import GRAPH, WEIGHTS
+from tests.support.tasks.detectors import Listed
 from tests.support.tasks.dry_runs import dry_run
 from tests.support.tasks.own_exports import Wrapped, quantise, write_graph
 
@@ -317,3 +318,36 @@ def test_try_names_an_attribute_that_only_a_late_epoch_sets(tmp_path, capsys):
     result = tried(Late, tmp_path)
     assert "a release" not in capsys.readouterr().err
     assert [each for each in result.warnings if "the attribute offset," in each]
+
+
+class Detects(Segments):
+    headline_metric = "score"
+
+    def model(self):
+        return Listed(prior=0)
+
+    def loss(self, model, batch):
+        bright = nn.functional.avg_pool2d(batch[0][:, :2], 4) > 0
+        return nn.functional.binary_cross_entropy_with_logits(
+            model.logits(batch[0]), bright.float()
+        )
+
+    def evaluate(self, model, _node):
+        found = [each for images in X[560:].split(8) for each in model(list(images))]
+        return {"score": sum(each["scores"].sum() for each in found) / 160, "examples": 40}
+
+    def inputs(self):
+        return ([X[0]],)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_sound", [True, False])
+def test_a_detector_s_file_is_scored_image_by_image(warned, capsys, is_sound):
+    def export(self, model, directory):
+        Task.export(self, model, directory)
+        calibration = list(X[:64] if is_sound else X[:1] / 99)
+        quantise(directory / GRAPH, calibration, name="images_0", op_types_to_quantize=["Conv"])
+
+    warnings = warned(type("Mine", (Detects,), {"export": export}))
+    stated, released = figures_in(" ".join([*warnings, capsys.readouterr().err]))
+    assert (len(warnings), released == pytest.approx(stated, abs=0.01)) == (not is_sound, is_sound)

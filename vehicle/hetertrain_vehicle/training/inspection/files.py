@@ -7,7 +7,7 @@ has hardly been trained are near chance with any file, so then the outputs count
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import isclose, isfinite, isnan, nan
 from pathlib import Path
@@ -31,6 +31,7 @@ from hetertrain.export.verdict import (
     Verdict,
     in_float32,
     rounding_of,
+    selects,
 )
 from hetertrain.export.verification import Call
 from hetertrain.lightning.transfer import UndoneTransfers
@@ -56,7 +57,7 @@ NEAR_SHARE, FAR_SHARE = 0.1, 0.25
 """Of a file's ``Deviation``. Below the first, an untrained model's metric changes only by chance.
 Above the second, a file is named without a worse metric. In dry runs of three image networks, sound
 int8 files had up to 0.2, and those calibrated on zeros at least 0.3."""
-REAL_CALLS = 4
+REAL_CALLS, IMAGE_AXES = 4, 3
 _CAUSES = {
     QUANTISED: (
         "The likely cause is its quantisation. Calibrate it statically on real inputs from the "
@@ -149,7 +150,7 @@ class _Files:
             if has_whole and is_other_step and path.name != GRAPH:
                 continue
             if not comparison.obstacle:
-                self._judge(path.name, comparison, rounding)
+                self._judge(path.name, comparison, rounding, is_ranked=selects(path))
             elif path.name in verdict.doubts and (path.name == GRAPH or not fitting):
                 self.found.warnings.append(
                     f"{OTHER_FILE}: {path.name} cannot be compared with the model on "
@@ -212,13 +213,22 @@ class _Files:
         found, parts = _Comparison(), parts_of(self.rebuilt.model)
 
         def answer(name: str, forward: Callable[..., Any], call: Call) -> Any:
-            outputs = graph.run(tensors_of(parts[name], call))
+            tensors = {n: each.clone() for n, each in tensors_of(parts[name], call).items()}
             with without_fast_path():
-                leaves, structure = _pytree.tree_flatten_with_path(forward(*call[0], **call[1]))
+                result = forward(*call[0], **call[1])
+            if images := _images(tensors, result):  # A detector's file takes one at a time.
+                feeds = ({"": each if graph.takes_one(each) else each[None]} for each in images)
+                return list(map(replaced, feeds, result))
+            return replaced(tensors, result)
+
+        def replaced(tensors: Mapping[str, torch.Tensor], result: Any) -> Any:
+            outputs = graph.run(tensors)
+            leaves, structure = _pytree.tree_flatten_with_path(result)
             pairs = found.deviation.add(outputs, leaves)
             given = {index: torch.from_numpy(outputs[each]) for each, index in pairs.items()}
-            replaced = (_in_place_of(leaf, given.get(i)) for i, (_, leaf) in enumerate(leaves))
-            return structure.unflatten(list(replaced))
+            return structure.unflatten(
+                [_in_place_of(leaf, given.get(i)) for i, (_, leaf) in enumerate(leaves)]
+            )
 
         scored = self.rebuilt.score(answer, transfers=undone)
         found.scored = None if scored.failure else scored
@@ -240,7 +250,9 @@ class _Files:
         finally:
             write_tensors(model, before)
 
-    def _judge(self, name: str, comparison: _Comparison, rounding: str) -> None:
+    def _judge(
+        self, name: str, comparison: _Comparison, rounding: str, *, is_ranked: bool = False
+    ) -> None:
         share, scored, task = comparison.deviation.share, comparison.scored, self.rebuilt.task
         evidence, loss = [str(comparison.deviation)] * (not isnan(share)), nan
         if scored is not None:
@@ -252,12 +264,15 @@ class _Files:
                 0, figures(task, names, plain, scored, ("with the model", "with the file"))
             )
             loss = _loss(task, plain, scored)
-            if not rounding and share <= SHARE_MAX and not differing(plain.metrics, scored.metrics):
+            if is_ranked and not isnan(loss):  # Another order of objects is no error.
+                share, evidence = NEAR_SHARE * (share > SHARE_MAX), evidence[:1]
+            is_same = is_ranked or share <= SHARE_MAX
+            if not rounding and is_same and not differing(plain.metrics, scored.metrics):
                 return
         elif isnan(share) or (not rounding and share <= SHARE_MAX):
             return
         text = f"for {name} on the sample, {'; '.join(filter(None, evidence))}"
-        is_worse = loss > 1 and (self.is_trained or not rounding or share > NEAR_SHARE)
+        is_worse = loss > 1 and (self.is_trained or not rounding or share >= NEAR_SHARE)
         if is_worse or (share > FAR_SHARE and not (self.is_trained and abs(loss) <= 1)):
             self.found.warnings.append(f"{OTHER_FILE}: {text}. {_CAUSES[rounding]}")
         else:
@@ -270,6 +285,16 @@ def _probes(
     example = graph.example(model, inputs)
     for real in filter(None, (example.taken_from(model, call) for call in calls)):
         yield graph.fitted(real, first_axis=1)
+
+
+def _images(tensors: Mapping[str, torch.Tensor], result: Any) -> list[torch.Tensor]:
+    """Return a call's images if the model has returned a dict for each, and else none."""
+    if not isinstance(result, list) or not all(isinstance(each, Mapping) for each in result):
+        return []
+    images = list(tensors.values())
+    if len(images) == 1 and images[0].dim() > IMAGE_AXES:
+        images = list(images[0])
+    return images if len(images) == len(result) else []
 
 
 def _in_place_of(leaf: Any, given: torch.Tensor | None) -> Any:
