@@ -1,12 +1,17 @@
 """Metrics for ``Task.evaluate`` that are pooled over the examples of all nodes.
 
-The mean of the nodes' RMSE, R², F1, AUC or quantiles is not the fleet's value. Return a ``Metric``
-from ``evaluate`` in place of a number, and the cloud computes the value for all examples together.
+The mean of the nodes' RMSE, R², F1, AUC, IoU, mAP or quantiles is not the fleet's value. Return a
+``Metric`` from ``evaluate`` in place of a number, and the cloud computes the value for all examples
+together.
 
 Arguments are tensors, arrays or lists, with the examples along the first axis. An example whose
 target holds NaN, infinity or a magnitude above 1e100 is left out, and is not counted. If a
 prediction holds such a value, or more than a tenth of the targets do, the metric is NaN, and the
 node is left out of the fleet's value.
+
+Where targets are classes, -1, -100 and 255 are *void*: they are left out, however many they are.
+255 is a class if the outputs have a score for it. Without scores for each class, it is one if a
+node predicts it, or meets another class from 200 on.
 
 Example:
     >>> from hetertrain import metrics
@@ -17,19 +22,24 @@ Example:
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import inf, nan
 from typing import Any, Literal
 
 import numpy as np
 
-from hetertrain.core.results import pooling
+from hetertrain.core.results import average_precision, boxes, pooling
+from hetertrain.core.results import masks as pixels
 from hetertrain.core.results.metrics import Poolable, Reading
 from hetertrain.core.results.pooling import Floats, Kind, Statistic
 from hetertrain.errors import TrainError
 
-__all__ = ["Metric", "auc", "f1", "quantile", "r2", "rmse"]
+__all__ = ["Metric", "auc", "f1", "iou", "mean_average_precision", "quantile", "r2", "rmse"]
 
 _UNLABELLED_SHARE_MAX = 0.1
+_VOID_LABELS = (pixels.VOID, *pixels.NEGATIVE_VOIDS)
+_ROWS_MAX, _BATCHES_MAX = 1 << 15, 256
+"""An mAP with more detections joins neighbours, and one with more batches joins these."""
 
 
 class Metric(Poolable):
@@ -37,7 +47,7 @@ class Metric(Poolable):
 
     ``a + b`` and ``sum`` combine batches of the same metric, and ``float`` gives the exact value.
     Return the object itself from ``Task.evaluate``, since a float cannot be pooled. The object
-    holds one or two numbers for each example and column.
+    holds one or two numbers for each example and column, but an IoU or mAP has a bounded size.
     """
 
     def __init__(self, kind: Kind, argument: float, *batches: Floats) -> None:
@@ -53,9 +63,12 @@ class Metric(Poolable):
                 f"only further batches of the same metric can be added to {self._kind.name.lower()}"
                 ": to calculate with its value, call float() on it"
             )
-        return Metric(*form, *self._batches, *other._batches)
+        return self._joined(other)
 
     __radd__ = __add__
+
+    def _joined(self, other: Any) -> Metric:
+        return Metric(self._kind, self._argument, *self._batches, *other._batches)
 
     def __float__(self) -> float:
         return float(self.reading())
@@ -92,10 +105,24 @@ class Metric(Poolable):
     def _rows(self) -> Floats:
         """Return the examples that count. Infinity marks a bad target, and NaN a bad prediction."""
         rows = np.concatenate(self._batches)
+        if self._kind in (Kind.F1, Kind.MACRO_F1, Kind.AUC) and not np.isnan(rows).any():
+            rows = self._without_void(rows)
         is_unlabelled = np.isinf(rows).any(tuple(range(1, rows.ndim)))
         if np.isnan(rows).any() or is_unlabelled.sum() > _UNLABELLED_SHARE_MAX * len(rows):
             return np.where(np.isinf(rows), nan, rows)
         return np.compress(~is_unlabelled, rows, 0)
+
+    def _without_void(self, rows: Floats) -> Floats:
+        predicted, targets = rows.T
+        is_macro = self._kind is Kind.MACRO_F1
+        if not is_macro and np.array_equal(np.unique(targets), (-1, 1)):
+            raise TrainError(
+                f"{self._kind.name.lower()} takes the targets 0 and 1, and -1 is void: if -1 is "
+                "the negative class, pass targets > 0"
+            ).data_free()
+        is_class = is_macro and pixels.has_void_class(predicted, targets)
+        is_void = np.isin(targets, pixels.NEGATIVE_VOIDS if is_class else _VOID_LABELS)
+        return np.compress(~is_void, rows, 0)
 
     def _statistic(self, rows: Floats) -> Statistic:
         kind, argument, sizes = self._kind, self._argument, None
@@ -120,6 +147,62 @@ class Metric(Poolable):
             counts = np.column_stack([np.bincount(each, minlength=size) for each in found])
             numbers = (counts[1] if kind is Kind.F1 else counts.ravel()).astype(np.float64)
         return Statistic(kind, len(rows), argument, numbers, sizes)
+
+
+class _OfFrames(Metric):
+    """An IoU, whose one batch has counts, or an mAP, whose batches are tables of detections."""
+
+    def __init__(self, kind: Kind, argument: float, sizes: Floats, *batches: Floats) -> None:
+        """``sizes`` counts the frames, the targets, and the targets that are not finite."""
+        super().__init__(kind, argument, *batches)
+        self._sizes = sizes
+
+    def _joined(self, other: Any) -> Metric:
+        batches = *self._batches, *other._batches
+        if self._kind is Kind.IOU:
+            batches = (batches[0] + batches[1],)
+        elif len(batches) > _BATCHES_MAX or sum(map(len, batches)) > _ROWS_MAX:
+            table = average_precision.ordered(np.concatenate(batches))
+            batches = (average_precision.compacted(table, _ROWS_MAX // 2),)
+        return _OfFrames(self._kind, self._argument, self._sizes + other._sizes, *batches)
+
+    def __float__(self) -> float:
+        return self._value(self._whole())
+
+    @property
+    def examples(self) -> int:
+        return int(self._sizes[0])
+
+    def reading(self) -> float:
+        value = self._value(whole := self._whole())
+        if whole is None:
+            return value
+        content = whole.to_bytes()
+        is_sound = len(content) <= self.bytes_max and Statistic.from_bytes(content).admits(value)
+        # With too many classes for the table, the fleet's value is a mean, and says so.
+        return Reading(value, content) if is_sound else value
+
+    def _value(self, whole: Statistic | None) -> float:
+        if whole is not None and self._kind is Kind.MAP:
+            return average_precision.mean_precision(whole.table)
+        return nan if whole is None else pooling.pool([whole]).value()
+
+    def _whole(self) -> Statistic | None:
+        """Return the statistic before it is thinned out, or None without usable examples."""
+        _, targets, unlabelled = self._sizes
+        if not self.examples or not unlabelled <= _UNLABELLED_SHARE_MAX * targets:
+            return None
+        numbers = np.concatenate(self._batches)
+        if self._kind is Kind.IOU:
+            numbers = pixels.hits_and_mistakes(numbers)
+            size = np.flatnonzero(numbers.any(1)).max(initial=0) + 1
+            numbers = numbers[1] if self._argument else numbers[:size]
+        else:
+            classes = numbers[:, average_precision.CLASS]
+            predicted = classes[numbers[:, average_precision.DETECTIONS] > 0]
+            is_kept = (classes != pixels.VOID) | pixels.has_void_class(predicted, classes)
+            numbers = average_precision.ordered(numbers[is_kept])
+        return Statistic(self._kind, self.examples, self._argument, numbers.ravel())
 
 
 def rmse(outputs: Any, targets: Any) -> Metric:
@@ -173,11 +256,84 @@ def f1(predicted: Any, targets: Any, average: Literal["binary", "macro"] = "bina
         raise TrainError(f'the average of f1 is "binary" or "macro", not {average!r}')
     rows = np.column_stack([each.ravel() for each in _pair("f1", predicted, targets)])
     if average == "binary":
-        _check_classes(rows, 2, 'f1 takes 0 and 1, as scores > 0.5, or else average="macro"')
+        text = 'f1 takes 0 and 1, as scores > 0.5, or else average="macro"'
+        _check_classes(rows[:, 0], 2, text)
+        _check_classes(rows[:, 1], 2, text, _VOID_LABELS)
         return Metric(Kind.F1, 0, rows)
     text = f"f1 takes classes from 0 to {pooling.CLASSES_MAX - 1}, as logits.argmax(1)"
-    _check_classes(rows, pooling.CLASSES_MAX, text)
+    _check_classes(rows[:, 0], pooling.CLASSES_MAX, text)
+    _check_classes(rows[:, 1], pooling.CLASSES_MAX, text, _VOID_LABELS)
     return Metric(Kind.MACRO_F1, 0, rows)
+
+
+def iou(outputs: Any, masks: Any, average: Literal["binary", "macro"] = "macro") -> Metric:
+    """Return a segmenter's intersection over union, as a ``Metric`` that the fleet pools.
+
+    Each class's intersection and union are summed over all frames, and the value is exact. Void
+    pixels are left out. The metric's examples are the frames.
+
+    Args:
+        outputs: a score for each class, of shape (frames, classes, height, width), or the predicted
+            classes in the masks' shape, such as ``logits.argmax(1)`` or ``scores > 0.5``.
+        masks: each pixel's true class from 0 to 255, of shape (frames, height, width). Both
+            arguments may lack the first axis, or be lists of frames of different sizes.
+        average: ``"macro"`` is the mean over the classes that occur or are predicted, the mIoU.
+            ``"binary"`` is the IoU of class 1 alone.
+
+    Raises:
+        TrainError: the shapes do not fit, a value is not a valid class, or ``average`` is unknown.
+    """
+    if average not in ("binary", "macro"):
+        raise TrainError(f'the average of iou is "binary" or "macro", not {average!r}')
+    if isinstance(masks, list | tuple) and masks and getattr(masks[0], "ndim", 0) > 1:
+        if len(outputs) != len(masks):
+            raise TrainError(f"iou takes one output for each of the {len(masks)} masks")
+        first, *rest = (iou(*pair, average) for pair in zip(outputs, masks, strict=True))
+        return sum(rest, first)
+    predicted, true = pixels.aligned(_array("iou", outputs), _array("iou", masks))
+    counts, unlabelled = pixels.count(predicted, true)
+    frames = len(true) if true.ndim > 2 else min(true.size, 1)
+    sizes = np.array([frames, true.size, nan if np.isnan(counts).any() else unlabelled], float)
+    return _OfFrames(Kind.IOU, average == "binary", sizes, counts)
+
+
+def mean_average_precision(detections: Any, targets: Any, threshold: float | None = None) -> Metric:
+    """Return a detector's mean average precision, as a ``Metric`` that the fleet pools.
+
+    This is COCO's mAP, as torchmetrics computes it: the mean over the classes that have objects,
+    with the best 100 detections of each class in a frame. For up to 20 classes, the fleet's value
+    is accurate to 0.01. It is NaN without objects, but such a node's false detections count for
+    the fleet. The metric's examples are the frames.
+
+    Args:
+        detections: a dict for each frame, as torchvision's detectors return, or one frame's dict.
+            ``boxes`` has x1, y1, x2 and y2 in the shape (boxes, 4), ``scores`` has any scale, and
+            ``labels`` has classes from 0 to 4095.
+        targets: the same for the true objects, without ``scores``. Detections within a box whose
+            optional ``iscrowd`` is 1 count neither way.
+        threshold: the IoU from which a detection finds an object, such as 0.5. By default, the
+            value is the mean for 0.5, 0.55, … 0.95.
+
+    Raises:
+        TrainError: the arguments have another form, or the threshold is out of range.
+    """
+    if threshold is not None and not (isinstance(threshold, int | float) and 0 < threshold <= 1):
+        raise TrainError(f"the threshold of an mAP is an IoU such as 0.5, or None, not {threshold}")
+    found, true = _frames(detections, "scores"), _frames(targets, "iscrowd")
+    if len(found) != len(true):
+        raise TrainError(
+            f"mean_average_precision got detections of {len(found)} frames, and targets of "
+            f"{len(true)}: give a frame without boxes a dict with empty ones"
+        )
+    argument = threshold or 0.0
+    thresholds = average_precision.thresholds_of(argument)
+    tables = [np.zeros((0, average_precision.width_of(argument)))]
+    is_sound = all(map(_is_finite, found))
+    pairs = zip(found, true, strict=True)
+    tables += [boxes.match(*pair, thresholds) for pair in pairs if is_sound and _is_finite(pair[1])]
+    frames = len(tables) - 1 if is_sound else len(true)
+    sizes = np.array([frames, len(true), len(true) - frames if is_sound else nan], float)
+    return _OfFrames(Kind.MAP, argument, sizes, np.concatenate(tables))
 
 
 def auc(scores: Any, targets: Any) -> Metric:
@@ -193,7 +349,7 @@ def auc(scores: Any, targets: Any) -> Metric:
         TrainError: the shapes differ, or a target is neither 0 nor 1.
     """
     rows = np.column_stack([each.ravel() for each in _pair("auc", scores, targets)])
-    _check_classes(rows[:, 1], 2, "auc takes scores, and then targets of 0 and 1")
+    _check_classes(rows[:, 1], 2, "auc takes scores, and then targets of 0 and 1", _VOID_LABELS)
     return Metric(Kind.AUC, 0, rows)
 
 
@@ -213,6 +369,45 @@ def quantile(values: Any, level: float) -> Metric:
     if not pooling.TAIL_MIN <= level <= 1 - pooling.TAIL_MIN:
         raise TrainError(f"a quantile's level is from 0.0001 to 0.9999, not {level}")
     return Metric(Kind.QUANTILE, level, _numbers("quantile", values).ravel())
+
+
+def _frames(frames: Any, third: str) -> list[boxes.Boxes]:
+    """Return each frame's boxes that are not void, with the values of a ``third`` key."""
+    name, found = "mean_average_precision", []
+    needed = ["boxes", "labels", *["scores"] * (third == "scores")]
+    for frame in frames if isinstance(frames, list | tuple) else [frames]:
+        if not isinstance(frame, Mapping) or not frame.keys() >= set(needed):
+            raise TrainError(
+                f"{name} takes detections and then targets, each as a list with a dict for each "
+                f"frame. One of them lacks {' or '.join(needed)}"
+            ).data_free()
+        corners, labels = _numbers(name, frame["boxes"]), _numbers(name, frame["labels"]).ravel()
+        values = _numbers(name, frame.get(third, np.zeros(len(labels)))).ravel()
+        has_rows = corners.size == 4 * len(labels) and (corners.shape[-1] == 4 or not corners.size)
+        if not has_rows or len(values) != len(labels):
+            raise TrainError(
+                f"{name} takes boxes of the shape (boxes, 4), with labels and {third} for each, "
+                f"not {corners.shape}, {labels.shape} and {values.shape}"
+            )
+        limit = average_precision.CLASSES_MAX
+        _check_classes(labels, limit, f"{name} takes labels from 0 to {limit - 1}", _VOID_LABELS)
+        each = boxes.Boxes(corners.reshape(-1, 4), labels, values)
+        found.append(each.only(~np.isin(labels, pixels.NEGATIVE_VOIDS)))
+    return found
+
+
+def _is_finite(frame: boxes.Boxes) -> bool:
+    return all((np.abs(each) <= np.finfo(np.float32).max).all() for each in frame)
+
+
+def _array(name: str, values: Any) -> pixels.Array:
+    """Return values as an array of their own type, without a copy if they are in main memory."""
+    if hasattr(values, "detach"):
+        values = values.detach().cpu()
+        values = (values.float() if "bfloat16" in str(values.dtype) else values).numpy()
+    is_array = isinstance(values, np.ndarray) and values.dtype.kind in "biuf"
+    found: pixels.Array = np.atleast_1d(values) if is_array else _numbers(name, values)
+    return found
 
 
 def _numbers(name: str, values: Any, unusable: float = nan) -> Floats:
@@ -239,6 +434,7 @@ def _pair(name: str, outputs: Any, targets: Any) -> tuple[Floats, Floats]:
     return first.reshape(shape), second.reshape(shape)
 
 
-def _check_classes(values: Floats, count: int, problem: str) -> None:
-    if not np.isin(values[np.isfinite(values)], np.arange(count)).all():
+def _check_classes(values: Floats, count: int, problem: str, void: tuple[int, ...] = ()) -> None:
+    values = values[np.isfinite(values)]
+    if not (((values >= 0) & (values < count) & (values % 1 == 0)) | np.isin(values, void)).all():
         raise TrainError(problem)

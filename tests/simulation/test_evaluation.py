@@ -303,7 +303,7 @@ def test_pooled_figures_pass_gateways_and_outlive_a_restart(make, monkeypatch, g
 @pytest.mark.slow
 def test_an_aggregator_that_takes_no_statistics_gets_numbers_and_pools_nothing(make, monkeypatch):
     monkeypatch.setattr(Car, "evaluate", evaluate_pooled)
-    monkeypatch.setattr(evaluation_server, "StatisticsWanted", lambda: ReportTaken(keys=()))
+    monkeypatch.setattr(evaluation_server, "StatisticsWanted", lambda **_: ReportTaken(keys=()))
     fleet = make()
     run(fleet, 25, *fleet.processes)
 

@@ -182,8 +182,10 @@ class Report:
 def evaluation_warnings(
     headline: Headline | None, summary: Summary | None, names: Mapping[str, str]
 ) -> list[str]:
-    """Say why a direction may be wrong, and which nodes lack a value."""
+    """Say why a direction or a mean may be wrong, and which nodes lack a value."""
     found = [headline.warning] if headline is not None and headline.warning else []
+    if headline is not None and summary is not None:
+        found += summary.averaging_warnings()
     if summary is not None and summary.num_problems:
         text = by_reason(summary.problems, names)
         if more := summary.num_problems - len(summary.problems):

@@ -8,6 +8,7 @@ from math import isfinite
 from typing import TYPE_CHECKING
 
 from hetertrain.core.results.metrics import EXAMPLES, check_metrics, examples_in, pooled_examples
+from hetertrain.core.results.names import is_placeholder
 from hetertrain.errors import TrainError
 from hetertrain.task.failures import code_of, summarise
 from hetertrain.task.interface import MODEL_SEED, Batch, Node, Task
@@ -39,7 +40,9 @@ def measure(task: Task, model: nn.Module, node: Node | None) -> dict[str, float]
         TrainError: what the task returns are no metrics.
     """
     metrics, _ = evaluate(task, model, node)
-    return {name: value for name, value in metrics.items() if isfinite(value)}
+    return {
+        n: value for n, value in metrics.items() if isfinite(value) and not is_placeholder(n, value)
+    }
 
 
 def evaluate(

@@ -31,12 +31,12 @@ import numpy as np
 from pydantic import Field
 
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.frames import Message, message
+from hetertrain.core.frames import SPARSE, Message, message
 from hetertrain.core.messages import Certificate, Count, EncodedStatistics, Name, Signature
 from hetertrain.core.node.local_model import Memory, array
 from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.metrics import statistics_of, with_statistics
-from hetertrain.core.results.pooling import Statistic
+from hetertrain.core.results.pooling import Kind, Statistic
 from hetertrain.core.results.sample import PLACES, distance, place_of
 from hetertrain.errors import FrameError
 from hetertrain.wire.files import FileChunk, FileName
@@ -181,6 +181,9 @@ class StatisticsWanted(Message):
     """The answer to an ``EvaluationReport`` without results: this aggregator takes a
     ``PooledReport``. An older one answers with an empty ``ReportTaken``, and gets the numbers
     alone."""
+
+    kind_max: Count = field(default=int(Kind.QUANTILE), metadata=SPARSE)
+    """The highest ``Kind`` that it knows. A metric of a higher kind is sent as a number alone."""
 
 
 ResultKey = tuple[Name, int, Count | None]

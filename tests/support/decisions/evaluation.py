@@ -17,14 +17,14 @@ from hetertrain.core.results.evaluation import (
 )
 from hetertrain.core.results.metrics import Reading
 from hetertrain.core.results.outliers import AGREEMENT, compare, error_ratio, with_agreement
-from hetertrain.core.results.pooling import COUNT_MAX, Statistic, pool
+from hetertrain.core.results.pooling import COUNT_MAX, Kind, Statistic, pool
 from hetertrain.wire.evaluation import checked
 from hetertrain_cloud.evaluation.harm import HARM_FACTOR
 from hetertrain_cloud.options import StopRule
 from tests.support.decisions.liar import HONEST, NAME
 
 MAE, RMSE = Headline("mae", "min"), Headline("rmse", "min")
-HEADLINES = MAE, MAE, RMSE, *(Headline(name, "max") for name in ("f1", "auc", "r2"))
+HEADLINES = MAE, MAE, RMSE, *(Headline(name, "max") for name in ("f1", "auc", "r2", "iou", "map"))
 EXAMPLES = 1000
 
 
@@ -34,7 +34,23 @@ def _measure(name, mistakes, events=300):
     index = np.arange(EXAMPLES)
     if name == "mae":
         return mistakes / 100
+    if name == "iou":
+        return metrics.iou(
+            *((index < n)[:, None, None] for n in (events + mistakes, events))
+        ).reading()
+    if name == "map":
+        return _detected(mistakes, events)
     return getattr(metrics, name)(index < events + mistakes, index < events).reading()
+
+
+def _detected(mistakes, events):
+    """Return the mAP of a detector whose false alarms outrank its hits."""
+    hits, false = max(events + min(mistakes, 0), 0), max(mistakes, 0)
+    rows = [(0, 0, events, 0, 0, 0), (0, 0.9, 0, false, 0, 0), (0, 0.9, 0, hits, hits, 0)]
+    rows = [row for row in rows if row is rows[0] or row[3]]
+    rows[1:] = [(0, 1 - i / 10, *row[2:]) for i, row in enumerate(rows[1:])]
+    content = Statistic(Kind.MAP, EXAMPLES, 0.5, np.ravel(rows).astype(float)).to_bytes()
+    return Reading(pool([Statistic.from_bytes(content)]).value(), content)
 
 
 def _false_value(liar, name):
@@ -46,6 +62,11 @@ def _false_value(liar, name):
         factor = min(factor, 50)
         scores = found.numbers.repeat(factor * found.sizes.astype(int))
         found = replace(found, argument=factor * found.argument, numbers=scores)
+    elif name == "map":
+        table = found.table * [1, 1, factor, factor, factor, factor]
+        found, factor = replace(found, numbers=table.ravel()), liar.pick(1, factor)
+    elif name == "iou":  # Any number of pixels fits into a frame.
+        found, factor = replace(found, numbers=factor * found.numbers), liar.pick(1, factor)
     else:
         scale = 1 if name == "f1" else liar.pick(1, 10, 1e30)
         found = replace(found, numbers=factor * scale * found.numbers)

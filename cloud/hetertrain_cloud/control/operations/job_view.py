@@ -243,6 +243,7 @@ def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> lis
         found.append(f"{lacks} the headline metric {headline.name} {has}, so it cannot be the best")
     if rule and (metric := StopRule.parse(rule).metric) not in summary.figures:
         found.append(f"{lacks} {metric} {has}, so stop_when cannot end the job")
+    found += summary.averaging_warnings()
     if summary.differing:
         names = ", ".join(summary.differing)
         found.append(f"no node has the job's frozen tensors ({names}), so a release is refused")

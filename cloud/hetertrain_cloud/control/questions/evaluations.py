@@ -14,7 +14,8 @@ from sqlalchemy import select
 
 from hetertrain.arrays import HEADLINE_KEY
 from hetertrain.core.private import PRIVATE_NEED
-from hetertrain.core.results.evaluation import Headline, denotes_error
+from hetertrain.core.results.evaluation import Headline
+from hetertrain.core.results.names import denotes_error
 from hetertrain.privacy.evaluation import SECONDS_MAX, SECONDS_MIN, Evaluation
 from hetertrain.privacy.records import explain
 from hetertrain.privacy.statistics import Column
@@ -41,7 +42,7 @@ HOURS = 72.0
 """Long enough for cars that are parked over a weekend."""
 _FRACTION = re.compile(
     r"((val|test|balanced|macro|micro|mean|roc|pr|top_?\d+)_)*"
-    r"(accuracy|acc|auc|auroc|f1|precision|recall|r2|iou|dice|error_rate)"
+    r"(accuracy|acc|auc|auroc|f1|precision|recall|r2|m?iou|map(_?(50|75))?|dice|error_rate)"
 )
 """Names of metrics that lie between 0 and 1, if the model is of any use."""
 NO_METRIC = "its task declares no headline_metric: set that in the task or in the job's file"

@@ -115,6 +115,7 @@ def figure_doubts(
         yield f"the release lacks {', '.join(lacking)}: a vehicle's program cannot read it there"
     if record is None:
         return
+    yield from record.summary.averaging_warnings()
     for place, (name, figure) in enumerate(record.summary.figures.items()):
         if not (name in wanted or figure.pooled or figure.unpooled):
             continue

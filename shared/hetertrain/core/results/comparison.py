@@ -75,7 +75,7 @@ def gain_over(
     the sound ones. Of two nodes the lower gain counts. Where only the candidate lacks a finite
     value, the gain is -1, and where only the released model's is NaN or infinite, it is 1.
 
-    A pooled F1, AUC or R² has one gain for all nodes together: see ``compare_pooled``.
+    A pooled F1, IoU, mAP, AUC or R² has one gain for all nodes: see ``compare_pooled``.
 
     Args:
         headline: the metric to compare.

@@ -22,7 +22,8 @@ from itertools import groupby
 from math import isfinite, sqrt
 from statistics import median_low
 
-from hetertrain.core.results.evaluation import DOMINANCE_NODES_MIN, Figure, Headline, denotes_error
+from hetertrain.core.results.evaluation import DOMINANCE_NODES_MIN, Figure, Headline
+from hetertrain.core.results.names import denotes_error
 
 WINDOW = 64
 """The newest evaluations that are judged."""

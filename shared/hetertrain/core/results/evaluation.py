@@ -4,7 +4,6 @@ comes to over a fleet (``summarise``), and which of two models is better (``is_b
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
@@ -25,6 +24,13 @@ from hetertrain.core.results.influence import (
     speak_for,
 )
 from hetertrain.core.results.metrics import EXAMPLES, METRICS_MAX, Reading
+from hetertrain.core.results.names import (
+    SCORE_WORDS,
+    is_placeholder,
+    pooling_function,
+    words,
+)
+from hetertrain.core.results.names import denotes_error as denotes_error
 from hetertrain.core.results.pooling import Statistic, pool
 from hetertrain.core.results.sample import Sample
 
@@ -35,12 +41,6 @@ DOMINANCE_NODES_MIN = 3
 """Of two nodes that disagree, neither is the exception."""
 DILUTION_NODES = 20
 """A node in a larger fleet dominates a figure if it would do so among this many nodes."""
-_ERROR_WORD = re.compile(
-    r"(.*loss|errors?|err|n?r?msl?e|n?mae|[sw]?mape|medae|nll|b?ce|(cross)?entropy|perplexity|ppl"
-    r"|[wc]er|(min)?[af]de|brier|huber|crps)\d*|l[12]"
-)
-_INVERTING_WORDS = frozenset({"neg", "negative", "negated", "minus", "inv", "inverse"})
-_SCORE_WORDS = frozenset({"accuracy", "acc", "auc", "f1", "precision", "recall", "r2"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,10 +65,11 @@ class Result:
     the version, which is compressed and includes unsent progress."""
 
     def value(self, metric: str) -> float | None:
-        """Return a metric; None: it is missing, not finite, or rests on no example."""
-        value = self.metrics.get(metric)
+        """Return a metric; None: it is missing, not finite, a placeholder, or of no example."""
+        value = self.metrics.get(metric, nan)
         is_empty = self.is_held_out and not self.examples
-        return None if value is None or is_empty or not isfinite(value) else float(value)
+        is_none = is_empty or not isfinite(value) or is_placeholder(metric, value)
+        return None if is_none else float(value)
 
     def is_non_finite(self, metric: str) -> bool:
         """Tell whether a metric is NaN or infinite, although it rests on examples."""
@@ -93,10 +94,14 @@ class Result:
             return "no held-out examples"
         if not self.metrics:
             return "no metrics"
-        lacking = (
-            n for n in names if self.value(n) is None and not (n in pooled and self.statistic(n))
-        )
-        return ", ".join(f"{name} is {self.metrics.get(name, 'missing')}" for name in lacking)
+        texts = []
+        for place, name in enumerate(names):
+            if is_placeholder(name, self.metrics.get(name, nan)):
+                # Only the headline is named, since most nodes lack objects of some size.
+                texts += [f"no objects for {name}"] * (not place)
+            elif self.value(name) is None and not (name in pooled and self.statistic(name)):
+                texts.append(f"{name} is {self.metrics.get(name, 'missing')}")
+        return ", ".join(texts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +190,19 @@ class Summary:
             for name, figure in self.figures.items()
         }
 
+    def averaging_warnings(self) -> list[str]:
+        """Warn once of a plain mAP, and once of a plain IoU."""
+        found: dict[str, str] = {}
+        for name, figure in self.figures.items():
+            if self.answered > 1 and not (figure.pooled or figure.unpooled):
+                found.setdefault(pooling_function(name), name)
+        return [
+            f"{name} is a mean over nodes, which differs from its value on all their frames: "
+            f"return hetertrain.metrics.{function} from evaluate"
+            for function, name in found.items()
+            if function
+        ]
+
     def basis(self, metric: str) -> str:
         """Say what a metric's figure rests on, as "2 of 3 nodes, 410 examples"."""
         figure = self.figures.get(metric)
@@ -227,22 +245,11 @@ def choose_headline(
     return Headline(name, "min", f"{name} looks like an error, so it is minimised: {advice}")
 
 
-def denotes_error(name: str) -> bool:
-    """Tell whether a metric's name suggests that lower is better, as ``val_loss`` or ``MAE``."""
-    words = _words(name)
-    is_inverted = name.startswith(("-", "1-", "1 -")) or words & (_INVERTING_WORDS | _SCORE_WORDS)
-    return not is_inverted and any(_ERROR_WORD.fullmatch(word) for word in words)
-
-
-def _words(name: str) -> set[str]:
-    return set(re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
-
-
 def perfect_value(name: str, usual: float, *, is_maximised: bool = False) -> float:
     """Guess a metric's best possible value from its name and a usual value: 1 for a score, 100 for
     one in per cent, else 0. An accuracy that rises from 0.98 to 0.99 has halved its error.
     """
-    if _words(name) & _SCORE_WORDS and not denotes_error(name):
+    if words(name) & SCORE_WORDS and not denotes_error(name):
         return 1.0 if usual <= 1 else 100.0
     return 1.0 if is_maximised and 0 < usual <= 1 else 0.0
 
@@ -374,7 +381,7 @@ def is_better(
     A value that only one of the two lacks on a node counts as the worst that either has anywhere,
     so a model never gains by failing on difficult data. A crash says nothing about the incumbent.
 
-    A pooled F1, AUC or R² is compared by ``compare_pooled`` instead. Without events, as in a sample
+    A pooled score, such as F1, is compared by ``compare_pooled``. Without events, as in a sample
     that has no positives, a trained incumbent stays: a model that never alarms would look perfect.
 
     Args:
@@ -445,7 +452,7 @@ class PooledComparison:
 def compare_pooled(
     headline: Headline, challenger: Mapping[str, Result], incumbent: Mapping[str, Result]
 ) -> PooledComparison | None:
-    """Compare two models by a pooled F1, AUC or R².
+    """Compare two models by a pooled F1, IoU, mAP, AUC or R².
 
     Returns:
         None if the nodes' own values decide: the metric is another one, most nodes give plain

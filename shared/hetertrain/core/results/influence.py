@@ -1,4 +1,4 @@
-"""Bounds each node's influence on a decision, and pools F1, AUC and R² within such bounds.
+"""Limits each node's influence on a decision, and pools F1, IoU, mAP, AUC and R² that way.
 
 These scores relate a model's errors to what there was to find. A node without events has no useful
 score of its own: its F1 is 0 for one false alarm and for 200. So the nodes' statistics are pooled,
@@ -25,11 +25,12 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.core.results.pooling import Floats, Kind, Statistic, sizes_of
+from hetertrain.core.results.average_precision import CLASS, Ranking
+from hetertrain.core.results.pooling import Floats, Kind, Statistic, hit_weight, sizes_of
 
 Flags = NDArray[np.bool_]
 Load = TypeVar("Load", int, float)
-SCORES = frozenset({Kind.F1, Kind.MACRO_F1, Kind.AUC, Kind.R2})
+SCORES = frozenset({Kind.F1, Kind.MACRO_F1, Kind.AUC, Kind.R2, Kind.IOU, Kind.MAP})
 WEIGHT_MEDIANS_MAX = 4
 """In a comparison, a node counts up to this many times the median node."""
 NODES_PER_TRIMMED = 50
@@ -49,7 +50,7 @@ class BoundedPool:
     """One or more models' statistics of one form, each from the same nodes in the same order."""
 
     def __init__(self, *models: Sequence[Statistic]) -> None:
-        tables: dict[Kind, type[_Table]] = {Kind.AUC: _Auc, Kind.R2: _R2}
+        tables: dict[Kind, type[_Table]] = {Kind.AUC: _Auc, Kind.R2: _R2, Kind.MAP: _Map}
         self._table = table = tables.get(models[0][0].kind, _F1)(models)
         examples, witnesses = table.counts.max(0), table.witnesses
         weights = _within(examples, WEIGHT_MEDIANS_MAX * _median(examples[:, 0]))
@@ -180,7 +181,9 @@ def _numbers(models: Sequence[Sequence[Statistic]]) -> Floats:
 
 
 class _F1(_Table):
-    """The statistics do not tell a miss from a false alarm, so only a hit proves an event."""
+    """An F1 or IoU. Its statistics do not tell a miss from a false alarm, so only a hit proves an
+    event.
+    """
 
     def __init__(self, models: Sequence[Sequence[Statistic]]) -> None:
         super().__init__(models)
@@ -188,7 +191,8 @@ class _F1(_Table):
         self._hits, self._mistakes = numbers[..., ::2], numbers[..., 1::2]
         self.events = (self._hits + self._mistakes).min(0)
         self.witnesses = self._hits.max(0) > 0
-        self.columns_min = 1 if models[0][0].kind is Kind.F1 else 2
+        self.columns_min = 2 if models[0][0].kind is Kind.MACRO_F1 else 1
+        self._hit_weight = hit_weight(models[0][0].kind)
 
     def errors(self, weights: Floats) -> Floats:  # noqa: ARG002  # an AUC needs them
         return self._mistakes
@@ -204,9 +208,35 @@ class _F1(_Table):
         # All models are judged on the same classes, to which one node's garbage adds none.
         is_kept = is_found | ((self.events > 0).sum(0) > 1)
         hits, mistakes = ((weights * n).sum(1)[:, is_kept] for n in (self._hits, self._mistakes))
-        scores = np.divide(hits, hits + mistakes / 2, out=np.zeros_like(hits), where=hits > 0)
+        totals = hits + mistakes / self._hit_weight
+        scores = np.divide(hits, totals, out=np.zeros_like(hits), where=hits > 0)
         found: Floats = scores.mean(1)
         return found
+
+
+class _Map(_Table):
+    """An event is an object."""
+
+    def __init__(self, models: Sequence[Sequence[Statistic]]) -> None:
+        super().__init__(models)
+        tables = [[part.table for part in parts] for parts in models]
+        # The class 0 gives a fleet without any boxes a column.
+        classes = np.unique(np.concatenate([[0.0], *(t[:, CLASS] for own in tables for t in own)]))
+        self._rankings = [Ranking(own, classes) for own in tables]
+        objects = np.array([each.objects for each in self._rankings])
+        self.events, self.witnesses = objects.max(0), objects.min(0) > 0
+
+    def errors(self, weights: Floats) -> Floats:
+        return np.array([each.errors(weights) for each in self._rankings])
+
+    def change(self, weights: Floats) -> Floats:
+        hits = np.ptp([each.hits for each in self._rankings], axis=0)
+        found: Floats = np.maximum(super().change(weights), hits)
+        return found
+
+    def values(self, weights: Floats) -> Floats:
+        # All models are judged on the same classes.
+        return np.array([each.value(weights * self.witnesses.any(0)) for each in self._rankings])
 
 
 class _R2(_Table):

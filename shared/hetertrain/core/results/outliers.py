@@ -14,6 +14,7 @@ from dataclasses import dataclass, fields
 from math import inf, isfinite, sqrt
 from statistics import median_high, median_low
 
+from hetertrain.core.results.average_precision import OBJECTS
 from hetertrain.core.results.evaluation import Headline, Result, compare_pooled, statistics_by_node
 from hetertrain.core.results.influence import capped
 from hetertrain.core.results.pooling import Kind
@@ -36,6 +37,8 @@ ALONE_FACTOR = 10.0
 """The multiple of the median error at which a node without an agreement differs."""
 SCORE_ERROR_MIN = 0.02
 """Of a score's ceiling: where most nodes have no error, one miss must not be a multiple of it."""
+OBJECTS_MIN = 20
+"""With fewer objects, a sound node may have any mAP."""
 _CEILINGS = (0.0, 1.0, 100.0)
 """Of a negated loss, a share or R², and a percentage."""
 
@@ -147,22 +150,25 @@ def compare(
 
 def _with_own_score(headline: Headline, results: list[Result]) -> list[Result]:
     """Leave out the nodes whose F1 is 0 for an ordinary number of mistakes. One false alarm gives
-    that score to a sound node without positives, and an agreement of 0 too.
+    that score to a sound node without positives, and an agreement of 0 too. The same holds for a
+    binary IoU, and for the mAP of a few objects.
     """
     parts = statistics_by_node(headline.name, results)
-    parts = {node: each for node, each in parts.items() if each.kind is Kind.F1}
+    maps = {node: each.table for node, each in parts.items() if each.kind is Kind.MAP}
+    few = {node for node, table in maps.items() if table[:, OBJECTS].sum() < OBJECTS_MIN}
+    parts = {n: p for n, p in parts.items() if p.form in ((Kind.F1, 0), (Kind.IOU, 1))}
     rates = [max(each.numbers[1], 1) / each.count for each in parts.values() if each.numbers[0]]
     limit = WEAK_FACTOR * median_high(rates) if rates else inf
     sound = {
         n for n, p in parts.items() if not p.numbers[0] and p.numbers[1] <= limit * p.count + 1
     }
-    return [result for result in results if result.node not in sound]
+    return [result for result in results if result.node not in sound and result.node not in few]
 
 
 def error_ratio(headline: Headline, new: Mapping[str, Result], old: Mapping[str, Result]) -> float:
     """Return a model's mean error as a multiple of an older one's, from their results by node. A
-    mean, because a faulty node may spoil the model for only the few of its kind. A pooled F1, AUC
-    or R² has one error for all nodes.
+    mean, because a faulty node may spoil the model for only the few of its kind. A pooled score,
+    such as F1, has one error for all nodes.
 
     Returns:
         0 without evidence, as from fewer than two common nodes; infinity if the newer model has

@@ -1,9 +1,9 @@
 """Statistics from which a metric over many nodes' examples follows, without those examples.
 
-RMSE, R² and F1 are functions of sums. AUC and quantiles depend on ranks: a node sorts its scores,
-cuts them into groups, and sends each group's median. The groups' sizes follow from the count. So
-the error is bounded in rank, whatever the scores' scale and offset. ``Statistic`` and ``Kind`` give
-the bytes.
+RMSE, R², F1 and IoU are functions of sums. AUC and quantiles depend on ranks: a node sorts its
+scores, cuts them into groups, and sends each group's median. The groups' sizes follow from the
+count. So the error is bounded in rank, whatever the scores' scale and offset. ``average_precision``
+does the like for mAP. ``Statistic`` and ``Kind`` give the bytes.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from math import inf, isclose, isnan, nan, sqrt
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.core.results import average_precision
+
 Floats = NDArray[np.float64]
 COUNT_MAX, MAGNITUDE_MAX = (1 << 31) - 1, 1e100
 """Of one node's examples and of their values, so that no sum over a fleet overflows."""
@@ -31,6 +33,10 @@ AUC_GROUPS = 200
 TAIL_STEP, GROUP_SHARE_MAX = 0.025, 0.01
 """A quantile's group holds this share of the examples beyond it, or of those beyond the level if
 these are more; and at most the second share of all."""
+PIXELS_BYTES = 5
+"""The size of a count of pixels. Four bytes would hold only 2,000 frames in full HD."""
+MAP_SLACK = 0.05
+"""A node's own mAP is at most this far from that of the table that it sends."""
 _HEAD = struct.Struct("<BId")
 _NOBODY = -1
 
@@ -55,6 +61,19 @@ class Kind(IntEnum):
     """A quantile. The argument is the level q, and the numbers are scores. From 0, each edge e is
     followed by e + min(0.025 × max(e, min(q, 1 - q)), 0.01), and the last is 1. If q ≥ 0.5, each is
     replaced by 1 - e."""
+    IOU = 7
+    """IoU, whose examples are frames. The argument is 0 for the mean over up to 256 classes from 0,
+    and 1 for class 1 alone. Each class has two uint40: its intersection, and the rest of its
+    union."""
+    MAP = 8
+    """mAP, whose examples are frames. The argument is the IoU threshold, or 0 for 0.5, 0.55, …
+    0.95. A table of up to 2,048 rows of uint32 follows as raw DEFLATE, by column, and within a
+    column by byte from the lowest. Each class has a row with only its objects, and then a row for
+    each group of detections, by falling score. The columns are the increase of the class; the
+    number of float32 values by which the group's lowest score is below the previous group's, or
+    below the bits 0x7FFFFFFF; the objects; the detections; the hits at each threshold; and the
+    detections in crowds at each. The last two are changes d from the previous threshold, beginning
+    from the detections and from 0, and are written as 2d - 1 if d > 0, and else as -2d."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +98,8 @@ class Statistic:
     numbers: Floats
     """RMSE: the sum of the examples' mean squared errors. R²: for each column the targets' mean,
     their squared deviations and the squared errors. F1: for each class its true positives and its
-    mistakes. Quantile: sorted scores. AUC: those of the negatives, then of the positives."""
+    mistakes. Quantile: sorted scores. AUC: those of the negatives, then of the positives. IoU:
+    as for F1, in pixels. mAP: the rows of a table of ``average_precision``."""
     sizes: Floats | None = None
     """How many examples each score stands for; None: the numbers are sums."""
 
@@ -88,14 +108,26 @@ class Statistic:
         """Equal for statistics that can be pooled."""
         return self.kind, 0.0 if self.kind is Kind.AUC else self.argument
 
+    @property
+    def table(self) -> Floats:
+        """The numbers of an mAP, in rows."""
+        return self.numbers.reshape(-1, average_precision.width_of(self.argument))
+
     def to_bytes(self) -> bytes:
         """Encode it; scores, of which it must have one for each example, are thinned out."""
+        head = _HEAD.pack(self.kind, self.count, self.argument)
+        if self.kind is Kind.MAP:
+            room = average_precision.body_bytes_max(self.argument)
+            return head + average_precision.encode(self.table, room)
+        if self.kind is Kind.IOU:
+            digits = self.numbers.astype("<u8").view(np.uint8).reshape(-1, 8)
+            return head + digits[:, :PIXELS_BYTES].tobytes()
         numbers, dtype = self.numbers, "<u4" if self.kind in (Kind.F1, Kind.MACRO_F1) else "<f8"
         if (sizes := _sizes(self.kind, self.count, self.argument)) is not None:
             numbers = numbers[(np.cumsum(sizes) - sizes // 2 - 1).astype(np.int64)]
             with np.errstate(over="ignore"):
                 dtype = "<f4" if np.array_equal(numbers.astype("<f4"), numbers) else dtype
-        return _HEAD.pack(self.kind, self.count, self.argument) + numbers.astype(dtype).tobytes()
+        return head + numbers.astype(dtype).tobytes()
 
     @classmethod
     def from_bytes(cls, content: bytes) -> Statistic:
@@ -109,6 +141,16 @@ class Statistic:
         kind, body = Kind(number), content[_HEAD.size :]
         _require(0 < count <= COUNT_MAX, "the count is out of range")
         _require(_is_argument(kind, count, argument), "the argument is out of range")
+        if kind is Kind.MAP:
+            table = average_precision.decode(body, average_precision.width_of(argument))
+            return cls(kind, count, argument, table.ravel())
+        if kind is Kind.IOU:
+            classes, rest = divmod(len(body), 2 * PIXELS_BYTES)
+            _require(
+                not rest and classes <= (1 if argument else CLASSES_MAX), "the length is wrong"
+            )
+            digits = np.frombuffer(body, np.uint8).reshape(-1, PIXELS_BYTES)
+            return cls(kind, count, argument, digits @ 256.0 ** np.arange(PIXELS_BYTES))
         sizes = _sizes(kind, count, argument)
         dtype = "<u4" if kind in (Kind.F1, Kind.MACRO_F1) else "<f8"
         if sizes is not None and len(body) == 4 * len(sizes):
@@ -153,6 +195,9 @@ class Statistic:
             numbers = share * self.numbers
             if self.kind is Kind.R2:
                 numbers[::3] = self.numbers[::3]
+            if self.kind is Kind.MAP:
+                kept = np.s_[:, : average_precision.OBJECTS]
+                numbers.reshape(self.table.shape)[kept] = self.table[kept]
             return Statistic(self.kind, count, self.argument, numbers)
         sizes, argument = np.diff(np.rint(share * self.sizes.cumsum()), prepend=0), self.argument
         if self.kind is Kind.AUC:
@@ -167,7 +212,7 @@ class Statistic:
             scores = [-inf, *self.numbers.tolist(), inf, inf]
             return bool(scores[first] <= value <= scores[last + 2])
         own = pool([self]).value()
-        slack = 2 / AUC_GROUPS if self.kind is Kind.AUC else 0.0
+        slack = {Kind.AUC: 2 / AUC_GROUPS, Kind.MAP: MAP_SLACK}.get(self.kind, 0.0)
         return isclose(own, value, abs_tol=slack + 1e-12) or (isnan(own) and isnan(value))
 
 
@@ -179,7 +224,10 @@ def _require(holds: bool, problem: str) -> None:
 def _is_argument(kind: Kind, count: int, argument: float) -> bool:
     if kind is Kind.QUANTILE:
         return TAIL_MIN <= argument <= 1 - TAIL_MIN
-    least, most = {Kind.AUC: (0, count), Kind.R2: (1, COLUMNS_MAX)}.get(kind, (0, 0))
+    if kind is Kind.MAP:
+        return 0 <= argument <= 1
+    ranges = {Kind.AUC: (0, count), Kind.R2: (1, COLUMNS_MAX), Kind.IOU: (0, 1)}
+    least, most = ranges.get(kind, (0, 0))
     return least <= argument <= most and argument.is_integer()
 
 
@@ -187,6 +235,10 @@ def bytes_max(kind: Kind, argument: float) -> int:
     """Return the size that a statistic reaches with any data."""
     if kind is Kind.QUANTILE:
         return _HEAD.size + 8 * (len(_edges(argument)) - 1)
+    if kind is Kind.MAP:
+        return _HEAD.size + average_precision.body_bytes_max(argument)
+    if kind is Kind.IOU:
+        return _HEAD.size + 2 * PIXELS_BYTES * (1 if argument else CLASSES_MAX)
     numbers = {Kind.R2: 3 * int(argument), Kind.MACRO_F1: CLASSES_MAX, Kind.AUC: 2 * AUC_GROUPS}
     return _HEAD.size + 8 * numbers.get(kind, 1)
 
@@ -237,7 +289,7 @@ class Pool(ABC):
 
 def pool(parts: Sequence[Statistic]) -> Pool:
     """Put together one or more statistics of the same ``form``."""
-    pools: dict[Kind, type[Pool]] = {Kind.AUC: _Auc, Kind.QUANTILE: _Quantile}
+    pools: dict[Kind, type[Pool]] = {Kind.AUC: _Auc, Kind.QUANTILE: _Quantile, Kind.MAP: _Map}
     return pools.get(parts[0].kind, _Sums)(parts)
 
 
@@ -257,7 +309,7 @@ class _Sums(Pool):
             errors, spread = rows[:, 2::3].sum(0), self._spreads(counts, rows).sum(0)
             with np.errstate(over="ignore"):
                 return float(1 - (errors / spread).mean()) if spread.all() else nan
-        hits, mistakes = 2 * rows[:, ::2].sum(0), rows[:, 1::2].sum(0)
+        hits, mistakes = hit_weight(self._kind) * rows[:, ::2].sum(0), rows[:, 1::2].sum(0)
         seen = hits + mistakes > 0
         return float((hits[seen] / (hits + mistakes)[seen]).mean()) if seen.any() else nan
 
@@ -273,6 +325,23 @@ class _Sums(Pool):
         shares = [rows[:, ::2], rows[:, 1::2]]
         if self._kind is Kind.R2:
             shares = [rows[:, 2::3], self._spreads(self._counts, rows)]
+        return [int(each.sum(1).argmax()) for each in shares]
+
+
+class _Map(Pool):
+    def __init__(self, parts: Sequence[Statistic]) -> None:
+        super().__init__(parts)
+        self._ranking = average_precision.Ranking([part.table for part in parts])
+
+    def value(self, without: int = _NOBODY) -> float:
+        weights = np.ones(self._ranking.shape)
+        weights[np.arange(len(weights)) == without] = 0
+        return self._ranking.value(weights)
+
+    def suspects(self) -> list[int]:
+        """Return the nodes with most hits and most errors, and with most classes."""
+        ranking = self._ranking
+        shares = ranking.hits, ranking.errors(np.ones(ranking.shape)), ranking.objects > 0
         return [int(each.sum(1).argmax()) for each in shares]
 
 
@@ -362,6 +431,11 @@ class _Auc(Pool):
         wrong = (self._wrong_positives, self._wrong_negatives)
         shares = (wrong[0] + wrong[1], *wrong, self._positives, self._negatives)
         return [int(each.argmax()) for each in shares]
+
+
+def hit_weight(kind: Kind) -> int:
+    """Return how many mistakes a hit outweighs: one in an IoU, and two in an F1."""
+    return 1 if kind is Kind.IOU else 2
 
 
 def sizes_of(part: Statistic) -> Floats:

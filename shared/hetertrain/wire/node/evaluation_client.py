@@ -21,6 +21,7 @@ from hetertrain.core.messages import NodeState
 from hetertrain.core.node.local_model import Memory, array
 from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.metrics import statistics_of
+from hetertrain.core.results.pooling import Kind
 from hetertrain.core.retry import retry_seconds
 from hetertrain.core.tiers import Tier
 from hetertrain.errors import FrameError
@@ -93,8 +94,8 @@ class EvaluationClient:
     """A large candidate was begun whole, before the aggregator had shown that it serves planes."""
     _report_at: float = 0.0
     _num_unanswered: int = 0
-    _is_wanted: bool | None = None
-    """Whether the aggregator takes statistics; None: it is to be asked."""
+    _kind_max: int | None = None
+    """The highest kind of statistics that the aggregator takes, or 0; None: it is to be asked."""
 
     @property
     def open(self) -> list[Candidate]:
@@ -138,7 +139,7 @@ class EvaluationClient:
 
     def resume(self) -> None:
         """Repeat at once what may have been lost with a connection."""
-        self._is_wanted = None
+        self._kind_max = None
         self._report_at, self._num_unanswered = 0.0, 0
         if self._download is not None:
             self._download[0].ask_at = 0.0
@@ -160,16 +161,18 @@ class EvaluationClient:
             case CandidatePlanes():
                 return self._handle_planes(message, now)
             case StatisticsWanted() | ReportTaken(keys=()):
-                if self._is_wanted is None:
-                    self._is_wanted = isinstance(message, StatisticsWanted)
+                if self._kind_max is None:
+                    self._kind_max = (
+                        message.kind_max if isinstance(message, StatisticsWanted) else 0
+                    )
                     self._report_at, self._num_unanswered = 0.0, 0
                 return False
             case ReportTaken():
                 for key in message.keys:
                     if self.unsent.pop(key, None) is not None:
                         self._report_at, self._num_unanswered = 0.0, 0
-                if not self.unsent:
-                    self._is_wanted = self._is_wanted or None  # It may be updated meanwhile.
+                if not self.unsent and (self._kind_max or 0) < max(Kind):
+                    self._kind_max = None  # It may be updated meanwhile.
                 return False
 
     take = handle  # Its name up to 0.3.0.
@@ -241,7 +244,7 @@ class EvaluationClient:
         self._expire_kept(now)
         if self.unsent and now >= self._report_at:
             if self._num_unanswered:
-                self._is_wanted = None  # No answer came: it may be another aggregator by now.
+                self._kind_max = None  # No answer came: it may be another aggregator by now.
             self._num_unanswered += 1
             seconds = retry_seconds(self._num_unanswered, RETRY_SECONDS_MIN, RETRY_SECONDS_MAX)
             self._report_at = now + seconds
@@ -281,9 +284,12 @@ class EvaluationClient:
     def _report(self, node: str, packet_bytes_max: int | None) -> EvaluationReport:
         results = tuple(islice(self.unsent.values(), RESULTS_MAX))
         statistics = tuple(statistics_of(result.metrics) for result in results)
-        if not any(statistics) or self._is_wanted is False:
+        if self._kind_max is not None:  # An unknown kind would cost the node its value.
+            known = [bytes([kind]) for kind in Kind if kind <= self._kind_max]
+            statistics = tuple({n: s for n, s in e.items() if s[:1] in known} for e in statistics)
+        if not any(statistics):
             return EvaluationReport(node=node, results=results)
-        if self._is_wanted is None:
+        if self._kind_max is None:
             return EvaluationReport(node=node, results=())
         room = min(REPORT_STATISTICS_BYTES_MAX, (packet_bytes_max or inf) / 2)
         sizes = accumulate(sum(map(len, each.values())) for each in statistics)

@@ -12,6 +12,7 @@ from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, NodeState
 from hetertrain.core.pacing.turns import Votes
 from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.metrics import examples_in
+from hetertrain.core.results.pooling import Kind
 from hetertrain.wire import topics
 from hetertrain.wire.bursts import BURST_BYTES
 from hetertrain.wire.evaluation import (
@@ -87,7 +88,7 @@ class EvaluationServer:
         """
         self.note(result for result in report.results if result.node == report.node)
         if not report.results:
-            self.publish(topics.inbox(report.node), StatisticsWanted())
+            self.publish(topics.inbox(report.node), StatisticsWanted(kind_max=int(max(Kind))))
         elif report.relays or all(result.request is not None for result in report.results):
             keys = tuple(map(key_of, report.results))
             self.publish(topics.inbox(report.node), ReportTaken(keys=keys))
