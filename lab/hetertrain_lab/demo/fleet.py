@@ -217,6 +217,7 @@ def run_part(log: Path, target: Callable[..., None], *arguments: Any) -> None:
         os.dup2(file.fileno(), sys.stderr.fileno())
     configure("info", json=True)
     end_with_parent()
+    multiprocessing.set_start_method(None, force=True)  # A task's loaders start as anywhere else.
     target(*arguments)
 
 

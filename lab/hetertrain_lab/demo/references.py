@@ -56,6 +56,8 @@ def _prepare_worker(steps_made: Any = None) -> None:
     global _steps_made  # noqa: PLW0603  # A shared value can only be inherited, not sent.
     _steps_made = steps_made
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent alone.
+    # A loader's workers would inherit the fork server, which needs a new interpreter and pickling.
+    multiprocessing.set_start_method(None, force=True)
     import_module("hetertrain_lab.demo.preloaded")  # A forked worker already has it.
 
 

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from hetertrain.camera.levels import Levels, PixelRange
 from hetertrain.errors import LogError
+from hetertrain.logs.samples import ImageRows
 from hetertrain.skipped import Skipped, report
 
 PIXELS_MAX = 40_000_000
@@ -46,7 +47,7 @@ class Clip:
     warnings: tuple[str, ...] = ()
     table: Path | None = None
     """The table that names the frames, and has given them their times."""
-    rows: NDArray[np.int64] | None = None
+    rows: ImageRows | None = None
     """Each frame's row in that table."""
     is_ordinary: bool = False
     """Whether the index shows that its pixels need no scale, which spares decoding a frame."""

@@ -17,6 +17,7 @@ from hetertrain.errors import LogError, SettingsError, install_advice
 from hetertrain.logs.cache import Cache
 from hetertrain.logs.folders import normalised, walk
 from hetertrain.logs.name_times import IMAGES, NamedTimes, times_in
+from hetertrain.logs.samples import ImageRows
 from hetertrain.logs.trips import Trips
 from hetertrain.skipped import Skipped
 from hetertrain.text import many
@@ -131,7 +132,8 @@ class CameraFiles:
                 clip = images.clip_of(folder, prefix + pattern, times)
                 if listed is not None:
                     rows = [listed.rows[each][1] for each in sorted(times, key=times.__getitem__)]
-                    clip.table, clip.rows = listed.table, np.array(rows)
+                    clip.table = listed.table
+                    clip.rows = ImageRows(np.array(rows), listed.image_rows)
                 self._add_clip(clip, warnings)
 
     def _add_clip(self, clip: Clip, warnings: tuple[str, ...] = ()) -> None:

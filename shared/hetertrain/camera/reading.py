@@ -15,7 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 from hetertrain.camera.clip import PIXELS_MAX, Clip
 from hetertrain.camera.files import SUFFIXES, VIDEOS, CameraFiles
 from hetertrain.camera.frames import Frames, empty_index
-from hetertrain.camera.labels import AMBIGUOUS, NO_TRIP, Labeller
+from hetertrain.camera.labels import AMBIGUOUS, EMPTY, NO_TRIP, Labeller
 from hetertrain.errors import NoDataError, SettingsError
 from hetertrain.logs.split import DATED_SECONDS
 from hetertrain.logs.trips import Trips
@@ -166,8 +166,9 @@ def _warn_of_other_cameras(clips: Sequence[Clip]) -> None:
 
 def why_none(files: CameraFiles, trips: Trips | None, offset_seconds: float) -> str:
     """Say why these files give no labelled frame, and what to do about it."""
-    if any(AMBIGUOUS in clip.warnings for clip in files.clips):
-        return next(str(clip.skipped) for clip in files.clips if AMBIGUOUS in clip.warnings)
+    for clip in files.clips:
+        if AMBIGUOUS in clip.warnings or EMPTY in clip.warnings:
+            return str(clip.skipped)
     if files.clips and trips is not None:
         count = many(sum(len(clip.times) for clip in files.clips), "frame")
         why = Labeller(trips).why_outside(files.clips[0].times[0] + offset_seconds)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hetertrain.errors import SettingsError, SignalError, TableError
 from hetertrain.logs.cache import Cache, Decoded
@@ -57,6 +58,8 @@ class Listed:
     """Each image's time and row. The time is NaN if rows contradict each other about it."""
     num_missing: int
     """The number of names that none of the column's folders has."""
+    image_rows: NDArray[np.int64]
+    """The table's rows that name an image, of any camera."""
 
     @property
     def rank(self) -> tuple[int, ...]:
@@ -97,13 +100,14 @@ class ImageTables:
                 self.errors.append(str(error))
                 continue
             pairs = ((time, int(row)) for time, row in flat.view("f8").reshape(-1, 2).tolist())
+            image_rows = flat.view("f8")[1::2].astype(np.int64)
             for column, is_dense, written, names in facts["groups"]:
                 rows = dict(zip(names, pairs, strict=False))
                 found = self._best_folders(path, column, written, rows)
                 missing = len(set(rows).difference(*(folders[each] for _, each in found)))
                 for fit, folder in found:
                     present = {name: row for name, row in rows.items() if name in folders[folder]}
-                    listed = Listed(path, path in logs, is_dense, fit, present, missing)
+                    listed = Listed(path, path in logs, is_dense, fit, present, missing, image_rows)
                     self._listed[folder].append(listed)
 
     def of(self, folder: Path) -> list[Listed]:

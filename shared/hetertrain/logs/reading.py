@@ -61,7 +61,8 @@ def read_trips(
         dbc: one or more DBC files, for raw CAN frames.
         hold_seconds: how long a sample stays valid, for all signals or by name. A trip ends where a
             signal is silent for longer. The default is 2.5 s, or 2.5 cycle times of a message that
-            a DBC file describes as slower than 1 Hz.
+            a DBC file describes as slower than 1 Hz. An image's label is held for the next images
+            only if the signal is given by name.
         offsets: constants to subtract, by signal name, after the unit conversion. They preserve the
             precision of a position or an odometer, since rows are float32.
         time_column: the name of a table's time column. By default the column is detected.
@@ -122,8 +123,11 @@ def read_trips(
     keys = drive_keys(parts)
     for each in (reports := [*left_out, *without_repeats(skipped)]):
         report(each)
-    logs = LogSamples([each[0] for each in decoded], table, identity, request.samples, is_of_node)
-    trips = [trip for each in decoded for trip in request.trips(keys, logs, *each)]
+    named = hold_seconds if isinstance(hold_seconds, Mapping) else ()
+    held, paths = frozenset(map(request.names.index, named)), [each[0] for each in decoded]
+    logs = LogSamples(paths, table, identity, request.samples, is_of_node, held)
+    drives = [(key, part.clock_start) for key, (_, part) in zip(keys, parts, strict=True)]
+    trips = [trip for each in decoded for trip in request.trips(drives, logs, *each)]
     if not trips:
         if wrong_signals and all(each.reason for each in skipped):
             # A file that has the signal in another unit explains more than one that lacks it.
@@ -263,7 +267,7 @@ class _Request:
 
     def trips(
         self,
-        keys: list[str],
+        drives: list[tuple[str, float]],
         logs: LogSamples,
         path: Path,
         first_part: int,
@@ -272,9 +276,9 @@ class _Request:
     ) -> Iterable[Trip]:
         rows, first = rows.reshape(-1, len(self.names)), 0
         for part, start, size, reach in stretches:
-            key = keys[first_part + part]
+            key, clock_start = drives[first_part + part]
             own = rows[first : first + size]
-            samples = TripSamples(logs, Reach(*reach), path, start, self.rate, own)
+            samples = TripSamples(logs, Reach(*reach), path, start, self.rate, own, clock_start)
             yield Trip(path, key, start, self.rate, self.names, own, samples)
             first += size
 

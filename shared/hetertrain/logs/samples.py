@@ -47,6 +47,17 @@ class Found(NamedTuple):
     """Of shape (times, signals). A row is NaN unless all of its signals are valid."""
     is_own_row: Mask
     """Whether a value is from the table's row that was asked for."""
+    is_empty: Mask
+    """Whether the row that was asked for lacks one of the images' labels."""
+
+
+class ImageRows(NamedTuple):
+    """Where a table names images."""
+
+    own: NDArray[np.int64]
+    """The row of each of some frames."""
+    named: NDArray[np.int64]
+    """All rows that name an image. A signal whose samples are mostly there labels the images."""
 
 
 def reaches(
@@ -93,6 +104,8 @@ class LogSamples:
     """All that the samples depend on beside their file, for JSON."""
     decode: Callable[[Path], Decoded]
     is_of_node: bool
+    held: frozenset[int] = frozenset()
+    """The indices of the signals that ``hold_seconds`` names."""
     _recent: dict[Path, Decoded] = field(default_factory=dict)
 
     @cached_property
@@ -123,15 +136,18 @@ class TripSamples(NamedTuple):
     start: float
     rate: float
     values: Rows
+    clock_start: float = 0.0
+    """The value of ``Log.clock_start``."""
 
     def at(
-        self, times: Samples, rows: NDArray[np.int64] | None = None, *, are_frames: bool = False
+        self, times: Samples, rows: ImageRows | None = None, *, are_frames: bool = False
     ) -> Found:
         """Return each signal's latest sample at each time, unless it is invalid or has expired.
 
         Args:
             times: seconds, with shape (times,).
             rows: for each time, a row of the trip's table, which wins over others of that time.
+                An image's label is never taken from another row, unless it is ``held``.
             are_frames: whether the times are one camera's, which may have rounded them.
 
         Raises:
@@ -147,21 +163,23 @@ class TripSamples(NamedTuple):
             if (each.values[each.latest(grid)] != column[numbers]).any():
                 raise LogError(_CHANGED).data_free()
         values = np.full((len(times), len(series)), np.nan, np.float32)
-        is_own_row = np.zeros(len(times), bool)
+        is_own_row, is_empty = np.zeros((2, len(times)), bool)
         end = reach.ended + max(reach.tail_seconds - ROUNDING_SECONDS, ROUNDING_SECONDS)
         inside = np.flatnonzero((times >= reach.began - _MILLISECOND) & (times <= end))
         for column, each in enumerate(series if len(inside) else ()):
             moments = each.unrounded(times[inside]) if are_frames else times[inside]
             latest = each.latest(moments)
             if rows is not None:
-                own = each.in_rows(rows[inside], moments)
+                own = each.in_rows(rows.own[inside], moments)
                 latest = np.where(own >= 0, own, latest)
                 is_own_row[inside] |= (own >= 0) & (moments >= reach.began - ROUNDING_SECONDS)
+                if column not in self.logs.held and (own < 0).any() and each.labels(rows):
+                    is_empty[inside] |= own < 0
             is_held = (latest >= 0) & is_fresh(moments - each.times[latest], each.hold)
             is_held &= moments >= reach.began - ROUNDING_SECONDS
             values[inside[is_held], column] = each.values[latest[is_held]]
-        values[~np.isfinite(values).all(1)] = np.nan
-        return Found(values, is_own_row)
+        values[is_empty | ~np.isfinite(values).all(1)] = np.nan
+        return Found(values, is_own_row, is_empty)
 
 
 class _Series(NamedTuple):
@@ -175,6 +193,10 @@ class _Series(NamedTuple):
     def latest(self, moments: Samples) -> NDArray[np.intp]:
         """Return the index of the last sample up to each moment, or -1."""
         return self.times.searchsorted(moments + ROUNDING_SECONDS, "right") - 1
+
+    def labels(self, rows: ImageRows) -> bool:
+        """Tell whether the signal labels a table's images, and is no measurement beside them."""
+        return bool(2 * np.isin(self.rows, rows.named).sum() > len(self.rows))
 
     def in_rows(self, rows: NDArray[np.int64], moments: Samples) -> NDArray[np.intp]:
         """Return the index of the sample in each of the table's rows, or -1."""

@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 from collections import Counter, UserDict, namedtuple
+from dataclasses import replace
 from itertools import islice
 
 import pytest
@@ -189,3 +190,16 @@ class Killed(Ranges):
 def test_a_killed_baseline_is_a_typed_error():
     with pytest.raises(TrainError, match="baselines was killed"):
         references(Killed).measure(None, threading.Event())
+
+
+class WithWorkers(Ranges):
+    def train_batches(self, node):
+        rows = self.rows(node)
+        return DataLoader(rows, 16, num_workers=1, collate_fn=lambda x: torch.stack(x).split(1, 1))
+
+
+@pytest.mark.slow
+def test_baselines_fork_a_loaders_workers_so_that_it_may_have_a_lambda():
+    baselines = replace(references(WithWorkers), nodes=NODES[:2], pooled_steps=6, alone_steps=6)
+    found = baselines.measure(None, threading.Event())
+    assert [each.stopped for each in found.values()] == [""] * 3

@@ -187,3 +187,33 @@ def test_the_donkey_example_reads_each_cars_share_of_a_tub(tmp_path, monkeypatch
     scores = task.evaluate(model, node)
     assert task.examples(node) + scores["examples"] == 60
     assert 55 < float(scores["rmse"]) < 125
+
+
+def write_signs(folder, rows):
+    """Write a row for each pair of an image's number, or None, and a cell."""
+    lines = ["time,image,sign,speed"]
+    for index, (number, cell) in enumerate(rows):
+        name = "" if number is None else f"shot{number}.jpg"
+        if name:
+            (folder / name).write_bytes(jpeg(number))
+        lines.append(f"{START + index / 2},{name},{cell},{index}")
+    (folder / "labels.csv").write_text("\n".join(lines) + "\n")
+
+
+@pytest.mark.parametrize("signals", [["sign"], ["sign", "speed"]])
+@pytest.mark.parametrize("hold", [None, 60])
+def test_an_image_with_an_empty_label_is_left_out_and_reported(tmp_path, signals, hold):
+    write_signs(tmp_path, enumerate([0, "", "", 3, "", 5]))
+    trips = read_trips(tmp_path, signals, rate=2, hold_seconds=hold)
+    frames = read_frames(tmp_path, trips, size=SIZE)
+    assert frames.labels[:, 0].tolist() == all_shown(frames) == [0, 3, 5]
+    assert "empty label" in str(*frames.skipped)
+
+
+def test_a_signal_is_held_for_images_if_it_has_rows_of_its_own_or_is_named(tmp_path):
+    write_signs(tmp_path, [(None, 1), (1, ""), (None, 2), (2, ""), (3, 3)])
+    assert read(tmp_path, "sign") == ([1, 2, 3], "")
+
+    write_signs(tmp_path, [(1, 1), (2, ""), (3, 3)])
+    trips = read_trips(tmp_path, ["sign"], rate=2, hold_seconds={"sign": 2})
+    assert read_frames(tmp_path, trips, size=SIZE).labels[:, 0].tolist() == [1, 1, 3]
