@@ -14,7 +14,12 @@ from hetertrain_cloud.schemas.spread import Bin
 from hetertrain_cloud.text import release_text
 from hetertrain_cloud.text.figure_text import number
 
-TONES: dict[str, Tone] = {"better": "good", "worse": "bad", "failing": "bad"}
+TONES: dict[str, Tone] = {
+    "better": "good",
+    "worse": "bad",
+    "failing": "bad",
+    "different": "warning",
+}
 NEW, OLD, WORSE = charts.COLOURS[0], "var(--fill-quiet)", charts.COLOURS[1]
 
 
@@ -30,9 +35,11 @@ def show_comparisons(release: ReleaseStory) -> None:
 def _show(title: str, status: ShadowStatus, release: ReleaseStory, ending: str = "") -> None:
     with card(title + ending):
         if status.verdict == "waiting":
-            empty("No comparison yet", words.sentence(release_text.NO_PAIRS))
+            empty("No comparison yet", words.sentence(release_text.comparison(status)[0]))
             return
-        if status.change is not None:
+        if status.is_disagreement:
+            stats(list(_disagreement_figures(status)))
+        elif status.change is not None:
             stats(list(_figures(status)))
         if chart := comparison_chart(status, release.name):
             charts.Chart("chart-large").draw(f"{release.name} against {_other(status)}", chart)
@@ -51,6 +58,14 @@ def _show(title: str, status: ShadowStatus, release: ReleaseStory, ending: str =
             Column("Outliers", lambda row: row[1].num_outliers, "number"),
             Column("Failing", lambda row: row[1].failing, "number"),
         )
+        if status.is_disagreement:
+            columns = (
+                *columns[:2],
+                Column("Median disagreement", lambda row: number(row[1].value)),
+                columns[4],
+                Column("Beyond the limit", lambda row: row[1].num_beyond, "number"),
+                columns[6],
+            )
         with card(f"{title}, by label", "card-flush"):
             table = Table(f"{title}, by label", columns, key=lambda row: row[0])
             table.show(list(groups.items()))
@@ -67,6 +82,8 @@ def comparison_chart(status: ShadowStatus, name: str) -> dict[str, Any]:
     A few vehicles each get a pair of bars, and many get a histogram of their ratios. A stored
     comparison has only the fleet's pair.
     """
+    if status.is_disagreement:
+        return _disagreement_chart(status)
     metric, other = status.metric or "error", _other(status)
     if status.ratios and not status.compared:
         across = f"ratio of {metric} to {other}, on each vehicle"
@@ -84,6 +101,28 @@ def comparison_chart(status: ShadowStatus, name: str) -> dict[str, Any]:
     names, old, new = zip(*pairs, strict=True)
     better = {"min": ", lower is better", "max": ", higher is better", None: ""}[status.direction]
     return charts.bar_groups(names, {other: (OLD, old), name: (NEW, new)}, metric + better)
+
+
+def _disagreement_chart(status: ShadowStatus) -> dict[str, Any]:
+    across = "disagreement with the old model"
+    if vehicles := status.compared:
+        names = [each.name + " (failed)" * (each.value is None) for each in vehicles]
+        return charts.bar_groups(names, {across: (NEW, [each.value for each in vehicles])}, across)
+    if not status.disagreements:
+        return {}
+    failed = "failed", status.failing
+    return charts.histogram(status.disagreements, across, lambda _: ("vehicles", NEW), failed)
+
+
+def _disagreement_figures(status: ShadowStatus) -> Iterator[Stat]:
+    if status.value is None:
+        return
+    yield "Disagreement", number(status.value), "of the median vehicle"
+    if status.bound:
+        beyond = words.many(status.num_beyond, "vehicle")
+        yield "Beyond the limit on", beyond, f"the rule requires {status.bound}"
+    driven = f"{release_text.duration(status.seconds)} in all"
+    yield "Compared on", words.many(status.vehicles, "vehicle"), driven
 
 
 def _side(found: Bin, direction: str | None) -> tuple[str, str]:

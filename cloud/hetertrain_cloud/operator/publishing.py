@@ -247,7 +247,7 @@ def _warn_of_comparison(shadow: ShadowStatus) -> None:
     """Print a shadow's comparison unless it is convincing, and the groups in which it is worse."""
     warnings = [] if is_convincing(shadow) else ["; ".join(comparison(shadow))]
     for pair, group in shadow.groups.items():
-        if group.verdict in ("worse", "failing"):
+        if group.verdict in ("worse", "failing", "different"):
             warnings.append(f"where {pair}, {'; '.join(comparison(shadow, group))}")
     sys.stderr.writelines(f"warning: {printable(each)}\n" for each in warnings)
 

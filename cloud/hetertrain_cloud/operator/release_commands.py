@@ -195,7 +195,8 @@ RELEASE_COMMANDS = (
             "--watch",
             default="",
             metavar="RULE",
-            help="roll it back unless this rule holds, such as 'error <= 1.05 * current for 2h'; "
+            help="roll it back unless this rule holds, such as 'error <= 1.05 * current for 2h', "
+            "or 'disagreement <= 0.2 for 10m' in vehicles without true values; "
             "without one, nothing rolls it back",
         ),
         argument(

@@ -181,6 +181,7 @@ def vehicle_row(vehicle: VehicleShown) -> Row:
         "name": vehicle.name,
         "state": label(vehicle.state),
         "result": release_text.verdict(vehicle) or None,
+        "disagreement?": release_text.vehicle_disagreement(vehicle) or None,
         "ratio?": release_text.vehicle_ratio(vehicle) or None,
         "production error?": vehicle.recent and field_text.value_text(vehicle.recent.value),
         "reports": vehicle.reports,

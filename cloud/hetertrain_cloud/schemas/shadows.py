@@ -10,7 +10,18 @@ from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.schemas.spread import NAMED_MAX, Bin
 
 HARMED_NAMED = 10
-Verdict = Literal["waiting", "failing", "undecided", "better", "worse", "lower", "higher"]
+Verdict = Literal[
+    "waiting",
+    "failing",
+    "undecided",
+    "better",
+    "worse",
+    "lower",
+    "higher",
+    "similar",
+    "different",
+    "compared",
+]
 Direction = Literal["min", "max"]
 
 
@@ -20,7 +31,8 @@ class DifferenceShown(Body):
     verdict: Verdict = Field(
         description="waiting: no vehicle has enough pairs; failing: it gives no finite results in "
         "over a fifth of them; undecided: the interval includes 1; lower and higher: neither a "
-        "rule nor the metric's name says which is better"
+        "rule nor the metric's name says which is better; similar and different: the disagreement "
+        "meets or breaks its rule; compared: it has no rule"
     )
     vehicles: int = Field(description="vehicles that have compared the two")
     failing: int = Field(description="further vehicles, in which the release has failed")
@@ -53,6 +65,7 @@ class DifferenceShown(Body):
     )
     is_pooled: bool = Field(False, description="the scores come from a detector's summed counts")
     has_limit: bool = Field(False, description="`active` is the rule's fixed limit")
+    num_beyond: int = Field(0, description="vehicles whose disagreement breaks the rule")
 
 
 class HarmedVehicle(Body):
@@ -89,10 +102,23 @@ class ShadowStatus(DifferenceShown):
     ratios: list[Bin] = Field(
         [], description="a histogram of the vehicles' ratios; a stored comparison has none"
     )
+    is_disagreement: bool = Field(
+        False,
+        description="`value` is the distance between the two models' outputs. It shows a change, "
+        "and not which model is better, so there is no ratio",
+    )
+    bound: str = Field("", description="what the rule requires of it", examples=["<= 0.2"])
+    beyond: list[ComparedVehicle] = Field(
+        [], description=f"the farthest {HARMED_NAMED} that break it; a stored comparison names none"
+    )
+    disagreements: list[Bin] = Field(
+        [], description="a histogram of the vehicles' disagreements; a stored comparison has none"
+    )
 
     def to_store(self) -> dict[str, Any]:
         """Return what is kept of it once it has ended."""
-        return self.model_dump(exclude={"harmed", "is_open", "compared", "ratios"})
+        of_vehicles = {"harmed", "compared", "ratios", "beyond", "disagreements"}
+        return self.model_dump(exclude={"is_open", *of_vehicles})
 
 
 class VehicleComparison(Body):
@@ -101,3 +127,4 @@ class VehicleComparison(Body):
     verdict: Verdict = Field(description="as for the fleet; different drives stay undecided")
     ratio: float | None = Field(description="null: the release has failed, or both values are 0")
     is_unpaired: bool = Field(description="it compares different drives")
+    disagreement: float | None = Field(None, description="if it compares the models' outputs")

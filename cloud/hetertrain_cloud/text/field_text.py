@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 NO_WINDOWS = (
     "no vehicle has sent a recent measurement: a vehicle starts measuring once the release has "
-    "passed on it, if it shares its results and has an agent of 0.5.0 or later"
+    "passed on it, if it has true values, shares its results and has an agent of 0.5.0 or later"
 )
 IF_RETRAINING_FAILS = (
     "If training does not help, old recordings may contradict the new ones: let the task leave "

@@ -25,6 +25,16 @@ NO_PAIRS = (
     "no vehicle has compared it yet: each needs an agent of 0.6 or later, an active release, and "
     "an application that runs the shadow and reports the rule's metric, as hetertrain.runner does"
 )
+NO_DISAGREEMENTS = (
+    "no vehicle has measured its disagreement yet: each needs an active release, and an agent and "
+    "a hetertrain.runner of 0.9 or later"
+)
+ONLY_A_CHANGE = "the disagreement shows how much the outputs change, not which model is better"
+EXAMPLE_RULE = "disagreement <= 0.2 for 10m"
+IF_INTENDED = (
+    "If the change is intended, as when the old model is the faulty one, release this version "
+    "again with a higher limit or another rule. Otherwise check its export and its training."
+)
 HARMED_SHARE = 0.05
 """A release that is clearly worse on this share of the vehicles needs a look. Chance alone puts a
 few vehicles of a large fleet there, and only a part of a harmed tenth has a clear result."""
@@ -32,6 +42,12 @@ PERIODS = {"shadow": "As a shadow", "canary": "As a canary"}
 RECREATE = "To leave them out, roll it back and create it with --eligible-only"
 UNVERIFIED = "not verified"
 BEFORE_EXPORT = "measured before the export"
+_CHANGES = {
+    "similar": "it meets the rule, which requires {}",
+    "different": "it breaks the rule, which requires {}",
+    "undecided": "there is too little evidence to judge it",
+    "compared": "it has no rule that bounds this",
+}
 
 
 def num_passed(counts: ReleaseShown | StageEnded) -> int:
@@ -69,7 +85,7 @@ def rule(release: ReleaseStory) -> str:
         return ""
     least = f"{many(release.reports_min, 'report')} per vehicle, from half of a stage's vehicles"
     text = f"{release.watch} (needs {least} and at least {release.vehicles_min})"
-    if release.canary:
+    if release.canary and not release.canary.is_disagreement:
         text += "; the fleet's comparison decides, so a vehicle can pass despite a small miss"
     return text
 
@@ -91,12 +107,20 @@ def vehicle_ratio(vehicle: VehicleShown) -> str:
     """Write one vehicle's comparison, as ``0.900, better``; empty if it has none."""
     if not (own := vehicle.comparison):  # A cloud of 0.6.0 has only the change.
         return "" if vehicle.change is None else f"{1 + vehicle.change:.3f}"
+    if own.disagreement is not None:
+        return ""
     parts = (
         "" if own.ratio is None else f"{own.ratio:.3f}",
         own.verdict != "undecided" and own.verdict,
         own.is_unpaired and "different drives",
     )
     return ", ".join(part for part in parts if part)
+
+
+def vehicle_disagreement(vehicle: VehicleShown) -> str:
+    """Write one vehicle's disagreement; empty if it has none."""
+    value = vehicle.comparison.disagreement if vehicle.comparison else None
+    return "" if value is None else number(value)
 
 
 def interval(found: DifferenceShown) -> str:
@@ -121,6 +145,8 @@ def duration(seconds: float) -> str:
 def comparison(status: ShadowStatus, group: DifferenceShown | None = None) -> list[str]:
     """Describe a shadow's or a canary's comparison, in the fleet or in one group, as lines."""
     found, metric = group or status, status.metric or "error"
+    if status.is_disagreement:
+        return _disagreement(status, group)
     if found.change is None:
         return [meaning(status, found) or NO_PAIRS]
     if found.is_pooled:
@@ -132,6 +158,21 @@ def comparison(status: ShadowStatus, group: DifferenceShown | None = None) -> li
         f"{figure}: {meaning(status, found)}",
         f"{basis}, {duration(found.seconds)} in all",
         *(_ratio_notes(group) if group else notes(status)),
+    ]
+
+
+def _disagreement(status: ShadowStatus, group: DifferenceShown | None) -> list[str]:
+    found = group or status
+    if found.value is None:
+        return [meaning(status, found) or NO_DISAGREEMENTS]
+    basis = many(found.vehicles, "vehicle")
+    if status.bound:
+        basis = f"within the limit on {found.vehicles - found.num_beyond:,} of {basis}"
+    figure = f"{'median ' * (found.vehicles > 1)}disagreement {number(found.value)}"
+    return [
+        f"{figure}: {meaning(status, found)}",
+        f"{basis}, {duration(found.seconds)} in all",
+        *(() if group else notes(status)),
     ]
 
 
@@ -165,13 +206,15 @@ def harms_many(status: ShadowStatus, found: DifferenceShown) -> bool:
 
 def is_convincing(status: ShadowStatus) -> bool:
     """Tell whether a comparison speaks for a release without reservation."""
-    return status.verdict == "better" and not harms_many(status, status)
+    return status.verdict in ("better", "similar") and not harms_many(status, status)
 
 
 def meaning(status: ShadowStatus, found: DifferenceShown) -> str:
     """Say what a comparison shows; empty if no vehicle has compared."""
     word, text = found.verdict, ""
-    if word == "undecided":
+    if status.is_disagreement:
+        text = _CHANGES.get(word, "").format(status.bound)
+    elif word == "undecided":
         text = _why_undecided(found.lacks, is_open=status.is_open)
     elif word == "better" and (harmed := side_counts(status, found).get("worse")):
         text = f"it is better overall, but worse on {many(harmed, 'vehicle')}"
@@ -194,6 +237,12 @@ def _why_undecided(lacks: str | None, *, is_open: bool) -> str:
 
 def notes(status: ShadowStatus) -> Iterator[str]:
     """Yield what the fleet's ratio does not show, beginning with the harmed vehicles."""
+    if beyond := status.beyond:
+        named = ", ".join(f"{each.name} ({number(each.value)})" for each in beyond)
+        more = status.num_beyond - len(beyond)
+        yield f"beyond the limit on {named}" + f" and {more:,} more" * (more > 0)
+    if status.is_disagreement:
+        yield ONLY_A_CHANGE
     if harmed := status.harmed:
         ratios = ("false alarms" if e.ratio is None else f"{e.ratio:.3f}" for e in harmed)
         named = ", ".join(f"{e.name} ({r})" for e, r in zip(harmed, ratios, strict=True))

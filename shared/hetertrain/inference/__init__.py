@@ -38,8 +38,8 @@ def predictions(
     The iterator follows new releases and rollbacks. It gives a slow consumer the newest window.
     While it cannot predict, it yields the reason once a second, with empty ``outputs``. It ends
     only with a replayed log. If the task declares a target, it reports ``mae`` and ``mse`` to the
-    agent, unless ``signals``, ``replay`` or ``dbc`` is given. It then also runs the release's
-    shadow, in a process of its own, and never yields that model's outputs.
+    agent, unless ``signals``, ``replay`` or ``dbc`` is given. It also runs the release's shadow, in
+    a process of its own, for its errors or its disagreement, and never yields that model's outputs.
 
     Args:
         job: the model's name, as in ``release``. Its task must be a ``SignalTask``.

@@ -15,7 +15,7 @@ from hetertrain.inference.losses import Loss, Losses
 from hetertrain.inference.scoring import FROM_COUNTS, Score, combined
 from hetertrain.ota.detections import COUNTS
 from hetertrain.ota.probation import QUIET_SECONDS_MIN
-from hetertrain.ota.release import WatchRule
+from hetertrain.ota.release import DISAGREEMENT, WatchRule
 from hetertrain.ota.released import Released, Shadow, write_pair, write_report
 
 REPORT_SECONDS = 1.0
@@ -58,6 +58,8 @@ class ErrorReports:
         self._lock, self.losses = threading.Lock(), Losses(folder.name)
         self.has_fair_pairs = True
         """Once this is False, no pair is written, not even one that was collected before."""
+        self.paired_with = ""
+        """The second model of the last pair."""
         self._rows: dict[Subject, list[Row]] = {}
         self._spent_until: dict[Subject, float] = {}
         """Each report uses up ``REPORT_SECONDS`` of the time that has passed."""
@@ -69,8 +71,13 @@ class ErrorReports:
         """Take the active model's score, or a pair of scores."""
         with self._lock:
             self._names = tuple(row[0] or row[-1] or self._names)
+            self.paired_with = subject.shadow if len(row) > 1 else self.paired_with
             group = subject if len(row) > 1 else subject._replace(shadow="", output="")
             self._rows.setdefault(group, []).append(row)
+
+    def may_have(self, metric: str) -> bool:
+        """Tell whether the last score had a metric, or there has been none."""
+        return not self._names or metric in self._names
 
     def write(self, now: float, *, is_forced: bool = False, backlog: int = 0) -> None:
         """Report what was collected, if that is due. ``backlog`` counts the pairs still to come."""
@@ -107,7 +114,9 @@ class ErrorReports:
 
     def _report(self, subject: Subject, rows: Sequence[Row]) -> None:
         counts = () if FROM_COUNTS.isdisjoint(subject.watched) else COUNTS
-        failure = dict.fromkeys((*self._names, *subject.watched, *counts), math.nan)
+        # Sound reports lack the disagreement, so a few failures would be most of its reports.
+        watched = (name for name in subject.watched if name != DISAGREEMENT or not self._names)
+        failure = dict.fromkeys((*self._names, *watched, *counts), math.nan)
         sides = [failure if None in each else combined(each) for each in zip(*rows, strict=True)]
         if not subject.shadow:
             if not write_report(self._folder, subject.active, sides[0] or _unnamed(rows)):

@@ -1,4 +1,4 @@
-"""Reads the names of an ONNX file's inputs and outputs, without loading or running the model."""
+"""Reads the names of an ONNX file's inputs, outputs and operators, without loading the model."""
 
 from __future__ import annotations
 
@@ -8,19 +8,30 @@ from typing import BinaryIO
 
 _GRAPH, INPUTS, OUTPUTS, _NAME = 7, 11, 12, 1
 """Numbers of fields in onnx.proto: of ModelProto, twice of GraphProto, and of ValueInfoProto."""
+_NODES, _OPERATOR = 1, 4
+"""Those of GraphProto and of NodeProto."""
 _VARINT, _BYTES = 0, 2
-"""The only wire types of Protocol Buffers that these three messages have."""
+"""The only wire types of Protocol Buffers that these messages have."""
 
 
 def graph_names(path: Path, kind: int) -> list[str]:
     """Return the names of the ``INPUTS`` or ``OUTPUTS``; none if the file is unreadable."""
+    return _texts(path, kind, _NAME)
+
+
+def operators(path: Path) -> set[str]:
+    """Return the types of the main graph's nodes; none if the file is unreadable."""
+    return set(_texts(path, _NODES, _OPERATOR))
+
+
+def _texts(path: Path, kind: int, field: int) -> list[str]:
     try:
         with path.open("rb") as file:
             return [
                 file.read(name_bytes).decode()
                 for graph_bytes in _fields(file, path.stat().st_size, _GRAPH)
                 for tensor_bytes in _fields(file, graph_bytes, kind)
-                for name_bytes in _fields(file, tensor_bytes, _NAME)
+                for name_bytes in _fields(file, tensor_bytes, field)
             ]
     except (OSError, ValueError):
         return []

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from hetertrain.errors import SettingsError
+from hetertrain.inference.graph_names import operators
 from hetertrain.inference.shadow_process import Tensors
 
 Arrays = Mapping[str, Any]
@@ -15,6 +18,10 @@ UNNAMED = ""
 """Stands for the name of a graph's only input."""
 _DTYPES = {"float": "float32", "string": "object"}
 """The ONNX types that NumPy names differently."""
+_SELECTING = frozenset({"NonZero", "NonMaxSuppression", "Compress", "Unique", "If", "Loop"})
+"""The operators whose results can have a size that depends on the values."""
+_COUNTED = re.compile(r"\bu\d+\b")
+"""PyTorch's name for such a size."""
 
 
 class Interface(NamedTuple):
@@ -22,6 +29,37 @@ class Interface(NamedTuple):
 
     inputs: Tensors
     outputs: Tensors
+    lists: frozenset[str] = frozenset()
+    """The outputs whose first axis counts what the model has found, such as boxes."""
+
+    @classmethod
+    def of(cls, described: Sequence[Any], graph: Path) -> Interface:
+        """Complete what ``describe`` has returned for a file.
+
+        Some exporters give an output's batch axis another name than the input's, or none. Such an
+        axis is therefore still the batch axis if nothing in the graph can select rows.
+        """
+        inputs, outputs, axes = described
+        selects = axes and not _SELECTING.isdisjoint(operators(graph))
+        lists = (name for name, axis in axes.items() if selects or _COUNTED.search(axis))
+        return cls(inputs, outputs, frozenset(lists))
+
+    def named(self, results: Iterable[Any], *, is_single: bool) -> Arrays:
+        """Name the graph's results; raises ``ValueError`` if one is not finite."""
+        outputs = dict(zip(self.outputs, results, strict=True))
+        for name, result in outputs.items():
+            if not is_finite(result):
+                raise ValueError(f"the output {name} is not finite")
+        return self.without_batch(outputs) if is_single else outputs
+
+    def without_batch(self, outputs: Arrays) -> Arrays:
+        """Remove the batch axis from the outputs for one example."""
+        return {
+            name: each[0 if each.shape[:1] == (1,) else ()]
+            if isinstance(each, np.ndarray) and name not in self.lists
+            else each
+            for name, each in outputs.items()
+        }
 
     def feed(self, given: Arrays) -> tuple[Arrays, bool]:
         """Return the inputs in the graph's dtypes, and whether a batch axis was added to them.
@@ -77,23 +115,6 @@ def is_finite(value: Any) -> bool:
         return all(map(is_finite, value))
     array = np.asarray(value)
     return array.dtype.kind != "f" or bool(np.isfinite(array).all())
-
-
-def checked_outputs(names: Iterable[str], results: Iterable[Any], *, is_single: bool) -> Arrays:
-    """Name a graph's results; raises ``ValueError`` if one is not finite."""
-    outputs = dict(zip(names, results, strict=True))
-    for name, result in outputs.items():
-        if not is_finite(result):
-            raise ValueError(f"the output {name} is not finite")
-    return without_batch(outputs) if is_single else outputs
-
-
-def without_batch(outputs: Arrays) -> Arrays:
-    """Remove the batch axis from the outputs for one example."""
-    return {
-        name: each[0 if each.shape[:1] == (1,) else ()] if isinstance(each, np.ndarray) else each
-        for name, each in outputs.items()
-    }
 
 
 def copied(values: Arrays) -> Arrays:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain.export import GRAPH
-from hetertrain.inference.interface import Arrays, Interface, checked_outputs, is_finite
+from hetertrain.inference.interface import Arrays, Interface, is_finite
 from hetertrain.inference.prediction import Prediction, Status
 from hetertrain.inference.runtime import ONE_CPU_THREAD, Runtime, import_runtime
 from hetertrain.inference.scored_output import ScoredOutput
@@ -61,7 +61,7 @@ class Model:
         """Why the graph cannot be used at all."""
         try:
             self._session = open_session(release.path / GRAPH, *runtime)
-            self.interface = Interface(*describe(self._session))
+            self.interface = Interface.of(describe(self._session), release.path / GRAPH)
             if lack := lacking(state or {}, self.interface):
                 self.failure = f"{what} {lack}"
         except Exception as error:  # onnxruntime's errors have no common base.
@@ -104,7 +104,7 @@ class Model:
             )
         if self.target and results[0].dtype.hasobject:
             raise ValueError(f"the output {self.output} is not a number")
-        outputs = checked_outputs(self.interface.outputs, results, is_single=is_single)
+        outputs = self.interface.named(results, is_single=is_single)
         self._num_answered += 1
         return outputs
 
@@ -119,7 +119,7 @@ class ActiveModel:
         state: State | None = None,
         output: str = "",
     ) -> None:
-        self.runtime, self.state = runtime, state
+        self.runtime, self.state, self._output = runtime, state, output
         self.scored = ScoredOutput(folder, (state or {}).values(), output)
         self.folder, self._current = folder, str(folder / CURRENT)
         self.model: Model | None = None
@@ -127,6 +127,13 @@ class ActiveModel:
         """Why there is no model."""
         self._link: str | None = None
         self._reload_at = -math.inf
+
+    def compared(self, model: Model) -> list[str]:
+        """Name the outputs that the default disagreement covers."""
+        names, fed = list(model.interface.outputs), (self.state or {}).values()
+        if self._output in names:
+            return [self._output]
+        return [name for name in names if name not in fed] or names
 
     def follow(self, now: float) -> bool:
         """Load the active release if that is due, and return whether it was."""

@@ -1,4 +1,4 @@
-"""Runs a released model on any inputs, with its shadow beside it, and reports both errors.
+"""Runs a released model on any inputs, with its shadow beside it, and reports how they compare.
 
 The application's threads run the active model and score it. One thread of the runner saves pending
 outputs and writes the reports, and another one talks to the shadow's process.
@@ -16,11 +16,12 @@ from contextlib import suppress
 from dataclasses import replace
 from numbers import Integral
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, SupportsFloat
 
 from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain.export import GRAPH
 from hetertrain.inference.background import Warnings, start_thread
+from hetertrain.inference.comparer import Comparer, Disagreement, change_rule, is_wanted
 from hetertrain.inference.error_reports import ErrorReports, Subject
 from hetertrain.inference.feedback import Feedback
 from hetertrain.inference.interface import UNNAMED, Arrays, as_arrays, copied, is_finite
@@ -37,8 +38,14 @@ from hetertrain.inference.sequences import Sequences
 from hetertrain.inference.shadow_run import Answer, ShadowRun
 from hetertrain.inference.state import check_fed, checked_state
 from hetertrain.logging import configure_once
-from hetertrain.ota.release import SHADOW
-from hetertrain.ota.released import CURRENT, find_release, releases_folder
+from hetertrain.ota.release import DISAGREEMENT, SHADOW
+from hetertrain.ota.released import (
+    CURRENT,
+    Shadow,
+    find_release,
+    releases_folder,
+    write_disagreements,
+)
 from hetertrain.systems import MACOS, require_linux
 from hetertrain.wire.topics import check_name
 
@@ -54,6 +61,7 @@ def runner(
     config: Path | str | None = None,
     folder: Path | str | None = None,
     metrics: Callable[[Mapping[str, Any], Any], Mapping[str, Any]] | None = None,
+    disagreement: Callable[[Mapping[str, Any], Mapping[str, Any]], SupportsFloat] | None = None,
     output: str | None = None,
     state: Mapping[str, str] | None = None,
     providers: Sequence[str | tuple[str, Mapping[str, Any]]] | None = None,
@@ -68,8 +76,13 @@ def runner(
         metrics: a function of a model's outputs by name and the truth, which returns numbers or
             objects of ``hetertrain.metrics`` by name. Another thread may call it. By default, one
             output is scored as a regression or a classification.
-        output: the name of that output. A release without it fails. By default, it is the first
-            output that is no state, in the first release that this vehicle has run with a key.
+        disagreement: a function of the active model's outputs by name and the second model's, which
+            returns how far they are apart, from 0 upwards. It should be symmetric, since either may
+            be the newer one. Another thread calls it, about once a second. The default suits
+            numbers, classes, class scores and masks, but not boxes.
+        output: the name of the output that the default metrics score. A release without it fails.
+            By default, it is the first output that is no state, in the first release that this
+            vehicle has run with a key. If you give it, the default disagreement ignores the others.
         state: the outputs that the application feeds back, as ``{"input name": "output name"}``.
             A shadow then gets its own earlier outputs in those inputs. ``{}`` declares that
             nothing is fed back, so that the runner does not check for it.
@@ -95,6 +108,9 @@ def runner(
     check_name("job", job)
     if metrics is not None and not callable(metrics):
         raise SettingsError(f"metrics is a function of outputs and truth, not {metrics!r}")
+    if disagreement is not None and not callable(disagreement):
+        text = f"disagreement is a function of two models' outputs, not {disagreement!r}"
+        raise SettingsError(text)
     if not isinstance(output, str | None):
         raise SettingsError(f"output is the name of one of the model's outputs, not {output!r}")
     runtime = checked_runtime(providers, threads)
@@ -102,9 +118,8 @@ def runner(
     releases = releases_folder(job, config, "runner") if folder is None else Path(folder)
     if state is not None:
         state = checked_state(state, releases / job / CURRENT / GRAPH)
-    return ModelRunner(
-        ActiveModel(releases.absolute() / job, runtime, state, output or ""), metrics
-    )
+    active = ActiveModel(releases.absolute() / job, runtime, state, output or "")
+    return ModelRunner(active, metrics, disagreement=disagreement)
 
 
 class ModelRunner:
@@ -119,6 +134,7 @@ class ModelRunner:
         active: ActiveModel,
         metrics: Callable[[Arrays, Any], Score] | None,
         reports: ErrorReports | None = None,
+        disagreement: Disagreement | None = None,
     ) -> None:
         """Use ``hetertrain.runner`` instead."""
         # A stream of signals brings its own reports. It decides when they are written and when the
@@ -133,6 +149,11 @@ class ModelRunner:
         self._sequences = Sequences(self._state, self._warn) if self._state else None
         self._feedback = None if self._is_driven or active.state == {} else Feedback(self._state)
         self._shadow: ShadowRun | None = None
+        self._second: Shadow | None = None
+        """The second model, until a prediction needs it and it is started."""
+        self._disagreement = disagreement
+        self._comparer: Comparer | None = None
+        self._is_scoring = self._owes_notice = False
         self._shadow_link, self._subject = str(folder / SHADOW), Subject("", "", (), 0)
         self._followed: object = None
         self._num_predictions = 0
@@ -167,8 +188,8 @@ class ModelRunner:
             inputs: an array, or a dict of arrays by the names of the graph's inputs. They are
                 converted to the graph's dtypes. If they lack the batch axis, so do the outputs.
             key: a unique name for ``observe``. A prediction without a key is not kept, and the
-                shadow runs it only to advance its ``state``. A repeated key replaces the earlier
-                prediction.
+                second model runs it only for the disagreement, or to advance its ``state``. A
+                repeated key replaces the earlier prediction.
 
         Returns:
             The outputs, or the status ``"no_model"`` or ``"model_failed"`` with a reason. Inputs
@@ -222,6 +243,8 @@ class ModelRunner:
             shadow.wait(timeout_seconds)
         if not self._is_driven:
             self._tick(time.monotonic(), is_forced=True)
+        else:
+            self._write_disagreements(time.monotonic(), is_forced=True)
 
     def close(self, timeout_seconds: float = 30.0) -> None:
         """Flush the runner, and end its threads and the shadow's process.
@@ -246,7 +269,9 @@ class ModelRunner:
             raise SettingsError("this runner is closed, or was made before a fork: make a new one")
 
     def _predict(self, inputs: Arrays, key: str | None, now: float) -> Prediction:
-        if not self._is_driven:
+        if self._is_driven:
+            self._write_disagreements(now)
+        else:
             self._active.follow(now)
         if (model := self._active.model) is None:
             return self._unkept(key, Prediction(time.time(), Status.NO_MODEL, self._active.reason))
@@ -260,7 +285,7 @@ class ModelRunner:
         # A rare failure waits for its truth, or failures would be the only reports for days.
         if is_reported := not prediction.outputs and model.is_broken:
             self._reports.add(Subject.of(model.release), None)
-        answer = self._ask_shadow(model, inputs, prediction.outputs, has_key=key is not None)
+        answer = self._ask_shadow(model, inputs, prediction.outputs, now, has_key=key is not None)
         if key is not None:
             self._observer.give_up(key)  # A truth from before this prediction is not its own.
             entry = Entry(self._subject, copied(prediction.outputs), answer, is_reported)
@@ -273,18 +298,44 @@ class ModelRunner:
         return prediction
 
     def _ask_shadow(
-        self, model: Model, inputs: Arrays, outputs: Arrays, *, has_key: bool
+        self, model: Model, inputs: Arrays, outputs: Arrays, now: float, *, has_key: bool
     ) -> Answer | None:
         """Give the inputs to the second model, unless they would favour the active one."""
         step = self._sequences.advance(model, inputs, outputs) if self._sequences else None
         is_suspect = self._may_be_fed_back(model, inputs, outputs)
-        if not (has_key or step):
-            return None
         self._follow_shadow(model)
-        if self._shadow is None or (self._sequences and not step):
+        if (is_needed := bool(has_key or step)) and not self._is_scoring:
+            self._is_scoring = True
+            self._keep_output(model)
+        if self._owes_notice and outputs:
+            self._give_notice(model)
+        comparer = None if is_suspect else self._due_comparer(inputs, now)
+        if not (is_needed or comparer) or (shadow := self._started(model)) is None:
             return None
-        answer = self._shadow.submit(inputs, step)
+        answer = None if self._sequences and not step else shadow.submit(inputs, step)
+        if comparer and answer:
+            comparer.add(outputs, answer, now)
         return None if is_suspect else answer
+
+    def _due_comparer(self, inputs: Arrays, now: float) -> Comparer | None:
+        if (comparer := self._comparer) is None or not comparer.is_due(now):
+            return None
+        # A shadow without a rule shows its disagreement only for want of errors.
+        if not comparer.has_rule and self._reports.paired_with == self._subject.shadow:
+            return None
+        return comparer if all(map(is_finite, inputs.values())) else None
+
+    def _give_notice(self, model: Model) -> None:
+        """Tell the agent that the model runs and would be compared, so that it can say why it is
+        not. A ``metrics`` function may yet report a disagreement of its own.
+        """
+        may_be_own = self._has_metrics and self._is_scoring and not self._is_driven
+        if self._disagreement or not (may_be_own and self._reports.may_have(DISAGREEMENT)):
+            self._owes_notice = False
+            try:
+                write_disagreements(model.release, None, [None])
+            except OSError as error:
+                self._warn("error_not_reported", error)
 
     def _may_be_fed_back(self, model: Model, inputs: Arrays, outputs: Arrays) -> bool:
         self._num_predictions += 1
@@ -306,23 +357,35 @@ class ModelRunner:
             return
         if self._shadow is not None:
             self._shadow.close()
-        self._followed, self._shadow = followed, None
+        self._write_disagreements(time.monotonic(), is_forced=True)
+        self._followed, self._shadow, self._second, self._comparer = followed, None, None, None
         self._subject = Subject.of(release, None, model.output)
-        if not model.failure:
-            self._keep_output(model)
+        self._is_scoring, self._owes_notice = False, change_rule(release) is not None
         try:
             if self._reports.has_fair_pairs and (shadow := release.shadow()) is not None:
                 has_signals = release.manifest.get("input") or shadow.manifest.get("input")
                 if has_signals and declared_input(shadow) != declared_input(release):
                     raise SettingsError("the two models declare different signals")
-                self._shadow = ShadowRun(
-                    shadow, model.interface, self._warn, self._active.runtime, self._state
-                )
-                self._subject = Subject.of(release, shadow, model.output)
+                self._second, self._subject = shadow, Subject.of(release, shadow, model.output)
+                if is_wanted(release, shadow):
+                    names = self._active.compared(model)
+                    self._comparer = Comparer(model, shadow, self._disagreement, names, self._warn)
         except (HetertrainError, OSError) as error:
             self._warn("shadow_not_run", error, followed[-1] or "")
 
+    def _started(self, model: Model) -> ShadowRun | None:
+        if (second := self._second) is not None:
+            self._second, runtime = None, self._active.runtime
+            self._shadow = ShadowRun(second, model.interface, self._warn, runtime, self._state)
+        return self._shadow
+
+    def _write_disagreements(self, now: float, *, is_forced: bool = False) -> None:
+        if (comparer := self._comparer) is not None and self._reports.has_fair_pairs:
+            comparer.write(now, is_forced=is_forced)
+
     def _keep_output(self, model: Model) -> None:
+        if model.failure:
+            return
         scored = self._active.scored
         if not self._has_metrics and (doubt := scored.doubt(model.interface.outputs, model.output)):
             self._warn("output_assumed", doubt)
@@ -341,6 +404,7 @@ class ModelRunner:
             self._pending.save(now, is_forced=is_forced)
             backlog = shadow.backlog if (shadow := self._shadow) else 0
             self._reports.write(now, is_forced=is_forced, backlog=backlog)
+            self._write_disagreements(now, is_forced=is_forced)
             # A model that hangs must fall silent, so that the agent rolls it back.
             if self._pending and now - (self._busy_since or now) < TICK_SECONDS:
                 with suppress(HetertrainError, OSError):  # The agent reports a damaged release.

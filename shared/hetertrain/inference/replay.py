@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from hetertrain.errors import NoDataError, SettingsError, SignalError
-from hetertrain.inference.interface import UNNAMED, without_batch
+from hetertrain.inference.interface import UNNAMED
 from hetertrain.inference.model import NO_RELEASE, Model, declared_input
 from hetertrain.inference.prediction import Prediction, Status
 from hetertrain.inference.windows import WindowBuffer
@@ -65,7 +65,8 @@ def _predict(model: Model, trips: Trips, with_target: Trips) -> Generator[Predic
             if buffer.has_new_window:
                 time, window, pairing = buffer.newest()
                 found = model.predict(time, {UNNAMED: window[None]})
-                prediction = replace(found, outputs=without_batch(found.outputs), window=window)
+                outputs = model.interface.without_batch(found.outputs)
+                prediction = replace(found, outputs=outputs, window=window)
                 if pairing is not None:
                     pairing.fill(prediction)
                 yield replace(prediction, outcomes=buffer.outcomes())

@@ -27,6 +27,7 @@ from hetertrain.inference.scoring import (
 from hetertrain.inference.truth import has_gaps, without_gaps
 from hetertrain.metrics import Metric
 from hetertrain.ota.detections import COUNTS
+from hetertrain.ota.release import DISAGREEMENT
 from hetertrain.ota.released import with_counts
 
 Metrics = Callable[[Arrays, Any], Score]
@@ -75,7 +76,9 @@ class Scorer:
             return _NO_TRUTH
         self._fitting.add(digest)
         for name in subject.watched:
-            if name not in score and not (name in FROM_COUNTS and score.keys() >= set(COUNTS)):
+            if name not in (*score, DISAGREEMENT) and not (
+                name in FROM_COUNTS and score.keys() >= set(COUNTS)
+            ):
                 reason = f"a rule watches {name}, which is not among {', '.join(score)}"
                 self._warn("metric_not_reported", f"{reason}: {self._advice}", name)
         return Result(score)

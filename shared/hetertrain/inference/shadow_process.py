@@ -1,9 +1,10 @@
-"""The process that runs a shadow's graph: ``python shadow_process.py GRAPH SECONDS RUNTIME``.
+"""The process that runs a shadow's graph: ``python shadow_process.py GRAPH LIMITS RUNTIME``.
 
 Its standard input is a socket to the application, which carries msgpack. The process sends None
 once it has its libraries and providers, then the graph's interface, and then the outputs for each
 dict of inputs (none if the graph fails). A string says why it ends. It imports nothing of this
-package, which would double its memory. ``RUNTIME`` is the providers and threads, encoded, in hex.
+package, which would double its memory. ``LIMITS`` is the seconds for loading and for an answer,
+with a comma between them. ``RUNTIME`` is the providers and threads, encoded, in hex.
 """
 
 from __future__ import annotations
@@ -62,9 +63,14 @@ def receive(stream: BinaryIO) -> Any:
     return decode(stream.read(int.from_bytes(stream.read(LENGTH_BYTES))))
 
 
-def describe(session: Any) -> list[Tensors]:
-    """Return the inputs and the outputs of an onnxruntime session."""
-    return [
+def describe(session: Any) -> list[Any]:
+    """Return the inputs and the outputs of an onnxruntime session as ``Tensors``, and by output the
+    name of each dynamic first axis that is not declared as the batch axis.
+    """
+    batches = {"batch", *(axis for each in session.get_inputs() for axis in each.shape[:1] if axis)}
+    firsts = {each.name: next(iter(each.shape), None) for each in session.get_outputs()}
+    axes = {n: a or "" for n, a in firsts.items() if not (isinstance(a, int) or a in batches)}
+    described = [
         {
             each.name: (
                 each.type.removeprefix("tensor(").removesuffix(")"),
@@ -74,6 +80,7 @@ def describe(session: Any) -> list[Tensors]:
         }
         for tensors in (session.get_inputs(), session.get_outputs())
     ]
+    return [*described, axes]
 
 
 def open_session(graph: Path | str | bytes, providers: Providers, threads: int) -> Any:
@@ -99,14 +106,19 @@ def try_providers(providers: Providers) -> None:
         open_session(_TRIAL_GRAPH, providers, 1)
 
 
-def main(graph: str, seconds_max: int, providers: Providers, threads: int) -> None:
-    """Answer until the input ends. The process dies if one answer takes over ``seconds_max``."""
+def main(graph: str, limits: str, providers: Providers, threads: int) -> None:
+    """Answer until the input ends. The process dies if loading or an answer exceeds its limit."""
+    load_seconds, seconds_max = map(int, limits.split(","))
     os.nice(NICENESS - min(os.nice(0), 0))
     with suppress(OSError):  # If memory runs out, the kernel should end this process first.
         Path("/proc/self/oom_score_adj").write_text("1000")
-    signal.alarm(seconds_max)  # It also ends a process whose application was killed.
+    signal.alarm(load_seconds)  # It also ends a process whose application was killed.
     import numpy as np  # noqa: F401  # Its absence is not the model's fault.
-    import onnxruntime  # noqa: F401
+    import onnxruntime
+
+    if any(word in name.lower() for name, _ in providers for word in ("cuda", "tensorrt")):
+        with suppress(Exception):  # Versions before 1.21 lack it. The providers are tried below.
+            onnxruntime.preload_dlls()  # It finds the libraries that pip has installed.
 
     # A stream is given as an address, which is valid only in the application's process.
     providers = [
@@ -134,6 +146,6 @@ def _send(message: object) -> None:
 
 if __name__ == "__main__":
     try:
-        main(sys.argv[1], int(sys.argv[2]), *decode(bytes.fromhex(sys.argv[3])))
+        main(sys.argv[1], sys.argv[2], *decode(bytes.fromhex(sys.argv[3])))
     except Exception as error:
         _send(f"{type(error).__name__}: {error}"[:300])

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -27,11 +28,11 @@ from typing import Any, BinaryIO
 from hetertrain.core.retry import retry_seconds
 from hetertrain.export import GRAPH
 from hetertrain.inference.background import Warnings, start_thread
-from hetertrain.inference.interface import Arrays, Interface, checked_outputs, copied
+from hetertrain.inference.interface import Arrays, Interface, copied
 from hetertrain.inference.model import target_of
 from hetertrain.inference.runtime import Runtime
 from hetertrain.inference.sequences import Step
-from hetertrain.inference.shadow_process import encode, framed, receive
+from hetertrain.inference.shadow_process import CPU, encode, framed, receive
 from hetertrain.inference.shadow_state import ShadowState
 from hetertrain.inference.state import State, lacking
 from hetertrain.ota.release import SHADOW
@@ -39,7 +40,12 @@ from hetertrain.ota.released import Shadow
 
 ROUND_SECONDS = 1.0
 ANSWER_SECONDS = 120
-"""A shadow that takes longer to load, or for one input, counts as crashed."""
+"""A shadow that takes longer for one input counts as crashed."""
+BUILD_SECONDS = 3600
+"""The limit for loading. On an accelerator it also holds for the first input of each shape, for
+which TensorRT builds an engine. Exceeding it is not the model's fault, and is not tried again."""
+SHAPES_MAX = 1024
+_NVIDIA_FOLDER = re.compile(r" (/.*)/lib(?:cu(?:da|dnn|blas|fft|rand)|nv)[^/\n]*\n")
 RESTART_SECONDS, RESTART_SECONDS_MAX = 10.0, 600.0
 QUEUE_BYTES_MAX, QUEUE_LENGTH_MAX = 1 << 24, 1024
 Answer = Future[Arrays | None]
@@ -57,7 +63,8 @@ class ShadowRun:
         self._queue: deque[tuple[Arrays, Step | None, Answer]] = deque()
         """An input stays here until it is answered."""
         self._lock, self._wake = threading.Lock(), threading.Event()
-        self._is_closed = self._is_behind = self._has_libraries = False
+        self._is_closed = self._is_behind = self._has_libraries = self._is_building = False
+        self._is_accelerated = dict(runtime.providers).keys() != {CPU}
         self.is_withdrawn = False
         """Whether the run has closed itself, because the link no longer led to its model."""
         self.process: subprocess.Popen[bytes] | None = None
@@ -101,7 +108,7 @@ class ShadowRun:
         num_failures = 0
         while not self._is_closed:
             try:
-                self._has_libraries = False
+                self._has_libraries, self._is_building = False, True
                 with self._started() as link, link.makefile("rb") as answers:
                     self._converse(link, answers)
             except OSError as error:
@@ -112,7 +119,11 @@ class ShadowRun:
 
     def _rest(self, error: Exception, seconds: float) -> None:
         """Answer in place of a process that has ended, until its restart is due."""
-        is_stopped = self.process is not None and self.process.returncode == -signal.SIGTERM
+        code = None if self.process is None else self.process.returncode
+        is_stopped = code == -signal.SIGTERM
+        if self._is_building and (isinstance(error, TimeoutError) or code == -signal.SIGALRM):
+            is_stopped, seconds = True, math.inf  # Another attempt would begin the build again.
+            error = TimeoutError(f"it was not ready within {BUILD_SECONDS} s: use a smaller model")
         has_graph = os.access(self.shadow.path / GRAPH, os.R_OK)
         is_blamed = self._has_libraries and has_graph and not is_stopped
         if not self._is_closed:
@@ -126,9 +137,13 @@ class ShadowRun:
         if getattr(sys, "frozen", False):  # Its executable would start the application again.
             raise ChildProcessError("a frozen application has no interpreter for it")
         script = Path(__file__).with_name("shadow_process.py")
-        command = [sys.executable, "-P", script, self.shadow.path / GRAPH, ANSWER_SECONDS]
+        limits = f"{BUILD_SECONDS},{BUILD_SECONDS if self._is_accelerated else ANSWER_SECONDS}"
+        command = [sys.executable, "-P", script, self.shadow.path / GRAPH, limits]
         command.append(encode(self._runtime).hex())
         libraries = os.pathsep.join(map(str, sys.path))
+        environment = os.environ | {"OPENBLAS_NUM_THREADS": "1", "PYTHONPATH": libraries}
+        if self._is_accelerated and (folders := _library_path()):
+            environment["LD_LIBRARY_PATH"] = folders
         link, theirs = socket.socketpair()
         with link:
             with theirs:
@@ -138,11 +153,11 @@ class ShadowRun:
                     stdin=theirs.fileno(),
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
-                    env=os.environ | {"OPENBLAS_NUM_THREADS": "1", "PYTHONPATH": libraries},
+                    env=environment,
                     process_group=0,  # The terminal's Ctrl-C would look like a crash.
                 )
             try:
-                link.settimeout(ANSWER_SECONDS)
+                link.settimeout(BUILD_SECONDS)
                 yield link
             finally:
                 process.kill()
@@ -153,7 +168,8 @@ class ShadowRun:
         """Use the process until the run is closed; raises ``OSError`` for a crash."""
         _receive(answers)
         self._has_libraries = True
-        interface = Interface(*_receive(answers))
+        interface = Interface.of(_receive(answers), self.shadow.path / GRAPH)
+        built: set[object] = set()
         if lack := lacking(self._state, interface):
             raise ChildProcessError(f"it {lack}")
         warn = partial(self._warn, "state_not_followed", subject=self.shadow.digest)
@@ -165,9 +181,17 @@ class ShadowRun:
         ]
 
         def run(feed: Arrays, is_single: bool) -> Arrays:
+            shapes = tuple(each.shape for each in feed.values()) if self._is_accelerated else None
+            self._is_building = bool(shapes) and shapes not in built and len(built) < SHAPES_MAX
+            if (
+                seconds := BUILD_SECONDS if self._is_building else ANSWER_SECONDS
+            ) != link.gettimeout():
+                link.settimeout(seconds)
+            if self._is_building:
+                built.add(shapes)
             link.sendall(framed(feed), getattr(socket, "MSG_NOSIGNAL", 0))
             try:
-                found = checked_outputs(interface.outputs, _receive(answers), is_single=is_single)
+                found = interface.named(_receive(answers), is_single=is_single)
             except ValueError:
                 return {}
             return copied({name: found[name] for name in order})
@@ -193,6 +217,18 @@ class ShadowRun:
             elif not self._queue and target_of(link) != self.shadow.digest:
                 self.is_withdrawn = True
                 self.close()
+
+
+def _library_path() -> str:
+    """Return the loader's path, after the folders of the NVIDIA libraries in this process.
+
+    The application may have found them through PyTorch or TensorRT, which the shadow never imports.
+    """
+    folders = []
+    with suppress(OSError):
+        folders = _NVIDIA_FOLDER.findall(Path("/proc/self/maps").read_text(errors="replace"))
+    own = [each for each in dict.fromkeys(folders) if "-packages/" in each]
+    return os.pathsep.join(filter(None, (*own, os.environ.get("LD_LIBRARY_PATH"))))
 
 
 def _receive(answers: BinaryIO) -> Any:

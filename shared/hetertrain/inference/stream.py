@@ -17,7 +17,7 @@ from pathlib import Path
 from hetertrain.errors import LogError, SettingsError, SignalError
 from hetertrain.inference.background import Warnings
 from hetertrain.inference.error_reports import ErrorReports
-from hetertrain.inference.interface import UNNAMED, Arrays, without_batch
+from hetertrain.inference.interface import UNNAMED, Arrays
 from hetertrain.inference.model import ActiveModel, declared_input
 from hetertrain.inference.model_runner import ModelRunner
 from hetertrain.inference.owner import OwnerSettings
@@ -197,7 +197,7 @@ class LiveStream:
                 found = model.predict(at, inputs)
             else:
                 found = self._runner.predict(inputs, key=str(at) if pairing else None)
-            outputs = without_batch(found.outputs)
+            outputs = model.interface.without_batch(found.outputs)
             prediction = replace(found, time=at, outputs=outputs, window=window)
             if pairing is not None:
                 pairing.fill(prediction)

@@ -19,7 +19,7 @@ that was restored from a backup sends both.
 
 A *shadow* is installed like an offer, but behind a link of its own, which lasts as long as orders
 name it. It becomes the release in use only if an order offers it, and then needs no download.
-During a canary period with ``current``, that link leads to the previous release.
+During a canary period that compares the models, that link leads to the previous release.
 A rollback goes only to a release that has been in use, and so was signed for use.
 
 Which releases are on the disk follows from verdicts, and so would the downloads. A vehicle that
@@ -35,9 +35,8 @@ from typing import Any
 
 from hetertrain.core.retry import retry_seconds
 from hetertrain.ota.probation import Trial
-from hetertrain.ota.progress import Inventory, Progress, Report
+from hetertrain.ota.progress import AnyReport, Inventory, Progress
 from hetertrain.ota.release import Manifest
-from hetertrain.ota.shadow import PairReport
 from hetertrain.ota.standing import NO_REASON, ReasonCode, Why
 from hetertrain.ota.ways import choose_ways, span_name
 
@@ -177,7 +176,7 @@ class Installation:
         if news := [name for name in order.recalled if name not in known]:
             self.progress.recalled, self._must_save = [*known, *news][-RECALLS_MAX:], True
 
-    def report(self, reports: Iterable[Report | PairReport]) -> None:
+    def report(self, reports: Iterable[AnyReport]) -> None:
         """Count what the application has measured."""
         verdicts = self.progress.verdicts()
         for report in reports:
@@ -187,7 +186,9 @@ class Installation:
     def judge(self) -> None:
         """Judge the release in use, once all reports so far are counted."""
         verdicts = self.progress.verdicts()
-        self._may_save |= self.progress.judge(self.disk, is_alone=self._hides_verdicts)
+        self._may_save |= self.progress.judge(
+            self.disk, is_alone=self._hides_verdicts, allows_shadows=self._allows_shadows
+        )
         self._must_save |= self.progress.verdicts() != verdicts
 
     def next(self, refusal: str, has_file: Callable[[str], bool], now: float) -> Effect | None:

@@ -16,7 +16,7 @@ vehicle has measured under the previous release.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import hypot, inf, sqrt
 from typing import Self
@@ -26,6 +26,7 @@ from pydantic import BaseModel, Field, model_validator
 from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.rules.comparison import holds
 from hetertrain.ota.detections import COUNTS, Detections
+from hetertrain.ota.disagreement import Disagreements
 from hetertrain.ota.field_error import (
     VALUE_MAX,
     WINDOW_SECONDS,
@@ -33,9 +34,18 @@ from hetertrain.ota.field_error import (
     Window,
     is_too_undefined,
 )
-from hetertrain.ota.release import CHECKED, DEFERRED, SILENT, Judgement, Manifest, Mean, WatchRule
+from hetertrain.ota.release import (
+    CHECKED,
+    DEFERRED,
+    DISAGREEMENT,
+    SILENT,
+    Judgement,
+    Manifest,
+    Mean,
+    WatchRule,
+)
 from hetertrain.ota.shadow import NOISE_ERRORS, Paired, Pairs, Reference, renewed
-from hetertrain.ota.standing import ReasonCode
+from hetertrain.ota.standing import ReasonCode, Why
 
 BASELINE_ERRORS = 3.0
 """A release's own mean becomes its baseline with this many standard errors of a window to spare."""
@@ -96,6 +106,8 @@ class Trial(BaseModel):
     """The sums of the reports' counts, if the watched metric is a detector's score."""
     pairs: Pairs | None = None
     """This release's errors beside those of the previous one."""
+    disagreements: Disagreements | None = None
+    """Its distance from the previous one; None until an application says that it measures that."""
     measured_seconds: float = 0.0
     """The time since the first report. True values can arrive days after the activation."""
     paired_seconds: float = 0.0
@@ -123,8 +135,19 @@ class Trial(BaseModel):
         """Whether further evidence can change the verdict."""
         return self.is_good is None or (self.is_good and self.is_open)
 
+    def compares_outputs(self, rule: WatchRule | None) -> bool:
+        """Tell whether a rule bounds the distance from the previous model. It does not if the
+        application reports a metric of its own under that name.
+        """
+        return rule is not None and rule.bounds_disagreement and DISAGREEMENT not in self.means
+
     def add(self, metrics: Mapping[str, float], watched: str) -> None:
         """Take a report. An open trial fails if the ``watched`` metric is mostly not finite."""
+        if watched == DISAGREEMENT and watched not in self.means:
+            if self.disagreements and watched not in metrics:
+                watched = ""  # The production error is then the first metric, as without a rule.
+            elif abs(metrics.get(watched, inf)) <= VALUE_MAX:
+                self.recent, self.shown, self.measured_seconds = RecentError(), "", 0.0
         if (counts := Detections.of(watched, metrics)) is None:
             self._add(metrics, watched, 1)
             return
@@ -171,6 +194,8 @@ class Trial(BaseModel):
             self.measured_seconds += seconds
         if self.pairs is not None:
             self.pairs.pass_time(seconds)
+        if self.disagreements is not None and self.is_good is None:
+            self.disagreements.pass_time(seconds)
 
     def usual(self, rule: WatchRule) -> tuple[Mean, float]:
         """Return what a successor's ``current`` means, and the seconds over which it was measured.
@@ -203,7 +228,7 @@ class Trial(BaseModel):
         """Return the recent error, or None if the release has not passed or has too few reports."""
         if not self.is_good or (self.counts and not (self.counts.hits and self.recent.mean.num)):
             return None
-        if rule is None:
+        if rule is None or self.compares_outputs(rule):
             return self.recent.window(None)
         value, seconds = (rule.limit, inf) if rule.limit is not None else self.baseline or (None, 0)
         return None if value is None else self.recent.window(rule.limit_for(value), seconds)
@@ -218,6 +243,23 @@ class Trial(BaseModel):
         shortness = shortness if seconds < rule.seconds else 1.0
         margin = EARLY_ERRORS * max(noise, EARLY_NOISE_MIN * allowed) * shortness
         return max(float(margin), SPIKE_ERRORS * self.means.get(rule.metric, Mean()).error)
+
+    def judge_outputs(
+        self, manifest: Manifest, before: Trial, lack: Callable[[], Why]
+    ) -> Judgement | None:
+        """Return the verdict of ``Disagreements.judge``, or None if ``judge`` must decide."""
+        rule = WatchRule.parse(manifest.watch) if manifest.watch else None
+        if rule is None or self.disagreements is None or not self.compares_outputs(rule):
+            return None
+        awaits_own = self.seconds <= max(QUIET_SECONDS_MIN, 2 * before.gap_seconds_max)
+        if DISAGREEMENT in before.means and awaits_own:
+            return None
+        found = self.disagreements.judge(rule, manifest.reports, self.seconds, lack())
+        own = self.disagreements.paired(manifest.reports, rule.seconds)
+        if found.is_good is not None and self.disagreements.pairs.num:
+            own = self.disagreements.measure()
+        self.shown = own.to_bytes().hex() if own else ""
+        return found
 
     def judge(self, manifest: Manifest, before: Trial, *, is_alone: bool = False) -> Judgement:
         """Renew the comparison, and return the verdict that the evidence allows now.

@@ -8,12 +8,23 @@ from dataclasses import dataclass, field
 from pydantic import BaseModel
 
 from hetertrain.ota.detections import Detections
+from hetertrain.ota.disagreement import (
+    NO_PREVIOUS,
+    NO_SHADOWS,
+    OTHER_SIGNALS,
+    SAME_MODEL,
+    DisagreementReport,
+    Disagreements,
+    is_same_model,
+)
 from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import Manifest, WatchRule
 from hetertrain.ota.shadow import PairReport, Pairs
+from hetertrain.ota.standing import NO_REASON, Why
 
 Report = tuple[str, Mapping[str, float]]
 """A release's digest, and the metrics that the application has measured with it."""
+AnyReport = Report | PairReport | DisagreementReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +71,8 @@ class Progress(BaseModel):
     """Length and CRC-32 of the reports that are counted here and still in their file."""
     pairs: Pairs | None = None
     """The last shadow's comparison."""
+    disagreements: Disagreements | None = None
+    """The same without true values."""
 
     def verdicts(self) -> dict[str, bool]:
         """Return whether each release that has a verdict has passed."""
@@ -83,17 +96,26 @@ class Progress(BaseModel):
         pairs = self.pairs
         return pairs if pairs and (pairs.shadow, pairs.active) == (shadow, active) else None
 
+    def disagreements_of(self, shadow: str, active: str) -> Disagreements | None:
+        """Return the disagreements of a candidate with an active release, if there are any."""
+        own = self.disagreements
+        return own if own and (own.pairs.shadow, own.pairs.active) == (shadow, active) else None
+
     def pass_time(self, seconds: float, disk: Inventory) -> None:
         """Count powered time for the release in use, and for its shadow."""
         if (trial := self._running(disk)) is not None:
             trial.pass_time(seconds)
         if (pairs := self.pairs_of(disk.shadow, disk.current)) is not None:
             pairs.pass_time(seconds)
+        if (disagreements := self.disagreements_of(disk.shadow, disk.current)) is not None:
+            disagreements.pass_time(seconds)
 
-    def add(self, report: Report | PairReport, disk: Inventory) -> bool:
+    def add(self, report: AnyReport, disk: Inventory) -> bool:
         """Count a report for the release that it names; return whether it has counted."""
         if isinstance(report, PairReport):
             return self._add_pair(report, disk)
+        if isinstance(report, DisagreementReport):
+            return self._add_disagreement(report, disk)
         (name, metrics), trial = report, self._running(disk)
         if trial is not None:
             watched = disk.watched(disk.current)
@@ -122,6 +144,26 @@ class Progress(BaseModel):
             return False
         return True
 
+    def _add_disagreement(self, report: DisagreementReport, disk: Inventory) -> bool:
+        shadow, active = report[:2]
+        if active not in disk.whole or (shadow and active != disk.current):
+            return False
+        trial = self.trials.setdefault(active, Trial())  # The switch may not be verified yet.
+        trial.dead_seconds = 0.0
+        if shadow in disk.whole and shadow == self.candidate(disk):
+            if is_same_model(disk.whole[shadow], disk.whole[active]):
+                return False
+            new = Disagreements(pairs=Pairs(shadow=shadow, active=active))
+            self.disagreements = self.disagreements_of(shadow, active) or new
+            self.disagreements.add(report, shadow)
+        elif trial.is_running and trial.compares_outputs(disk.rule(active)):
+            trial.disagreements = trial.disagreements or Disagreements()
+            if shadow and shadow == self.rival(disk):
+                trial.disagreements.add(report, active)
+        else:
+            return False
+        return True
+
     def candidate(self, disk: Inventory) -> str:
         """Return the release that runs as the shadow, unless it has been in use before."""
         return "" if disk.shadow in self.used else disk.shadow
@@ -130,18 +172,39 @@ class Progress(BaseModel):
         """Return the previous release while a canary period compares with it; else empty."""
         trial = self._running(disk)
         rule = disk.rule(disk.current) if trial is not None and trial.is_running else None
-        if rule is None or rule.limit is not None:
+        if trial is None or rule is None:
             return ""
-        name = next((name for name in self.earlier(disk) if name in disk.whole), "")
+        name = self._previous(disk)
+        if rule.limit is not None:
+            return name if trial.compares_outputs(rule) and not self._lack(disk) else ""
         return name if name and disk.whole[name].input == disk.whole[disk.current].input else ""
 
-    def judge(self, disk: Inventory, *, is_alone: bool = False) -> bool:
+    def _previous(self, disk: Inventory) -> str:
+        return next((name for name in self.earlier(disk) if name in disk.whole), "")
+
+    def _lack(self, disk: Inventory, *, allows_shadows: bool = True) -> Why:
+        """Say why the outputs of the release in use cannot be compared with the previous one's."""
+        if not (name := self._previous(disk)):
+            return NO_PREVIOUS
+        new, old = disk.whole[disk.current], disk.whole[name]
+        if is_same_model(new, old):
+            return SAME_MODEL
+        if new.input != old.input:
+            return OTHER_SIGNALS
+        return NO_REASON if allows_shadows else NO_SHADOWS
+
+    def judge(
+        self, disk: Inventory, *, is_alone: bool = False, allows_shadows: bool = True
+    ) -> bool:
         """Judge the release in use as ``Trial.judge`` does; return whether that was necessary."""
         if (trial := self._running(disk)) is None:
             return False
         before = self._trial_before(disk)
         if is_running := trial.is_running:
-            found = trial.judge(disk.whole[disk.current], before, is_alone=is_alone)
+            manifest = disk.whole[disk.current]
+            found = trial.judge_outputs(
+                manifest, before, lambda: self._lack(disk, allows_shadows=allows_shadows)
+            ) or trial.judge(manifest, before, is_alone=is_alone)
             trial.is_good, trial.why, trial.codes = found.is_good, found.why, int(found.codes)
         if trial.is_good and (rule := disk.rule(disk.current)):
             trial.fix_baseline(rule, before)

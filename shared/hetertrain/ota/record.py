@@ -62,10 +62,21 @@ class Record:
 
     @property
     def is_declined(self) -> bool:
-        """Whether it will give no verdict, since its owner refuses or it lacks a signal."""
+        """Whether it will give no verdict, since it refuses, lacks a signal or cannot compare."""
         is_unwanted = self.state == Standing.REFUSED and ReasonCode.DECLINED in self.codes
         is_unable = self.state == Standing.WAITING and self.lacks_signal
-        return (is_unwanted or is_unable) and self.is_good is None
+        return (is_unwanted or is_unable or self.cannot_compare) and self.is_good is None
+
+    @property
+    def cannot_compare(self) -> bool:
+        """Whether it uses the release, but cannot run the previous one as the rule requires."""
+        return self.state == Standing.IN_USE and ReasonCode.DECLINED in self.codes
+
+    @property
+    def disagreement(self) -> Paired | None:
+        """Its comparison of the two models' outputs, if it has sent one."""
+        stored = Paired.from_bytes(self.paired)
+        return stored if stored and stored.reference is Reference.OUTPUTS else None
 
     @property
     def is_failing(self) -> bool:
@@ -86,6 +97,8 @@ class Record:
     def comparison(self, rule: WatchRule) -> Paired | None:
         """Return the vehicle's comparison for a canary period; an older agent's is translated."""
         stored, has_verdict = Paired.from_bytes(self.paired), self.is_good is not None
+        if stored and stored.reference is Reference.OUTPUTS:
+            return None
         if stored and rule.metric not in COSTS:  # Only a detector's score follows from counts.
             stored = None if stored.reference is Reference.LIMIT else stored.without_counts()
         if rule.limit is not None:
@@ -116,6 +129,9 @@ def after_heartbeat(
         window, paired = b"", said.recent
     window = window.removeprefix(NO_WINDOW)
     codes = codes_of(said.why, said.codes)
+    kept = old.paired if old else None
+    if old and old.state == Standing.SHADOW != said.state and old.disagreement:
+        kept = None  # A shadow's disagreement must not stand for the canary period.
     new = Record(
         state=said.state,
         why=said.why,
@@ -129,7 +145,7 @@ def after_heartbeat(
         recent_at=now if window else None,
         is_unchecked=not rule
         or (not paired and _is_unchecked(rule, old, codes, is_first=is_first)),
-        paired=paired or (old.paired if old else None),
+        paired=paired or kept,
         relayed_by=old.relayed_by if old else "",
     )
     new = new if old is None else _merged(old, new)

@@ -3,6 +3,7 @@
 A rule is ``METRIC SIGN LIMIT for TIME``, as ``error <= 1.05 * current for 2h``: over the first two
 hours with the release, the mean of what the vehicle's own program reports is at most 1.05 times the
 mean of the release before. ``error <= 0.2 for 1d`` compares with a number.
+``disagreement <= 0.2 for 10m`` bounds the distance from the previous model (``disagreement``).
 """
 
 from __future__ import annotations
@@ -44,6 +45,8 @@ DEFERRED = "the fleet decides"
 """These phrases of ``ReleaseState.why`` must not change; ``phrases`` says why."""
 SHADOW = "shadow"
 """The name of the link to the model that runs beside the active one."""
+DISAGREEMENT = "disagreement"
+"""The distance between two models' outputs, unless an application has a metric of this name."""
 _OLDER_RULE = re.compile(
     r"[A-Za-z]\w{0,63}\s*(<=|>=|<|>)\s*(\d+(\.\d+)?\s*\*\s*)?(current|-?\d+(\.\d+)?(e-?\d+)?)"
     r"\s+for\s+\d+(\.\d+)?\s*[smhd]"
@@ -121,6 +124,11 @@ class WatchRule:
     def worse(self) -> int:
         """1 if a higher value is worse, and -1 if a lower one is."""
         return 1 if self.sign.startswith("<") else -1
+
+    @property
+    def bounds_disagreement(self) -> bool:
+        """Whether the rule is judged by comparing two models' outputs."""
+        return self.metric == DISAGREEMENT and self.limit is not None
 
     def limit_for(self, current: float) -> float:
         """Return the rule's limit, given the value of ``current``.

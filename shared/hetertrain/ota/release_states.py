@@ -6,6 +6,7 @@ from dataclasses import replace
 from math import inf
 
 from hetertrain.core.messages import ReleaseState
+from hetertrain.ota.disagreement import SAME_MODEL, is_same_model
 from hetertrain.ota.field_error import NO_WINDOW
 from hetertrain.ota.installation import Installation
 from hetertrain.ota.phrases import codes_of
@@ -112,7 +113,14 @@ def _shadow_state(machine: Installation, download: Why) -> ReleaseState | None:
     pairs = machine.progress.pairs_of(name, disk.current)
     seconds = rule.seconds if (rule := disk.rule(name)) else inf
     paired = pairs.paired(disk.whole[name].reports, seconds) if pairs else None
-    active, why = disk.whole.get(disk.current), ""
+    metrics = {pairs.metric: paired.value} if pairs and paired and not paired.has_failed else {}
+    active, why, lack = disk.whole.get(disk.current), "", NO_REASON
+    has_errors = paired is not None or (rule is not None and pairs is not None and pairs.num)
+    if active and not has_errors and (rule is None or rule.bounds_disagreement):
+        if is_same_model(active, disk.whole[name]):
+            lack = SAME_MODEL
+        elif own := machine.progress.disagreements_of(name, disk.current):
+            paired, lack = own.paired(disk.whole[name].reports, seconds), own.obstacle
     if active is None:
         why = "no release is active beside it"
     elif active.input != disk.whole[name].input and pairs is None:
@@ -121,7 +129,7 @@ def _shadow_state(machine: Installation, download: Why) -> ReleaseState | None:
         num = pairs.num if pairs else 0
         why = f"too few pairs of {disk.watched(name) or 'a metric'}: {num}"
     return replace(
-        plain_state(name, Standing.SHADOW, Why(why)),
-        metrics={pairs.metric: paired.value} if pairs and paired and not paired.has_failed else {},
+        plain_state(name, Standing.SHADOW, lack or Why(why)),
+        metrics=metrics,
         recent=paired.to_bytes() if paired else b"",
     )

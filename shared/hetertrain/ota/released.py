@@ -16,6 +16,10 @@ The digest is the SHA-256 of the manifest, and the name of the folder that ``cur
 link ``shadow`` beside it leads to a candidate, for which the program reports pairs::
 
     {"release": "DIGEST", "shadow": "DIGEST", "candidate": {"error": 0.1}, "active": {"error": 0.2}}
+
+Without true values, it reports how far the two models' outputs are apart::
+
+    {"release": "DIGEST", "shadow": "DIGEST", "disagreement": 0.08}
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ import json
 import logging
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, SupportsFloat
@@ -35,7 +39,7 @@ from hetertrain.config import DEFAULT_FILE, Settings, given, load
 from hetertrain.core.results.metrics import METRICS_MAX, check_metrics
 from hetertrain.errors import SettingsError, StoreError, TrainError
 from hetertrain.ota.detections import COUNTS, counts_of
-from hetertrain.ota.release import SHADOW, files_of
+from hetertrain.ota.release import DISAGREEMENT, SHADOW, files_of
 from hetertrain.systems import MACOS, require_linux
 
 if TYPE_CHECKING:
@@ -243,6 +247,22 @@ def write_pair(
     _append(folder, {"release": digest, "shadow": shadow, "candidate": ours, "active": theirs})
 
 
+def write_disagreements(
+    active: Released, shadow: str | None, results: Iterable[float | str | None]
+) -> None:
+    """Append a report for each input that both models have had.
+
+    A result is the disagreement, the digest of the model that has failed, or None if the outputs
+    cannot be compared. Without a ``shadow``, it says that the active model runs alone.
+    """
+    pair = {"release": active.digest, "shadow": shadow}
+    reports = (
+        {DISAGREEMENT: None, "failed": each} if isinstance(each, str) else {DISAGREEMENT: each}
+        for each in results
+    )
+    _append(active.path.parent, *({**pair, **each} for each in reports))
+
+
 def with_counts(metrics: Mapping[str, SupportsFloat]) -> dict[str, float]:
     """Return metrics as numbers, with the counts behind the one named ``f1`` if it has any."""
     found = check_metrics(metrics)
@@ -252,14 +272,14 @@ def with_counts(metrics: Mapping[str, SupportsFloat]) -> dict[str, float]:
     return found
 
 
-def _append(folder: Path, report: Mapping[str, object]) -> bool:
+def _append(folder: Path, *reports: Mapping[str, object]) -> bool:
     import fcntl  # Windows lacks it, and must be able to import this module.
 
-    line = json.dumps(report) + "\n"
+    lines = "".join(json.dumps(each) + "\n" for each in reports)
     with (folder / REPORTS).open("a", encoding="utf-8") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         if has_room := file.tell() < REPORTS_BYTES_MAX:
-            file.write(line)
+            file.write(lines)
         else:
             logging.getLogger("hetertrain").warning("report dropped: is the agent running?")
     return has_room

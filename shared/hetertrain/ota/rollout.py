@@ -30,11 +30,11 @@ from hetertrain.core.messages import ReleaseState
 from hetertrain.core.results.influence import speak_for
 from hetertrain.labels import label
 from hetertrain.moved import forward_names
+from hetertrain.ota.disagreement import FAULTY_VEHICLES, FLEET_MIN
 from hetertrain.ota.field_error import FRESH_SECONDS, Window
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.phrases import reworded
 from hetertrain.ota.record import Record, after_heartbeat
-from hetertrain.ota.release import WatchRule
 from hetertrain.ota.rollout_state import LAST_PLACE, Fleet, Rollout, place_of
 from hetertrain.ota.stage_tally import Stage
 from hetertrain.ota.standing import GONE, PRESENT, Standing
@@ -180,7 +180,9 @@ def _step_offered(
 ) -> Step:
     is_open = rollout.state == Phase.ROLLING_OUT
     if is_open:
-        rollout = fill_stage(rollout, fleet, _replaced(rollout, fleet, records))
+        suspects = _suspects(rollout, fleet, records)
+        unchecked = unchecked | suspects
+        rollout = fill_stage(rollout, fleet, _replaced(rollout, fleet, records) | suspects)
         # A vehicle that has left ends no stage. What it found against the release stays true.
         records = {
             node: record
@@ -226,9 +228,11 @@ def measured_vehicles(rollout: Rollout, earlier: Iterable[tuple[str, Record]]) -
     """Name the vehicles that have reported the metric of a rule with ``current``.
 
     ``earlier`` has the vehicles' records of the other releases under its name. Gateways forward no
-    metrics, so any report of their vehicles counts.
+    metrics, so any report of their vehicles counts. For the disagreement, an earlier model does.
     """
-    if not rollout.watch or (rule := WatchRule.parse(rollout.watch)).limit is not None:
+    if (rule := rollout.rule) and rule.bounds_disagreement:
+        return {node for node, record in earlier if record.has_tried and not record.is_against}
+    if rule is None or rule.limit is not None:
         return set()
     return {n for n, r in earlier if r.reports and (rule.metric in r.metrics or not r.metrics)}
 
@@ -291,14 +295,26 @@ def why_keep(
     return ""
 
 
+def _suspects(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> set[str]:
+    """Return the vehicles that have failed an early stage for their disagreement, if broken sensors
+    can explain so few. Others take their places, and a further failure makes all of them count.
+    """
+    against = {node: each for node, each in records.items() if each.is_against}
+    if rollout.is_last_stage or not 0 < len(against) <= FAULTY_VEHICLES:
+        return set()
+    if sum(map(rollout.fits, fleet.values())) < FLEET_MIN:
+        return set()
+    return {node for node, each in against.items() if each.disagreement and not each.is_recalled}
+
+
 def _replaced(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> set[str]:
     """Return the vehicles whose places in the stage go to others.
 
     A signal can return, as after charging, and its vehicle then activates the release. So vehicles
-    that lack one can at most double the stage.
+    that lack one can at most double the stage, as can those that use it without comparing it.
     """
     declining = {node for node, record in records.items() if record.is_declined}
-    lacking = sorted(node for node in declining if records[node].state == Standing.WAITING)
+    lacking = sorted(node for node in declining if records[node].state != Standing.REFUSED)
     if not lacking:
         return declining
     size = math.ceil(rollout.shares[rollout.stage] * sum(map(rollout.fits, fleet.values())))
@@ -309,6 +325,8 @@ def _why_none_takes_part(records: Mapping[str, Record]) -> str:
     for node, record in sorted(records.items()):
         if record.lacks_signal:
             return f"none of its vehicles can run it ({node}: {record.why})"
+        if record.cannot_compare:
+            return f"none of its vehicles can judge it ({node}: {record.why})"
     return "the owners of all its vehicles decline it"
 
 

@@ -55,6 +55,9 @@ class Reference(IntEnum):
     """The fixed limit of a rule that is judged from a detector's counts."""
     PHRASE = 3
     """Earlier drives, as the cloud has read them from an older agent's ``why``."""
+    OUTPUTS = 4
+    """The old model's outputs on the same inputs. The new model's mean is then the disagreement of
+    the two, and the old model's is 0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,11 +53,12 @@ class ReasonCode(IntFlag):
     RECALLED = 4
     """An assignment has rolled the release back."""
     DECLINED = 8
-    """The owner's settings refuse the release."""
+    """The owner's settings refuse the release. While it is in use, the vehicle cannot run the
+    previous one beside it, as a rule on the disagreement requires."""
     LACKS_SIGNAL = 16
     """The vehicle cannot supply one of the model's signals."""
     UNCHECKED = 32
-    """The rule's ``current`` has no value in this vehicle."""
+    """The rule's ``current`` has no value in this vehicle, or it has no other model to compare."""
     CHECKED = 64
     """The vehicle has compared the release with the rule's limit."""
     DEFERRED = 128

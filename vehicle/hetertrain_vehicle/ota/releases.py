@@ -35,11 +35,10 @@ from hetertrain.ota.installation import (
     Verify,
 )
 from hetertrain.ota.messages import Publishers, Recall, Release, Shadows
-from hetertrain.ota.progress import Inventory, Progress, Report
+from hetertrain.ota.progress import AnyReport, Inventory, Progress
 from hetertrain.ota.release import DECLINED, SHADOW, Manifest, files_of
 from hetertrain.ota.release_states import failed, plain_state, release_states
 from hetertrain.ota.released import FOLDER, REPORTS
-from hetertrain.ota.shadow import PairReport
 from hetertrain.ota.standing import NO_REASON, ReasonCode, Standing, Why
 from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
@@ -279,7 +278,7 @@ class Releases:
         machine = model.machine
         verdicts = machine.progress.verdicts()
 
-        def take(reports: list[Report | PairReport]) -> bool:
+        def take(reports: list[AnyReport]) -> bool:
             machine.report(reports)
             return machine.is_saved
 

@@ -14,7 +14,9 @@ from typing import Any
 from hetertrain.core.results.metrics import check_metrics
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import Logger
-from hetertrain.ota.progress import Report
+from hetertrain.ota.disagreement import DisagreementReport
+from hetertrain.ota.progress import AnyReport
+from hetertrain.ota.release import DISAGREEMENT
 from hetertrain.ota.released import REPORTS_BYTES_MAX
 from hetertrain.ota.shadow import PairReport
 
@@ -33,7 +35,7 @@ class ReportFile:
         """Length and CRC-32 of what was taken already, so that no report counts twice."""
         self._failure = ""
 
-    def drain(self, take: Callable[[list[Report | PairReport]], bool]) -> None:
+    def drain(self, take: Callable[[list[AnyReport]], bool]) -> None:
         """Give new reports to ``take``, and empty the file if that returns True. So a report that
         decides a trial outlasts a power cut until the verdict is saved.
         """
@@ -49,7 +51,7 @@ class ReportFile:
                 self._log.error("reports_not_read", error=str(error))
             self._failure = str(error)
 
-    def _drain(self, take: Callable[[list[Report | PairReport]], bool]) -> None:
+    def _drain(self, take: Callable[[list[AnyReport]], bool]) -> None:
         with self._path.open("r+b") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -67,7 +69,7 @@ class ReportFile:
                 file.truncate(0)
                 self.read = 0, 0
 
-    def _parse(self, content: bytes) -> Iterator[Report | PairReport]:
+    def _parse(self, content: bytes) -> Iterator[AnyReport]:
         errors = []
         for line in content.splitlines():
             try:
@@ -78,11 +80,15 @@ class ReportFile:
             self._log.warning("reports_skipped", count=len(errors), first=errors[0])
 
 
-def _report(line: bytes) -> Report | PairReport:
+def _report(line: bytes) -> AnyReport:
     try:
         found = json.loads(line)
     except json.JSONDecodeError:
         found = json.loads(_PRINTED.sub(b":NaN", line))
+    if DISAGREEMENT in found and not found.keys() & {"metrics", "candidate"}:
+        value = _metrics({DISAGREEMENT: found[DISAGREEMENT]})[DISAGREEMENT]
+        shadow, failed = (str(found.get(name) or "") for name in ("shadow", "failed"))
+        return DisagreementReport(shadow, str(found["release"]), value, failed)
     if "shadow" not in found:
         return str(found["release"]), _metrics(found["metrics"])
     candidate, active = _metrics(found["candidate"]), _metrics(found["active"])

@@ -10,6 +10,7 @@ from functools import partial
 from typing import cast
 
 from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
+from hetertrain.ota.release import DISAGREEMENT
 from hetertrain.ota.standing import Standing
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
@@ -268,7 +269,10 @@ def show_news(view: View, release: ReleaseStory) -> None:
     if state in ENDED:
         now = release.aftermath and words.sentence(f"now {release.aftermath}")
         callout(words.sentence(f"{words.label(state)}: {reason}"), now, "bad")
-        if state == Phase.TAKEN_BACK and (release.worse or (release.canary and release.stages)):
+        is_changed = release.canary and release.canary.is_disagreement
+        if state == Phase.TAKEN_BACK and release.worse and is_changed:
+            tag("p", release_text.IF_INTENDED, "note")
+        elif state == Phase.TAKEN_BACK and (release.worse or (release.canary and release.stages)):
             tag("p", CATALOGUE["release_taken_back"].advice, "note")
     elif state == Phase.UNSIGNED:
         advice = f"Run `hetertrain release sign {release.name}` where the publisher's key is."
@@ -286,6 +290,8 @@ def show_news(view: View, release: ReleaseStory) -> None:
     if (num := release.unchecked) and release.watch and Standing.IN_USE in release.vehicles:
         who = words.many(num, "vehicle keeps", "vehicles keep")
         text = "The rule compares with `current`, but they have not measured an earlier release."
+        if "current" not in release.watch:
+            text = "They have no other model whose outputs the rule could compare."
         callout(f"{who} the release unchecked.", text, "warning")
     show_field_news(view, release)
 
@@ -377,6 +383,15 @@ def groups_of(stored: Mapping[str, Mapping[str, object]]) -> list[Group]:
     return [parse(Group, {"label": label, **each}) for label, each in stored.items()]
 
 
+def _vehicle_columns(release: ReleaseStory) -> Columns[VehicleShown]:
+    """Show the disagreement in place of the ratio, if that is how the release is compared."""
+    status = release.canary or release.shadow
+    if not (status.is_disagreement if status else release.watch.startswith(DISAGREEMENT)):
+        return VEHICLES
+    own = Column("Disagreement", release_text.vehicle_disagreement)
+    return [own if each.label == "Ratio" else each for each in VEHICLES]
+
+
 async def build_one(view: View) -> None:
     """Make the screen of one release."""
     name = view.path["name"]
@@ -415,7 +430,7 @@ async def build_one(view: View) -> None:
             view,
             "Vehicles that have the release",
             view.api.reader(routes.list_vehicles(name)),
-            VEHICLES,
+            _vehicle_columns(release),
             key=lambda each: each.name,
             nothing=("No vehicle is listed", "Vehicles report the release's status here."),
         )

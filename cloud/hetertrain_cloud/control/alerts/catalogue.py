@@ -211,7 +211,8 @@ CATALOGUE = {
         "and no later release for its vehicles is complete.",
         "Compare what vehicles measured with the release's held-out metrics. If both are bad, "
         "train further. If only the vehicles' values are bad, check the application's inputs, and "
-        "whether the data has changed. Then create a new release. If the previous release is good, "
+        "whether the data has changed. A disagreement shows only a change: if that is intended, "
+        "raise the rule's limit. Then create a new release. If the previous release is good, "
         "nothing more is needed: the alert clears after 24 hours.",
     ),
     "release_decayed": Entry(

@@ -13,7 +13,7 @@ from hetertrain.ota.detections import COSTS, COUNTS
 from hetertrain.ota.lifecycle import ENDED, UNDER_WAY
 from hetertrain.ota.phrases import reworded
 from hetertrain.ota.record import Record
-from hetertrain.ota.release import Manifest, WatchRule, is_portable_watch
+from hetertrain.ota.release import DISAGREEMENT, Manifest, WatchRule, is_portable_watch
 from hetertrain.ota.rollout import measured_vehicles
 from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
@@ -22,6 +22,7 @@ from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Job, Participation, Release, ReleaseVerdict
 from hetertrain_cloud.control.nodes.job_news import ON_PURPOSE
+from hetertrain_cloud.control.ota.disagreements import MISFIT, is_misfit
 from hetertrain_cloud.control.ota.releases import (
     active_vehicles,
     earlier_records,
@@ -87,6 +88,13 @@ def of_groups(origin: Origin, worse: Sequence[tuple[str, float, float]]) -> list
 def _of_rule(transaction: Transaction, release: Release, nodes: set[str]) -> list[str]:
     """Warn of what a release's rule cannot see."""
     rule, found = WatchRule.parse(release.watch), []
+    if is_misfit(rule):
+        found.append(f"its --watch rule needs the application's own {DISAGREEMENT}: else {MISFIT}")
+    elif rule.bounds_disagreement and rule.allows(1.0, 0):
+        found.append(
+            f"the default {DISAGREEMENT} is at most 1, so only a measure of the application's own "
+            "can break its --watch rule"
+        )
     if _NO_MEAN.search(rule.metric):
         found.append(
             f"its --watch rule averages the reports of {rule.metric}, so it cannot see false "
@@ -142,11 +150,14 @@ def _beyond_predictions(release: Release, declared: SignalInput) -> list[str]:
     """Warn of what ``hetertrain.predictions`` does not do for a release."""
     if GRAPH not in Manifest.model_validate_json(release.manifest).files:
         return [f"it has no {GRAPH}, so hetertrain.predictions cannot run it"]
+    if release.watch and WatchRule.parse(release.watch).bounds_disagreement:
+        return []
     reported = () if declared.target is None else TARGET_METRICS
     if release.origin.is_shadow and release.frame is None and not reported:
         return [
-            "its task declares no target, so hetertrain.predictions does not run the shadow: the "
-            "application must, through hetertrain.runner or Released.shadow"
+            "its task declares no target, so hetertrain.predictions measures only the shadow's "
+            "disagreement: for its error, the application must run it through hetertrain.runner "
+            "or Released.shadow"
         ]
     if not release.watch or (metric := WatchRule.parse(release.watch).metric) in reported:
         return []

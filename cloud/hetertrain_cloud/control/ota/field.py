@@ -88,13 +88,17 @@ def assess(
         origin: has the release's held-out figures.
     """
     rule = WatchRule.parse(rollout.watch) if rollout.watch else None
+    windows = fresh_windows(rollout, fleet, records, now.timestamp())
+    if rule and rule.bounds_disagreement:  # Only an application's own metric is an error.
+        windows = {n: w for n, w in windows.items() if w.limit is not None} or windows
+        is_own = any(each.limit is not None for each in windows.values())
+        rule = rule if is_own or usual_metric(records.values()) == rule.metric else None
     metric = rule.metric if rule else usual_metric(records.values(), before.metric)
     sign = rule.sign if rule else ""
     is_replaced = any(each.job == rollout.job and each.state == Phase.COMPLETE for each in later)
     own = without_fallback(rollout, later, fleet) if rollout.state in OFFERED else []
     if rollout.state not in OFFERED or (is_replaced and not own):
         return FieldStatus(state="ended", metric=metric, has_decayed=before.has_decayed)
-    windows = fresh_windows(rollout, fleet, records, now.timestamp())
     if rule is None:  # Applications may differ in their first metric; old gateways name none.
         windows = {
             n: w for n, w in windows.items() if next(iter(records[n].metrics), metric) == metric

@@ -23,7 +23,7 @@ from hetertrain_cloud.control.db.database import Database, find
 from hetertrain_cloud.control.db.pages import page_of
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import FieldSample, Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.ota import cautions, in_use, shadows, verdicts
+from hetertrain_cloud.control.ota import cautions, disagreements, in_use, shadows, verdicts
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text
 from hetertrain_cloud.control.ota.field import status_of
@@ -68,6 +68,10 @@ def story(stores: Stores, release: Release) -> ReleaseStory:
             *cautions.of_groups(origin, worse),
             *cautions.warnings(transaction, release),
         ]
+        if release.state in (Phase.SHADOW, Phase.ROLLING_OUT):
+            rows = verdicts.read(transaction, ReleaseVerdict.release == release.name)
+            records, now = {node: each for _, node, each in rows}, stores.now().timestamp()
+            warnings += disagreements.lacking_evidence(rules.rollout_of(release), records, now)
         is_back = release.state == Phase.TAKEN_BACK and release.tally is None
         return ReleaseStory.of(
             release,
@@ -124,6 +128,7 @@ def _vehicle(release: Release, name: str, record: Record) -> VehicleShown:
     own, paired = shadows.of_vehicle(release, record), Paired.from_bytes(record.paired)
     # Older commands call any change that of a shadow.
     ratio = own.ratio if own and release.shadow_frame and not own.is_unpaired else None
+    is_by_pairs = record.state == Standing.SHADOW or (record.disagreement and not record.reports)
     return VehicleShown.of(
         record,
         name=name,
@@ -131,7 +136,7 @@ def _vehicle(release: Release, name: str, record: Record) -> VehicleShown:
         recent=_recent(record),
         comparison=own,
         change=None if ratio is None else ratio - 1,
-        reports=paired.pairs if paired and record.state == Standing.SHADOW else record.reports,
+        reports=paired.pairs if paired and is_by_pairs else record.reports,
     )
 
 

@@ -34,6 +34,7 @@ from hetertrain_cloud.control.db.origin import Origin, Promotion
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import verdicts
+from hetertrain_cloud.control.ota.disagreements import check_rule
 from hetertrain_cloud.control.training.groups import valid_worst
 from hetertrain_cloud.schemas.fields import Body, Labels, Name
 
@@ -116,7 +117,8 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Origin) -> 
     """Add a release, which is exported next.
 
     Raises:
-        ProblemError: 409, another one of its name is under way, or its labels contradict the job's.
+        ProblemError: 409, another one of its name is under way, or its labels contradict the job's;
+            422, its rule cannot work.
     """
     model = wanted.model or wanted.job
     mine = Release.model == model
@@ -142,6 +144,8 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Origin) -> 
         created_at=change.now,
         origin=origin,
     )
+    if number > 1:  # Nothing is known of a first release's application.
+        check_rule(wanted.watch, (each for _, each in earlier_records(change.transaction, release)))
     change.add(release, "release_created")
     return release
 

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.results.evaluation import denotes_error
+from hetertrain.core.results.influence import speak_for
 from hetertrain.ota import canary
 from hetertrain.ota.detections import COSTS
 from hetertrain.ota.fleet_comparison import best_evidence, difference_of, ratio_of
@@ -22,7 +23,7 @@ from hetertrain.ota.rollout_state import Fleet
 from hetertrain.ota.shadow import Paired, Reference
 from hetertrain.ota.stage_tally import WORSE_SHARE_MAX, is_excused
 from hetertrain_cloud.control.db.tables import Release, ReleaseVerdict
-from hetertrain_cloud.control.ota import verdicts
+from hetertrain_cloud.control.ota import disagreements, verdicts
 from hetertrain_cloud.control.ota.field import by_label
 from hetertrain_cloud.control.ota.releases import active_vehicles, rollout_of
 from hetertrain_cloud.control.training.spread import histogram
@@ -49,6 +50,10 @@ def status_of(transaction: Transaction, release: Release) -> ShadowStatus | None
         return None
     fleet = _fleet_of(transaction, release)
     records = {n: each for n, each in _records_of(transaction, release).items() if n in fleet}
+    if _is_about_outputs(release, records):
+        status = disagreements.status_of(records, fleet, rollout_of(release))
+        return status.model_copy(update={"is_open": release.state == Phase.SHADOW})
+    records = {node: each for node, each in records.items() if not each.disagreement}
     if release.watch:
         metric = WatchRule.parse(release.watch).metric
     else:  # Applications may differ in their first metric; old gateways name none.
@@ -70,6 +75,10 @@ def canary_of(transaction: Transaction, release: Release) -> ShadowStatus | None
     rule, fleet = WatchRule.parse(release.watch), _fleet_of(transaction, release)
     stored = _records_of(transaction, release).items()
     records = {node: each for node, each in stored if node in fleet or each.is_against}
+    tried = {node: each for node, each in records.items() if each.has_tried and each.disagreement}
+    if tried and rule.bounds_disagreement:
+        status = disagreements.status_of(tried, fleet, rollout_of(release))
+        return status.model_copy(update={"is_open": release.state == Phase.ROLLING_OUT})
     if not (found := best_evidence(canary.comparisons(rule, records))):
         return None
     is_open = release.state == Phase.ROLLING_OUT and any(
@@ -90,6 +99,9 @@ def keep(transaction: Transaction, release: Release) -> None:
 def of_vehicle(release: Release, record: Record) -> VehicleComparison | None:
     """Return a vehicle's comparison in the canary period, or else as a shadow."""
     rule = WatchRule.parse(release.watch) if release.watch else None
+    if outputs := record.disagreement:
+        is_meant = rule is None or rule.bounds_disagreement
+        return disagreements.of_vehicle(outputs, rule) if is_meant else None
     is_canary = rule is not None and rule.limit is None and record.has_tried
     own = record.comparison(rule) if rule and is_canary else Paired.from_bytes(record.paired)
     if own is None or own.reference is Reference.LIMIT:
@@ -97,6 +109,15 @@ def of_vehicle(release: Release, record: Record) -> VehicleComparison | None:
     worse = _worse(release, next(iter(record.metrics), ""))
     verdict = "failing" if own.has_failed else _verdict(_side(own), worse)
     return VehicleComparison(verdict=verdict, ratio=_ratio(own), is_unpaired=own.is_unpaired)
+
+
+def _is_about_outputs(release: Release, records: Mapping[str, Record]) -> bool:
+    """Tell whether a shadow is shown by its disagreement. Without a rule, errors say more."""
+    num = sum(bool(each.paired) for each in records.values())
+    num_outputs = sum(bool(each.disagreement) for each in records.values())
+    if release.watch:
+        return WatchRule.parse(release.watch).bounds_disagreement and 2 * num_outputs >= num
+    return num_outputs > 0 and not speak_for(num - num_outputs, num)
 
 
 def _fleet_of(transaction: Transaction, release: Release) -> Fleet:
@@ -154,6 +175,7 @@ def _shown(results: Collection[Paired], num_vehicles: int, worse: int) -> Differ
         found,
         verdict=verdict,
         interval=found.interval and list(found.interval),
+        num_beyond=0,
         num_lower=found.lower,
         num_higher=found.higher,
         num_unpaired=found.unpaired,

@@ -211,7 +211,9 @@ def _check_interface(
 
 
 def _effect_on_canary(release: Release, old: Release, *, has_other_signals: bool) -> str:
-    """Say what another interface means for a rule with ``current``."""
+    """Say what another interface means for a rule that compares the two models."""
+    if release.watch and WatchRule.parse(release.watch).bounds_disagreement:
+        return ". Its rule bounds their disagreement, so it stalls unless both take the same inputs"
     if not release.watch or WatchRule.parse(release.watch).limit is not None:
         return ""
     if has_other_signals:
