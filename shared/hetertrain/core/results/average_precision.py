@@ -24,6 +24,8 @@ Indices = NDArray[np.int64]
 CLASS, SCORE, OBJECTS, DETECTIONS, HITS = range(5)
 CLASSES_MAX, ROWS_MAX = 4096, 2048
 """The second limits a table that is sent."""
+FEW_OBJECTS = 20.0
+"""With fewer objects, a sound node may have any precision."""
 POINTS = 96
 """A group is spread over this many scores, divided by the number of nodes."""
 HITS_WEIGHT = 4.0
@@ -77,10 +79,12 @@ def mean_precision(table: Table) -> float:
     return float(np.mean(found)) if found else nan
 
 
-def _precision(rows: Table) -> float:
+def _precision(rows: Table, *, is_area: bool = False) -> float:
     hits, false = (each.T.cumsum(1) for each in _outcomes(rows))
     precisions = hits / np.maximum(hits + false.clip(0), 1e-300)
     best = np.maximum.accumulate(precisions[:, ::-1], 1)[:, ::-1]
+    if is_area:
+        return float((np.diff(hits, prepend=0) * best).sum(1).mean() / rows[:, OBJECTS].sum())
     # Sums of fractions must not miss a recall by rounding.
     needed = _RECALLS * rows[:, OBJECTS].sum() * (1 - 1e-10)
     places = (each.searchsorted(needed) for each in hits)
@@ -109,13 +113,17 @@ class Ranking:
         sums = np.bincount(self._cells, values, self.shape[0] * self.shape[1])
         return sums.astype(np.float64).reshape(self.shape)
 
-    def value(self, weights: Table) -> float:
-        """Return the mAP, or NaN without objects."""
+    def value(self, weights: Table, *, is_area: bool = False) -> float:
+        """Return the mAP, or NaN without objects.
+
+        ``is_area`` takes the area under each curve in place of COCO's 101 points, one of which a
+        single object can add or remove.
+        """
         of_rows, found = weights.ravel()[self._cells], []
         for rows in _classes(self._table):
             weighted = self._table[rows] * of_rows[rows, None]
             if weighted[:, OBJECTS].any():
-                found.append(_precision(weighted))
+                found.append(_precision(weighted, is_area=is_area))
         return float(np.mean(found)) if found else nan
 
     def errors(self, weights: Table) -> Table:

@@ -25,7 +25,7 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.core.results.average_precision import CLASS, Ranking
+from hetertrain.core.results.average_precision import CLASS, FEW_OBJECTS, Ranking
 from hetertrain.core.results.pooling import Floats, Kind, Statistic, hit_weight, sizes_of
 
 Flags = NDArray[np.bool_]
@@ -217,6 +217,8 @@ class _F1(_Table):
 class _Map(_Table):
     """An event is an object."""
 
+    unit = FEW_OBJECTS  # Else the chance differences in rare classes would be trimmed.
+
     def __init__(self, models: Sequence[Sequence[Statistic]]) -> None:
         super().__init__(models)
         tables = [[part.table for part in parts] for parts in models]
@@ -236,7 +238,8 @@ class _Map(_Table):
 
     def values(self, weights: Floats) -> Floats:
         # All models are judged on the same classes.
-        return np.array([each.value(weights * self.witnesses.any(0)) for each in self._rankings])
+        weights = weights * self.witnesses.any(0)
+        return np.array([each.value(weights, is_area=True) for each in self._rankings])
 
 
 class _R2(_Table):

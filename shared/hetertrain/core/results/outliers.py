@@ -14,7 +14,7 @@ from dataclasses import dataclass, fields
 from math import inf, isfinite, sqrt
 from statistics import median_high, median_low
 
-from hetertrain.core.results.average_precision import OBJECTS
+from hetertrain.core.results.average_precision import FEW_OBJECTS, OBJECTS
 from hetertrain.core.results.evaluation import Headline, Result, compare_pooled, statistics_by_node
 from hetertrain.core.results.influence import capped
 from hetertrain.core.results.pooling import Kind
@@ -37,8 +37,6 @@ ALONE_FACTOR = 10.0
 """The multiple of the median error at which a node without an agreement differs."""
 SCORE_ERROR_MIN = 0.02
 """Of a score's ceiling: where most nodes have no error, one miss must not be a multiple of it."""
-OBJECTS_MIN = 20
-"""With fewer objects, a sound node may have any mAP."""
 _CEILINGS = (0.0, 1.0, 100.0)
 """Of a negated loss, a share or R², and a percentage."""
 
@@ -155,7 +153,7 @@ def _with_own_score(headline: Headline, results: list[Result]) -> list[Result]:
     """
     parts = statistics_by_node(headline.name, results)
     maps = {node: each.table for node, each in parts.items() if each.kind is Kind.MAP}
-    few = {node for node, table in maps.items() if table[:, OBJECTS].sum() < OBJECTS_MIN}
+    few = {node for node, table in maps.items() if table[:, OBJECTS].sum() < FEW_OBJECTS}
     parts = {n: p for n, p in parts.items() if p.form in ((Kind.F1, 0), (Kind.IOU, 1))}
     rates = [max(each.numbers[1], 1) / each.count for each in parts.values() if each.numbers[0]]
     limit = WEAK_FACTOR * median_high(rates) if rates else inf

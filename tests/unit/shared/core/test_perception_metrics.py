@@ -191,6 +191,23 @@ def test_the_better_detector_wins_though_one_car_claims_the_opposite():
     assert gain_over(MAP, better, worse).reaches(0.03)
 
 
+def test_a_few_objects_count_fully_though_one_car_has_most_of_them():
+    def of(*hits):
+        cars = zip(hits, (12, 2, 2), strict=True)
+        return results([([FOUND] * n + [EMPTY] * (size - n), [TRUE] * size) for n, size in cars])
+
+    assert is_better(MAP, of(10, 1, 1), of(4, 2, 2))
+
+
+def test_one_object_that_completes_the_recall_does_not_outweigh_ten_false_detections():
+    def of(num_false, last):
+        found = [FOUND] * 100 + [FOUND | {"scores": [0.9]}] * num_false
+        usual = found, [TRUE] * 100 + [EMPTY] * num_false
+        return results([usual] * 10 + [([last], [TRUE])], 0.5)
+
+    assert is_better(MAP, of(20, EMPTY), of(21, FOUND))
+
+
 def test_a_car_that_misses_its_only_object_is_no_outlier():
     found = results([([FOUND] * 30, [TRUE] * 30)] * 3 + [([EMPTY], [TRUE])])
     assert not any(each.differs for each in compare(MAP, found.values()).values())
