@@ -196,7 +196,7 @@ RELEASE_COMMANDS = (
             default="",
             metavar="RULE",
             help="roll it back unless this rule holds, such as 'error <= 1.05 * current for 2h', "
-            "or 'disagreement <= 0.2 for 10m' in vehicles without true values; "
+            "or 'disagreement <= 0.4 for 10m' in vehicles without true values; "
             "without one, nothing rolls it back",
         ),
         argument(

@@ -30,7 +30,7 @@ NO_DISAGREEMENTS = (
     "a hetertrain.runner of 0.9 or later"
 )
 ONLY_A_CHANGE = "the disagreement shows how much the outputs change, not which model is better"
-EXAMPLE_RULE = "disagreement <= 0.2 for 10m"
+EXAMPLE_RULE = "disagreement <= 0.4 for 10m"
 IF_INTENDED = (
     "If the change is intended, as when the old model is the faulty one, release this version "
     "again with a higher limit or another rule. Otherwise check its export and its training."

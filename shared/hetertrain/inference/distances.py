@@ -88,12 +88,13 @@ class Distances:
         if array.dtype.kind != "f" or not array.size:
             return None, None
         is_image = len(shape) > 3
-        is_channels_last = is_image and (shape[-1] or np.inf) < (shape[1] or np.inf)
+        # Exporters often declare the number of channels as dynamic, so the real sizes decide.
+        is_channels_last = is_image and array.shape[-1] < min(array.shape[1 - len(shape) : -1])
         axis = 1 - len(shape) if is_image and not is_channels_last else -1
         is_named = bool(_SCORES.search(name.lower()))
         is_alone = self._is_classifier and len(self._shapes) == 1
         is_bounded = array.min() >= 0 and array.max() <= 1
-        if len(shape) < 2 or array.ndim < -axis or array.shape[axis] == 1 or not shape[axis]:
+        if len(shape) < 2 or array.ndim < -axis or array.shape[axis] == 1:
             is_probability = is_bounded and "logit" not in name.lower()
             return None, (0.5 * is_probability if is_named or is_alone else None)
         is_normalised = is_bounded and np.allclose(array.sum(axis), 1, atol=0.02)

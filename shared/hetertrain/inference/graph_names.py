@@ -2,39 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import mmap
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
 _GRAPH, INPUTS, OUTPUTS, _NAME = 7, 11, 12, 1
 """Numbers of fields in onnx.proto: of ModelProto, twice of GraphProto, and of ValueInfoProto."""
-_NODES, _OPERATOR = 1, 4
-"""Those of GraphProto and of NodeProto."""
+_OPERATOR = 4
+"""The number of a NodeProto's type."""
 _VARINT, _BYTES = 0, 2
-"""The only wire types of Protocol Buffers that these messages have."""
+"""The only wire types of Protocol Buffers that the first three messages have."""
 
 
 def graph_names(path: Path, kind: int) -> list[str]:
     """Return the names of the ``INPUTS`` or ``OUTPUTS``; none if the file is unreadable."""
-    return _texts(path, kind, _NAME)
-
-
-def operators(path: Path) -> set[str]:
-    """Return the types of the main graph's nodes; none if the file is unreadable."""
-    return set(_texts(path, _NODES, _OPERATOR))
-
-
-def _texts(path: Path, kind: int, field: int) -> list[str]:
     try:
         with path.open("rb") as file:
             return [
                 file.read(name_bytes).decode()
                 for graph_bytes in _fields(file, path.stat().st_size, _GRAPH)
                 for tensor_bytes in _fields(file, graph_bytes, kind)
-                for name_bytes in _fields(file, tensor_bytes, field)
+                for name_bytes in _fields(file, tensor_bytes, _NAME)
             ]
     except (OSError, ValueError):
         return []
+
+
+def has_operator(path: Path, names: Iterable[str]) -> bool:
+    """Tell whether a file has one of some operators, also in a branch, a loop or a function."""
+    fields = (bytes([8 * _OPERATOR + _BYTES, len(name)]) + name.encode() for name in names)
+    try:
+        with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+            return any(data.find(each) >= 0 for each in fields)
+    except (OSError, ValueError):
+        return False
 
 
 def _fields(file: BinaryIO, size_bytes: int, wanted: int) -> Iterator[int]:

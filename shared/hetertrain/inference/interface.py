@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hetertrain.errors import SettingsError
-from hetertrain.inference.graph_names import operators
+from hetertrain.inference.graph_names import has_operator
 from hetertrain.inference.shadow_process import Tensors
 
 Arrays = Mapping[str, Any]
@@ -18,7 +18,7 @@ UNNAMED = ""
 """Stands for the name of a graph's only input."""
 _DTYPES = {"float": "float32", "string": "object"}
 """The ONNX types that NumPy names differently."""
-_SELECTING = frozenset({"NonZero", "NonMaxSuppression", "Compress", "Unique", "If", "Loop"})
+_SELECTING = ("NonZero", "NonMaxSuppression", "Compress", "Unique")
 """The operators whose results can have a size that depends on the values."""
 _COUNTED = re.compile(r"\bu\d+\b")
 """PyTorch's name for such a size."""
@@ -40,7 +40,7 @@ class Interface(NamedTuple):
         axis is therefore still the batch axis if nothing in the graph can select rows.
         """
         inputs, outputs, axes = described
-        selects = axes and not _SELECTING.isdisjoint(operators(graph))
+        selects = axes and has_operator(graph, _SELECTING)
         lists = (name for name, axis in axes.items() if selects or _COUNTED.search(axis))
         return cls(inputs, outputs, frozenset(lists))
 

@@ -8,6 +8,7 @@ from statistics import median
 
 from hetertrain.ota.disagreement import FAULTY_VEHICLES, FLEET_MIN
 from hetertrain.ota.lifecycle import Phase
+from hetertrain.ota.phrases import reworded
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import DISAGREEMENT, WatchRule
 from hetertrain.ota.rollout_state import Fleet, Rollout
@@ -30,6 +31,10 @@ from hetertrain_cloud.text.release_text import EXAMPLE_RULE
 
 PATIENCE_SECONDS = 600.0
 """A stage without any true value gets a warning after this time, or after its rule's."""
+MISFIT = (
+    "the disagreement is the distance from the previous model, so it has no current and needs an "
+    f"upper limit, as in '{EXAMPLE_RULE}'"
+)
 
 
 def status_of(records: Mapping[str, Record], fleet: Fleet, rollout: Rollout) -> ShadowStatus:
@@ -119,12 +124,6 @@ def check_rule(watch: str, earlier: Iterable[Record]) -> None:
         raise ProblemError(422, "options_contradict", f"the rule '{watch}' cannot work: {MISFIT}")
 
 
-MISFIT = (
-    "the disagreement is the distance from the previous model, so it has no current and needs an "
-    f"upper limit, as in '{EXAMPLE_RULE}'"
-)
-
-
 def is_misfit(rule: WatchRule) -> bool:
     """Tell whether a rule makes sense only for an application's own metric ``disagreement``."""
     return rule.metric == DISAGREEMENT and (rule.limit is None or rule.worse < 0)
@@ -143,7 +142,7 @@ def lacking_evidence(rollout: Rollout, records: Mapping[str, Record], now: float
         whys = {node: each.why for node, each in sorted(waiting.items()) if each.codes & codes}
         return [
             f"no {DISAGREEMENT} is measured on {many(num, 'vehicle')}, such as "
-            f"{min(node for node in whys if whys[node] == why)}: {why}"
+            f"{min(node for node in whys if whys[node] == why)}: {reworded(why)}"
             for why, num in Counter(whys.values()).most_common(2)
         ]
     blank = [
@@ -158,6 +157,6 @@ def lacking_evidence(rollout: Rollout, records: Mapping[str, Record], now: float
     return [
         f"its rule waits for true values: {len(blank):,} of the {many(len(running), 'vehicle')} "
         f"that run it have no {rule.metric} yet. If the application gets no true values, roll it "
-        f"back, and create it again with its --version and --watch '{EXAMPLE_RULE}', which needs "
-        "none"
+        f"back, and create it again with its `--version` and `--watch '{EXAMPLE_RULE}'`, which "
+        "needs none"
     ]

@@ -17,7 +17,7 @@ from tests.support.cloud.console import visit
 from tests.support.cloud.control import control_plane
 from tests.support.cloud.rollouts import Cloud
 
-RULE = release_text.EXAMPLE_RULE
+RULE = "disagreement <= 0.2 for 10m"
 
 
 @pytest.fixture
@@ -138,5 +138,5 @@ def test_a_rule_that_waits_for_true_values_names_the_remedy(fleet, state):
     cloud.say(2, 0, 1, 2, state=state)
     (warning,) = cloud.show(2)["warnings"]
     assert warning.startswith("its rule waits for true values")
-    assert RULE in warning
-    assert RULE in visit(cloud.bench, ONE, name="slope-2")
+    assert release_text.EXAMPLE_RULE in warning
+    assert release_text.EXAMPLE_RULE in visit(cloud.bench, ONE, name="slope-2")

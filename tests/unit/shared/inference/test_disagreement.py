@@ -25,7 +25,7 @@ def drive(car, values=range(1, 41), **options):
 
 
 def distance(ours, theirs, metrics=(), name="y"):
-    shape = (None, *np.shape(ours)[1:])
+    shape = (None,) * 4 if np.ndim(ours) == 4 else (None, *np.shape(ours)[1:])
     distances = Distances(Interface({}, {name: ("float", shape)}), [name], metrics)
     samples = ([distances.sample({name: np.array(a)}) for a in each] for each in (ours, theirs))
     return np.mean(distances.measure(list(zip(*samples, strict=True))))

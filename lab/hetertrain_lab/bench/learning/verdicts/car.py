@@ -6,7 +6,7 @@ by the minutes driven, and many fleets can use it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -14,6 +14,7 @@ import numpy as np
 
 from hetertrain.core.messages import ReleaseState
 from hetertrain.ota import installation
+from hetertrain.ota.disagreement import DisagreementReport
 from hetertrain.ota.field_error import NO_WINDOW
 from hetertrain.ota.progress import Inventory, Progress
 from hetertrain.ota.record import Record
@@ -60,7 +61,7 @@ def rollout_of(case: Case, digest: str = NEW) -> Rollout:
 
 def draw_course(rng: np.random.Generator, route: Values, case: Case, agent: Agent) -> Course:
     """Let a car use the old release for two to eight hours, and then try the new one."""
-    car, history = _Car(case, agent), rng.integers(*HISTORY_MINUTES)
+    car, history = Car(case, agent), rng.integers(*HISTORY_MINUTES)
     route = np.roll(route, rng.integers(ROUTE_MINUTES), axis=1)
     car.install(OLD)
     for values in _minutes(rng, case, route[:, -history:]):
@@ -87,7 +88,7 @@ def _minutes(rng: np.random.Generator, case: Case, errors: Values) -> Iterator[M
         yield {name: (old[minute], new[minute]) for name, (old, new) in columns.items()}
 
 
-class _Car:
+class Car:
     """An agent with its disk in memory, and the cloud's records of it."""
 
     def __init__(self, case: Case, agent: Agent) -> None:
@@ -103,10 +104,12 @@ class _Car:
 
     @property
     def is_comparing(self) -> bool:
+        """Whether the new release's canary period goes on."""
         return self._machine.progress.trials[NEW].is_running
 
     def install(self, name: str) -> None:
-        files = {"model": ReleaseFile(sha256="0" * 64, bytes=0)}
+        """Activate one of the ``RELEASES``."""
+        files = {"model": ReleaseFile(sha256=str(RELEASES.index(name)) * 64, bytes=0)}
         number, watch, reports = (
             RELEASES.index(name) + 1,
             self._case.metric.watch,
@@ -119,12 +122,14 @@ class _Car:
         self._order = installation.Order(installation.Offer(name, b"", manifest, ()))
         self._start()
 
-    def drive(self, values: Minute) -> None:
+    def drive(self, values: Minute, disagreements: Iterable[float] = ()) -> None:
+        """Let a minute pass, in which the application reports errors or disagreements."""
         machine, active, shadow = self._machine, self._disk.current, self._disk.shadow
         self._now += 60
         machine.progress.pass_time(60, self._disk)
         own = active, {name: pair[active == NEW] for name, pair in values.items()}
         machine.report([own, PairReport(shadow, active, values)] if shadow else [own])
+        machine.report(DisagreementReport(shadow, active, each) for each in disagreements)
 
     def heartbeat(self, *, loses_power: bool = False) -> dict[str, Record]:
         """A power cut loses the last minute, unless that has brought a verdict."""

@@ -87,13 +87,14 @@ def _roll_out(
     rollout: Rollout, fleet: Fleet, cars: Sequence[Course], schedules: Schedules
 ) -> tuple[Rollout, dict[str, Record], float]:
     """Return the rollout at its decision, the records then, and the minutes until then."""
-    now, stage, records = 0.0, -1, dict[str, Record]()
+    now, stage, records = 0.0, (-1, -1), dict[str, Record]()
     driven_before, ends = np.full(len(cars), np.inf), [len(car.records) for car in cars]
     heard = np.zeros(len(cars), int)
     while rollout.state == Phase.ROLLING_OUT and now < DAYS_MAX * DAY:
-        if is_new_stage := stage != rollout.stage:
+        if is_new_stage := stage != (rollout.stage, rollout.place_max):
             offered = np.where(list(map(rollout.reaches, fleet)), schedules.driven(now), np.inf)
-            stage, driven_before = rollout.stage, np.minimum(driven_before, offered)
+            stage = rollout.stage, rollout.place_max
+            driven_before = np.minimum(driven_before, offered)
         now += _minutes_to_next_look(now - rollout.since / 60, len(cars))
         begun = np.ceil(schedules.driven(now) - driven_before).clip(0, ends).astype(int)
         news, heard = np.flatnonzero(begun != heard).tolist(), begun

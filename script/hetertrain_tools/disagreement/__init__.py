@@ -1,0 +1,1 @@
+"""Experiments with the disagreement of two models: whole releases, and the CPU time."""
