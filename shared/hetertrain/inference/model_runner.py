@@ -317,11 +317,13 @@ class ModelRunner:
             comparer.add(outputs, answer, now)
         return None if is_suspect else answer
 
+    def _useful_comparer(self) -> Comparer | None:
+        """A shadow without a rule shows its disagreement only for want of errors."""
+        comparer, has_errors = self._comparer, self._reports.paired_with == self._subject.shadow
+        return comparer if comparer and (comparer.has_rule or not has_errors) else None
+
     def _due_comparer(self, inputs: Arrays, now: float) -> Comparer | None:
-        if (comparer := self._comparer) is None or not comparer.is_due(now):
-            return None
-        # A shadow without a rule shows its disagreement only for want of errors.
-        if not comparer.has_rule and self._reports.paired_with == self._subject.shadow:
+        if (comparer := self._useful_comparer()) is None or not comparer.is_due(now):
             return None
         return comparer if all(map(is_finite, inputs.values())) else None
 
@@ -380,7 +382,7 @@ class ModelRunner:
         return self._shadow
 
     def _write_disagreements(self, now: float, *, is_forced: bool = False) -> None:
-        if (comparer := self._comparer) is not None and self._reports.has_fair_pairs:
+        if (comparer := self._useful_comparer()) and self._reports.has_fair_pairs:
             comparer.write(now, is_forced=is_forced)
 
     def _keep_output(self, model: Model) -> None:

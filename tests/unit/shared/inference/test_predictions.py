@@ -24,6 +24,7 @@ from hetertrain.inference import calibrating, shadow_run
 from hetertrain.inference import stream as stream_module
 from hetertrain.live.table import SignalsHeard
 from hetertrain.logging import silent_logger
+from hetertrain.ota.shadow import Paired
 from hetertrain.signals.declaration import SignalInput, Target
 from hetertrain_lab.bench.cost.inference import linear_graph
 from hetertrain_vehicle.running_settings import publish_settings
@@ -469,3 +470,15 @@ def test_the_command_needs_no_torch_and_leaves_no_backlog_in_a_pipe(real):
         assert process.stdout.read(1 << 16).count(b"\n") == 1
         process.stdout.close()
         assert process.wait(WAIT_SECONDS) == 141
+
+
+def test_a_model_without_a_target_reports_its_shadows_disagreement(app):
+    app.install()
+    graph, rule = linear_graph(np.array([[0.0], [0.0], [-1.0]])), "disagreement <= 0.4 for 0s"
+    name, release, _ = make_release(app.store, 2, rule, graph=graph, input=SPEED)
+    app.order(as_shadow(release))
+    app.look()
+    stream = app.predictions()
+    wait_until(lambda: app.look()[name].recent, "a result", meanwhile=lambda: until(stream, "ok"))
+    stream.close()
+    assert Paired.from_bytes(app.look()[name].recent).value > 0.4
