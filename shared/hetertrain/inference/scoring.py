@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from hetertrain.core.results.names import is_placeholder
 from hetertrain.errors import SettingsError
 from hetertrain.inference.background import Warnings
 from hetertrain.inference.interface import Arrays
@@ -166,7 +167,8 @@ def combined(scores: Sequence[Score]) -> dict[str, float]:
     for name in dict.fromkeys(name for score in scores for name in score):
         values = [score[name] for score in scores if name in score]
         if not all(isinstance(each, Metric) for each in values):
-            report[name] = sum(map(float, values)) / (1 if name in COUNTS else len(values))
+            if known := [each for each in map(float, values) if not is_placeholder(name, each)]:
+                report[name] = sum(known) / (1 if name in COUNTS else len(known))
         elif not math.isnan(value := float(sum(values))):
             report[name] = value
     for name in COSTS:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.core.results.metrics import check_metrics
+from hetertrain.core.results.names import is_placeholder
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import Logger
 from hetertrain.ota.disagreement import DisagreementReport
@@ -90,9 +91,14 @@ def _report(line: bytes) -> AnyReport:
         shadow, failed = (str(found.get(name) or "") for name in ("shadow", "failed"))
         return DisagreementReport(shadow, str(found["release"]), value, failed)
     if "shadow" not in found:
-        return str(found["release"]), _metrics(found["metrics"])
+        named = _metrics(found["metrics"]).items()
+        return str(found["release"]), {n: v for n, v in named if not is_placeholder(n, v)}
     candidate, active = _metrics(found["candidate"]), _metrics(found["active"])
-    pairs = {name: (value, active[name]) for name, value in candidate.items()}
+    pairs = {
+        name: (value, active[name])
+        for name, value in candidate.items()
+        if not (is_placeholder(name, value) or is_placeholder(name, active[name]))
+    }
     return PairReport(str(found["shadow"]), str(found["release"]), pairs)
 
 
