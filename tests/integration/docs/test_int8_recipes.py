@@ -14,6 +14,7 @@ from torch import nn
 from hetertrain import Task
 from tests.support.paths import ROOT
 from tests.support.processes.page import Page
+from tests.support.tasks.detectors import Listed
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +38,24 @@ class Segment(Task):
         return torch.zeros(1, 3, 8, 8)
 
 
+class Clipped(Listed):
+    """Clips its boxes to the image, with a reshape that is ambiguous if there are none."""
+
+    def detect(self, image):
+        found = super().detect(image)
+        boxes = found["boxes"]
+        pairs = torch.stack([boxes[:, 0::2].clamp(0, 48), boxes[:, 1::2].clamp(0, 32)], 2)
+        return found | {"boxes": pairs.reshape(boxes.shape)}
+
+
+class Detect(Segment):
+    def model(self):
+        return Clipped()
+
+    def inputs(self):
+        return ([torch.rand(3, 32, 48)],)
+
+
 def error_of(folder, model, inputs):
     """Return the mean difference between a model and its exported file."""
     session = onnxruntime.InferenceSession(folder / "model.onnx")
@@ -44,17 +63,38 @@ def error_of(folder, model, inputs):
     return np.abs(outputs - model(inputs).detach().numpy()).mean()
 
 
-def test_the_guides_recipe_calibrates_on_a_file_in_the_tasks_folder(tmp_path):
+def with_recipe(task, folder, calibration):
+    """Return a task with the guide's export."""
     blocks = re.findall(r"```python\n(.*?)```", Page("how-to/inference.md").text, re.DOTALL)
-    (file := tmp_path / "task.py").write_text(next(each for each in blocks if "quantiz" in each))
+    (file := folder / "task.py").write_text(next(each for each in blocks if "quantiz" in each))
+    np.save(folder / "calibration.npy", calibration)
+    return runpy.run_path(str(file), {"Segment": task})["SmallSegment"]()
+
+
+def test_the_guides_recipe_calibrates_on_a_file_in_the_tasks_folder(tmp_path):
     torch.manual_seed(0)
-    np.save(tmp_path / "calibration.npy", 4 * torch.rand(32, 3, 8, 8))
-    task = runpy.run_path(str(file), {"Segment": Segment})["SmallSegment"]()
+    task = with_recipe(Segment, tmp_path, 4 * torch.rand(32, 3, 8, 8))
     model, images = task.model().eval(), 4 * torch.rand(8, 3, 8, 8)
     (folder := tmp_path / "exported").mkdir()
     task.export(model, folder)
     assert error_of(folder, model, images) < 0.03 * model(images).abs().mean()
     assert sum(each.stat().st_size for each in folder.iterdir()) < model.layers[2].weight.nbytes / 3
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_the_guides_recipe_suits_a_detector_with_and_without_objects(tmp_path):
+    torch.manual_seed(0)
+    images = 12 * torch.randn(8, 3, 32, 48)
+    task = with_recipe(Detect, tmp_path, images)
+    (folder := tmp_path / "exported").mkdir()
+    task.export(model := task.model().eval(), folder)
+    session = onnxruntime.InferenceSession(folder / "model.onnx")
+    counts = [
+        len(session.run(["boxes"], {"images_0": image.numpy()})[0])
+        for image in (images[0], 0 * images[0])
+    ]
+    assert counts == [pytest.approx(len(model([images[0]])[0]["boxes"]), abs=2), 0]
+    assert counts[0] > 5
 
 
 def test_the_tutorials_file_holds_from_summer_to_frost(tmp_path, monkeypatch):
