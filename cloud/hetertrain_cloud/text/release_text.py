@@ -44,7 +44,7 @@ UNVERIFIED = "not verified"
 BEFORE_EXPORT = "measured before the export"
 _CHANGES = {
     "similar": "it meets the rule, which requires {}",
-    "different": "it breaks the rule, which requires {}",
+    "different": "over a fifth of the vehicles break the rule, which requires {}",
     "undecided": "there is too little evidence to judge it",
     "compared": "it has no rule that bounds this",
 }

@@ -147,7 +147,9 @@ def _graph_doubt(path: Path, model: nn.Module, inputs: Any, inner: Verification)
         example, deviation = graph.example(model, inputs), Deviation()
         pairs = _compare(graph, model, example, deviation)
         if rounding or deviation.share > SHARE_MAX:
-            raise TaskError(f"on generated inputs, {deviation}" * (deviation.share > 0))
+            # Another order of a detector's objects would make any rounding look like a large error.
+            is_telling = deviation.share > 0 and not (rounding and selects(path))
+            raise TaskError(f"on generated inputs, {deviation}" * is_telling)
         # Without any outputs, even the same bytes may have been verified against another model.
         if digest_of(path) != inner.digest or isnan(deviation.share):
             return _verify(graph, _AsFile(model, example, graph, list(pairs.values())), inner)

@@ -351,3 +351,16 @@ def test_a_detector_s_file_is_scored_image_by_image(warned, capsys, is_sound):
     warnings = warned(type("Mine", (Detects,), {"export": export}))
     stated, released = figures_in(" ".join([*warnings, capsys.readouterr().err]))
     assert (len(warnings), released == pytest.approx(stated, abs=0.01)) == (not is_sound, is_sound)
+
+
+@pytest.mark.slow
+def test_a_detector_that_finds_nothing_yet_gets_no_warning_about_its_int8_file(warned, capsys):
+    def export(self, model, directory):
+        Task.export(self, model, directory)
+        quantise(directory / GRAPH, list(X[:8]), name="images_0", op_types_to_quantize=["Conv"])
+
+    members = {"export": export, "model": lambda _: Listed(prior=-30)}
+    assert not [each for each in warned(type("Mine", (Detects,), members)) if "release" in each]
+    said = capsys.readouterr().err
+    assert "only a longer try can tell" in said
+    assert said.endswith("model.onnx is not verified: it is quantised\n")

@@ -58,6 +58,7 @@ NEAR_SHARE, FAR_SHARE = 0.1, 0.25
 Above the second, a file is named without a worse metric. In dry runs of three image networks, sound
 int8 files had up to 0.2, and those calibrated on zeros at least 0.3."""
 REAL_CALLS, IMAGE_AXES = 4, 3
+_NO_OUTPUTS = "no call of the model has given outputs to compare"
 _CAUSES = {
     QUANTISED: (
         "The likely cause is its quantisation. Calibrate it statically on real inputs from the "
@@ -151,6 +152,11 @@ class _Files:
                 continue
             if not comparison.obstacle:
                 self._judge(path.name, comparison, rounding, is_ranked=selects(path))
+            elif comparison.obstacle == _NO_OUTPUTS and selects(path) and not self.is_trained:
+                self.found.notes.append(
+                    f"the model finds no objects in the sample yet, so only a longer try can tell "
+                    f"what {path.name} scores"
+                )
             elif path.name in verdict.doubts and (path.name == GRAPH or not fitting):
                 self.found.warnings.append(
                     f"{OTHER_FILE}: {path.name} cannot be compared with the model on "
@@ -203,7 +209,7 @@ class _Files:
         except Exception as error:  # the user's code may raise anything
             found.obstacle = str(error) if isinstance(error, TaskError) else reason_of(error)
         if isnan(found.deviation.share):
-            found.obstacle = found.obstacle or "no call of the model has given outputs to compare"
+            found.obstacle = found.obstacle or _NO_OUTPUTS
         return found
 
     def _in_evaluation(
@@ -233,7 +239,7 @@ class _Files:
         scored = self.rebuilt.score(answer, transfers=undone)
         found.scored = None if scored.failure else scored
         if isnan(found.deviation.share):
-            found.obstacle = scored.failure or "the model returns nothing to compare"
+            found.obstacle = scored.failure or _NO_OUTPUTS
         return found
 
     def _score_weights(self, path: Path) -> Score | None:
