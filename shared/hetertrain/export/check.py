@@ -281,7 +281,11 @@ def _compare(
         if not _difference(plain, theirs, tolerance):
             continue
         is_wrong = slack < math.inf and _difference(plain, theirs, tolerance, slack)
-        if is_wrong and not (np.isfinite(theirs).all() and has_ties(model, probe)):
+        # Tied cells explain where an overflow is, but not one that only the file has.
+        is_alike = np.isfinite(theirs).all() or (
+            np.isinf(ours).any() and not np.isnan(theirs).any()
+        )
+        if is_wrong and not (is_alike and has_ties(model, probe)):
             raise TaskError(f"output {name!r} of the ONNX model {difference} for {probe}")
         # A tie in a few pixels of a mask leaves the others as evidence.
         if ours.shape != theirs.shape or np.mean(ours != theirs) > TIED_SHARE_MAX:

@@ -94,7 +94,8 @@ class GraphExport:
                 else:
                     current_verification().digest = digest_of(self.path)
                     return
-        raise self._refusal(errors[0], example) from errors[0]
+        place = next((str(e) for e in errors if isinstance(e, torchscript.UnguardedError)), "")
+        raise self._refusal(errors[0], example, place) from errors[0]
 
     def _graph(
         self, attempt: _Attempt, example: Example, given: Sequence[str], names: Sequence[str]
@@ -141,7 +142,7 @@ class GraphExport:
         enlarged = example.resized(sizes)
         return enlarged if sizes and outputs_for(self.model, enlarged) else example
 
-    def _refusal(self, error: Exception, example: Example) -> TaskError:
+    def _refusal(self, error: Exception, example: Example, place: str = "") -> TaskError:
         reason = str(error) if isinstance(error, TaskError) else reason_of(error)
         advice = "write an export() of your own"
         if isinstance(error, ValuesError):
@@ -152,6 +153,9 @@ class GraphExport:
         if "data-dependent" in reason.lower():
             reason = "its control flow or a shape depends on the values of a tensor"
             advice = "use torch.where or torch.cond instead of an if, a loop or item() on a tensor"
+            advice += ", and [images[0]] instead of list(images)" if place else ""
+        if place:
+            reason = f"{reason.rstrip('.')}, and {place}"
         if any(t.dtype == torch.bfloat16 for t in (*self.model.parameters(), *example.tensors)):
             advice = (
                 "onnxruntime lacks bfloat16 on CPUs: return float32 from inputs() and call "

@@ -7,10 +7,14 @@ a warning is refused.
 
 from __future__ import annotations
 
+import sys
 import tempfile
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from traceback import walk_stack
+from typing import Any
 
 import onnx_ir as ir
 import torch
@@ -21,7 +25,13 @@ from hetertrain.errors import TaskError
 from hetertrain.export.inputs import Axis, Example
 
 _GUARDED = frozenset(("torch", "torchvision"))
+_RELAYING = frozenset(("warnings", "_py_warnings", "torch._tensor"))
+"""Their warnings are the caller's, as when ``numpy.asarray`` calls a method of the tensor."""
 _PREFIX = "model."
+
+
+class UnguardedError(TaskError):
+    """A trace may hold for its example only."""
 
 
 class _Flat(nn.Module):
@@ -43,13 +53,12 @@ def trace(
     """Return a model's graph, with the free ``axes`` and with its weights under their own names.
 
     Raises:
-        TaskError: the trace may hold for its example only. The exporter's own errors pass.
+        UnguardedError: the trace may hold for its example only. The exporter's own errors pass.
     """
     free: dict[str, dict[int, str]] = {}
     for (index, axis), name in axes.items():
         free.setdefault(example.names[index], {})[axis] = name
-    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with tempfile.TemporaryDirectory() as folder, _unguarded_places() as places:
         torch.onnx.export(
             _Flat(model, example),
             tuple(example.copies()),
@@ -63,13 +72,32 @@ def trace(
             keep_initializers_as_inputs=True,
         )
         traced = ir.external_data.load_to_model(ir.load(path))
-    for each in caught:
-        is_guarded = not _GUARDED.isdisjoint(Path(each.filename).parts)
-        if each.category.__name__ == "TracerWarning" and not is_guarded:
-            raise TaskError(f"{Path(each.filename).name}:{each.lineno} may depend on its example")
+    if places:
+        raise UnguardedError(f"{places[0]} turns a tensor into Python values")
     graph = traced.graph
     for value in list(graph.initializers.values()):
         if value in graph.inputs:
             graph.inputs.remove(value)
         value.name = str(value.name).removeprefix(_PREFIX)
     return traced
+
+
+@contextmanager
+def _unguarded_places() -> Iterator[list[str]]:
+    """Collect the files and lines outside PyTorch and torchvision at which the tracer warns."""
+    places: list[str] = []
+
+    def note(message: object, category: type[Warning], *_: Any, **__: Any) -> None:  # noqa: ARG001
+        if category.__name__ != "TracerWarning":
+            return
+        for frame, line in walk_stack(sys._getframe(1)):
+            module = str(frame.f_globals.get("__name__"))
+            if module not in _RELAYING:
+                if module.partition(".")[0] not in _GUARDED:
+                    places.append(f"{Path(frame.f_code.co_filename).name}:{line}")
+                return
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("always")
+        warnings.showwarning = note
+        yield places

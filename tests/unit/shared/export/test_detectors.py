@@ -138,3 +138,61 @@ def test_a_detector_s_own_export_is_verified_although_it_finds_nothing(exported,
     assert judge_files(tmp_path, model, inputs, Verification()).doubts == {}
     model.stride += 1
     assert GRAPH in judge_files(tmp_path, model, inputs, Verification()).doubts
+
+
+def test_a_conversion_to_numpy_hides_no_branch_from_the_check(exported):
+    def is_damaged(x):
+        return np.isnan(np.asarray(x)).any()
+
+    class Cleaning(Listed):
+        def forward(self, images):
+            return super().forward([x.nan_to_num() if is_damaged(x) else x for x in images])
+
+    with pytest.raises(TaskError, match=r"test_detectors\.py:\d+"):
+        exported(Cleaning(prior=0).eval(), ([IMAGE],))
+
+
+def test_a_folder_named_torch_hides_no_branch_from_the_check(exported):
+    source = "lambda x: x.nan_to_num() if x.isnan().any() else x"
+    clean = eval(compile(source, "/envs/torch/lib/cleaning.py", "eval"))
+
+    class Cleaning(Listed):
+        def forward(self, images):
+            return super().forward([*map(clean, images)])
+
+    with pytest.raises(TaskError, match=r"cleaning\.py:1"):
+        exported(Cleaning(prior=0).eval(), ([IMAGE],))
+
+
+def test_a_wrapper_that_iterates_over_its_batch_is_told_to_index_it(exported):
+    class Wrapper(Listed):
+        def forward(self, images):
+            return super().forward(list(images))
+
+    with pytest.raises(TaskError, match=r"test_detectors\.py:\d+ .* \[images\[0\]\]"):
+        exported(Wrapper(prior=0).eval(), IMAGE[None])
+
+
+class Centres(nn.Module):
+    """Returns the sizes at its best cells. Large inputs tie the scores, and overflow some sizes."""
+
+    def __init__(self, size):
+        super().__init__()
+        self.head, self.size = nn.Conv2d(3, 2, 4, 4), size
+        nn.init.normal_(self.head.weight, std=0.2)
+
+    def forward(self, image):
+        scores, sizes = self.head(image).flatten(2).unbind(1)
+        return self.size(sizes.gather(1, RANKS["sort"](scores.clamp(max=9))))
+
+
+def test_an_overflow_in_both_models_at_tied_cells_causes_no_refusal(exported):
+    assert exported(Centres(torch.exp), torch.zeros(2, 3, 32, 32))[1] == ""
+
+
+def test_ties_do_not_excuse_an_overflow_of_the_file_alone(exported):
+    def size(x):
+        return x.exp().log1p() if torch.compiler.is_exporting() else nn.functional.softplus(x)
+
+    with pytest.raises(TaskError, match="is infinite where PyTorch is not"):
+        exported(Centres(size), torch.zeros(2, 3, 32, 32))
