@@ -308,7 +308,8 @@ def mean_average_precision(detections: Any, targets: Any, threshold: float | Non
     Args:
         detections: a dict for each frame, as torchvision's detectors return, or one frame's dict.
             ``boxes`` has x1, y1, x2 and y2 in the shape (boxes, 4), ``scores`` has any scale, and
-            ``labels`` has classes from 0 to 4095.
+            ``labels`` has classes from 0 to 4095. A single dict may also have a first axis of
+            frames, with the label -1 for padding.
         targets: the same for the true objects, without ``scores``. Detections within a box whose
             optional ``iscrowd`` is 1 count neither way.
         threshold: the IoU from which a detection finds an object, such as 0.5. By default, the
@@ -375,15 +376,21 @@ def _frames(frames: Any, third: str) -> list[boxes.Boxes]:
     """Return each frame's boxes that are not void, with the values of a ``third`` key."""
     name, found = "mean_average_precision", []
     needed = ["boxes", "labels", *["scores"] * (third == "scores")]
-    for frame in frames if isinstance(frames, list | tuple) else [frames]:
+    for frame in frames if isinstance(frames, list | tuple) else _unbatched(name, frames, third):
         if not isinstance(frame, Mapping) or not frame.keys() >= set(needed):
             raise TrainError(
                 f"{name} takes detections and then targets, each as a list with a dict for each "
                 f"frame. One of them lacks {' or '.join(needed)}"
             ).data_free()
+        if getattr(getattr(frame["boxes"], "format", None), "name", "XYXY") != "XYXY":
+            raise TrainError(
+                f"{name} takes boxes in the format XYXY: convert them, as torchvision's "
+                'ConvertBoundingBoxFormat("XYXY") does'
+            ).data_free()
         corners, labels = _numbers(name, frame["boxes"]), _numbers(name, frame["labels"]).ravel()
         values = _numbers(name, frame.get(third, np.zeros(len(labels)))).ravel()
         has_rows = corners.size == 4 * len(labels) and (corners.shape[-1] == 4 or not corners.size)
+        has_rows &= corners.ndim < 3 or len(corners) == 1
         if not has_rows or len(values) != len(labels):
             raise TrainError(
                 f"{name} takes boxes of the shape (boxes, 4), with labels and {third} for each, "
@@ -394,6 +401,16 @@ def _frames(frames: Any, third: str) -> list[boxes.Boxes]:
         each = boxes.Boxes(corners.reshape(-1, 4), labels, values)
         found.append(each.only(~np.isin(labels, pixels.NEGATIVE_VOIDS)))
     return found
+
+
+def _unbatched(name: str, given: Any, third: str) -> list[Any]:
+    """Return a dict for each frame of a dict whose boxes may have an axis of frames."""
+    if not isinstance(given, Mapping) or getattr(given.get("boxes"), "ndim", 0) != 3:
+        return [given]
+    arrays = {key: _array(name, given[key]) for key in ("boxes", "labels", third) if key in given}
+    if len({len(each) for each in arrays.values()}) > 1:
+        return [given]  # The caller names the shapes.
+    return [dict(zip(arrays, each, strict=True)) for each in zip(*arrays.values(), strict=True)]
 
 
 def _is_finite(frame: boxes.Boxes) -> bool:

@@ -14,8 +14,11 @@ import numpy as np
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Result, summarise
+from hetertrain.core.results.metrics import check_metrics
+from hetertrain.metrics import Metric
 from hetertrain.storage.store import FILE
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
+from hetertrain.wire.evaluation import checked
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.evaluation.comparison import Comparisons, Measured
 from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, checkpoint_path, write_model
@@ -29,7 +32,8 @@ MAE = Headline("mae", "min")
 class Rounds:
     """Writes complete rounds, in which the cars ``car-0``, ``car-1`` and so on have answered."""
 
-    def __init__(self, bench: Bench, job: str = "fleet") -> None:
+    def __init__(self, bench: Bench, job: str = "fleet", headline: Headline = MAE) -> None:
+        self.headline = headline
         self.bench, self.job, self.directory = bench, job, bench.directory / "jobs" / job
         self.history, self._request = JobHistory(self.directory), 0
         task = load_task(TASK)
@@ -37,7 +41,7 @@ class Rounds:
         self._layout = layout_of(task, model)
         self._vector, self._integers = self._layout.flatten(read_tensors(model))
         note_version(self.directory, 0)
-        self.note(HEADLINE_NOTE, json.dumps(asdict(MAE)))
+        self.note(HEADLINE_NOTE, json.dumps(asdict(headline)))
 
     def note(self, name: str, text: str) -> None:
         note_text(self.directory, name, text)
@@ -56,7 +60,7 @@ class Rounds:
             SimpleNamespace(note=self.note, noted=self.noted),
         )
         comparisons = Comparisons(store, self.history, "nodes", 0, lambda: now)  # type: ignore[arg-type]
-        comparisons.note(MAE, best, models, now, max(errors))
+        comparisons.note(self.headline, best, models, now, max(errors))
 
     def answer(self, version: int, errors: Sequence[float]) -> Measured:
         """Store one version's results, as those of a new request."""
@@ -68,15 +72,21 @@ class Rounds:
             write_model(path, self._layout, model, {})
         known: dict[str, Any] = {"examples": 10, "is_held_out": True, "request": self._request}
         results = [
-            Result(node=f"car-{index}", metrics={"mae": error}, version=version, **known)
+            Result(node=f"car-{index}", metrics=self._metrics(error), version=version, **known)
             for index, error in enumerate(errors)
         ]
+        if any(isinstance(each, Metric) for each in errors):
+            results = [checked(each) for each in results]
         note_results(self.directory, version, model.digest(), *results)
         summary = summarise(results)
         with closing(sqlite3.connect(self.directory / FILE)) as database, database:
             add_metrics(database, version, summary.metrics)
         by_node = {each.node: each for each in results}
         return Measured(version, model.digest(), by_node, summary, self._request)
+
+    def _metrics(self, error: float | Metric) -> Any:
+        named = {self.headline.name: error}
+        return check_metrics(named) if isinstance(error, Metric) else named
 
     def _of(self, version: int) -> Checkpoint:
         return Checkpoint(version, np.full_like(self._vector, version), self._integers)

@@ -3,6 +3,7 @@
 import pickle
 import tracemalloc
 from dataclasses import replace
+from enum import Enum
 from math import isfinite, isnan, nan
 
 import numpy as np
@@ -286,3 +287,25 @@ def test_only_a_plain_map_or_iou_gets_a_pointer_to_the_pooled_one(name, ours):
     others = fleet(name, [ours] * 2), fleet("iou_loss", [1, 2]), fleet("depth_map_mae", [1, 2])
     for summary in (*others, replace(plain, answered=1)):
         assert evaluation_warnings(headline, summary, {}) == []
+
+
+def test_a_dict_with_a_batch_axis_keeps_its_frames_apart():
+    boxes, labels = torch.tensor([[[0.0, 0, 9, 9]], [[20, 20, 29, 29]]]), torch.ones(2, 1)
+    found = {"boxes": boxes.flip(0), "scores": torch.ones(2, 1), "labels": labels}
+    exchanged = metrics.mean_average_precision(found, {"boxes": boxes, "labels": labels})
+    assert (float(exchanged), exchanged.examples) == (0, 2)
+    listed = [{"boxes": each, "labels": [1]} for each in boxes.flip(0)]
+    assert float(metrics.mean_average_precision(found, listed)) == 1
+    with pytest.raises(TrainError, match="boxes of the shape"):
+        metrics.mean_average_precision([found], listed[:1])
+
+
+def test_boxes_that_declare_another_format_are_refused():
+    def target(name):
+        (boxes := torch.tensor([[5.0, 5, 9, 9]])).format = Enum("Format", [name])[name]
+        return {"boxes": boxes, "labels": [1]}
+
+    found = target("XYXY") | {"scores": [1]}
+    assert float(metrics.mean_average_precision(found, target("XYXY"))) == 1
+    with pytest.raises(TrainError, match="XYXY"):
+        metrics.mean_average_precision(found, target("XYWH"))
