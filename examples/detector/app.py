@@ -28,7 +28,9 @@ def disagreement(one, other):
         is_same = overlaps(ours["boxes"], theirs["boxes"]) >= 0.5
         is_same &= ours["labels"][:, None] == theirs["labels"]
         confirmed = (is_same * theirs["scores"]).max(1, initial=0)
-        is_used = ours["scores"] >= SCORE_MIN
+        # A box that is clipped to the image's edge has no area, and overlaps not even itself.
+        has_area = (ours["boxes"][:, 2:] > ours["boxes"][:, :2]).all(1)
+        is_used = has_area & (ours["scores"] >= SCORE_MIN)
         lacking += (ours["scores"] - confirmed)[is_used].clip(0).sum()
         total += ours["scores"][is_used].sum()
     return lacking / total if total else 0.0

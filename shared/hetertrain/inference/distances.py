@@ -21,7 +21,10 @@ VALUES_MAX, COLUMNS_MAX = 1024, 128
 """A larger output is sampled at the same places in both models."""
 SPREAD_SHARE_MIN = 1e-4
 """The least spread, as a share of the mean. A constant output may differ by rounding."""
+ASPECT_MAX = 8
+"""A segmenter's two axes are pixels up to this ratio, and beyond it points and their classes."""
 _CLASS_METRIC = re.compile(r"(?<![a-z])(acc|accuracy|f1|m?iou|dice|jaccard|precision|recall|auc)")
+_MASK_METRIC = re.compile(r"(?<![a-z])(m?iou|dice|jaccard)")
 _NUMBER_METRIC = re.compile(r"(?<![a-z])(r?mse|mae|mape|r2|psnr|ssim|epe)(?![a-z])")
 _SCORES = re.compile("logit|prob|class|mask")
 _BOXES = re.compile("(?<!gear)(?<!gear_)box|detections")
@@ -49,6 +52,7 @@ class Distances:
         said = " ".join(metrics).lower()
         self._has_numbers = bool(_NUMBER_METRIC.search(said))
         self._is_classifier = bool(_CLASS_METRIC.search(said)) and not self._has_numbers
+        self._is_segmenter = bool(_MASK_METRIC.search(said))
         self._readings: dict[str, tuple[int | None, float | None]] = {}
         self._spreads: dict[tuple[str, int], _Spread] = {}
 
@@ -83,7 +87,7 @@ class Distances:
         return found
 
     def _reading(self, name: str, array: Any) -> tuple[int | None, float | None]:
-        """Return the axis of an output's class scores, or the threshold of its only score."""
+        """Return the axis of an output's class scores, and the threshold of each single score."""
         shape = self._shapes[name] or array.shape
         if array.dtype.kind != "f" or not array.size:
             return None, None
@@ -94,10 +98,17 @@ class Distances:
         is_named = bool(_SCORES.search(name.lower()))
         is_alone = self._is_classifier and len(self._shapes) == 1
         is_bounded = array.min() >= 0 and array.max() <= 1
-        if len(shape) < 2 or array.ndim < -axis or array.shape[axis] == 1:
-            is_probability = is_bounded and "logit" not in name.lower()
+        is_probability = is_bounded and "logit" not in name.lower()
+        is_single = len(shape) < 2 or array.ndim < -axis or array.shape[axis] == 1
+        is_mask = "mask" in name.lower() or (is_alone and self._is_segmenter)
+        if is_mask and len(shape) == 3 and array.ndim > 1:
+            short, long = sorted(sides := array.shape[-2:])
+            axis, is_single = sides.index(short) - 2, short == 1 or long <= ASPECT_MAX * short
+        if is_single:
             return None, (0.5 * is_probability if is_named or is_alone else None)
         is_normalised = is_bounded and np.allclose(array.sum(axis), 1, atol=0.02)
+        if is_probability and not is_normalised and (is_named or is_alone):
+            return axis, 0.5  # Several labels can apply at once.
         is_scores = is_named or is_alone or is_normalised or (is_image and not self._has_numbers)
         return (axis if is_scores else None), None
 
@@ -109,7 +120,10 @@ class Distances:
             scores = array.reshape(int(np.prod(array.shape[:cut])), array.shape[cut], -1)
             rows, pixels = np.divmod(_places(array.size // array.shape[cut]), scores.shape[2])
             rest = array.shape[:cut] + array.shape[cut + 1 :]
-            return Sample(rest, scores[rows, :, pixels].argmax(1))
+            chosen = scores[rows, :, pixels]
+            return Sample(
+                rest, chosen.argmax(1) if threshold is None else _sets(chosen > threshold)
+            )
         kind = array.dtype.kind
         if threshold is not None or not (kind == "f" or (kind in "iu" and self._has_numbers)):
             values = array.reshape(-1)[_places(array.size)]
@@ -146,6 +160,12 @@ class _Spread:
         variance = (self._squares / self._num - (self._sums / self._num) ** 2).min(0)
         least = (SPREAD_SHARE_MIN * self._origin[0, 0]) ** 2 + 1e-60
         return np.sqrt(np.maximum(variance, least))
+
+
+def _sets(has_label: Any) -> Any:
+    """Return one value for each row, which is equal for rows with the same labels."""
+    packed = np.ascontiguousarray(np.packbits(has_label, axis=1))
+    return packed.view(f"S{packed.shape[1]}")[:, 0]
 
 
 def _match(ours: Samples, theirs: Samples) -> bool:

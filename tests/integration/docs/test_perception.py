@@ -20,6 +20,7 @@ from tests.support.waiting import wait_until
 EXAMPLE = ROOT / "examples" / "detector"
 CARS = ("day", "dusk")
 CAR, MOVED = ([0, 0, 10, 10], 0.8, 0), ([6, 0, 16, 10], 0.8, 0)
+FLAT = [0, 96, 10, 96], 0.8, 0
 
 
 def detections(*rows):
@@ -36,6 +37,7 @@ def test_the_task_has_at_most_50_lines():
     [
         ([], [], 0),
         ([CAR, MOVED], [MOVED, CAR], 0),
+        ([CAR, FLAT], [CAR, FLAT], 0),
         ([CAR], [], 1),
         ([CAR], [MOVED], 1),
         ([CAR], [(CAR[0], 0.8, 1)], 1),

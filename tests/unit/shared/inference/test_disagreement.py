@@ -133,3 +133,23 @@ def test_a_batch_axis_with_another_name_than_the_inputs_is_still_removed(car):
         ones = ConstantOfShape(shape) y = Cast<to = 1>(ones) }"""
     )
     assert car.runner().predict([1, 2]).outputs["y"].shape == (2,)
+
+
+@pytest.mark.parametrize("hints", [{"metrics": ["iou"]}, {"name": "mask"}])
+def test_a_binary_mask_without_an_axis_of_channels_is_compared_by_pixel(hints):
+    logits = NOISE[:, 0]
+    assert distance(logits, logits + 9, **hints) == pytest.approx(np.mean(logits <= 0))
+    assert distance(logits, logits * 9, **hints) == 0
+
+
+@pytest.mark.parametrize("axes", [(0, 1, 2), (0, 2, 1)])
+def test_the_points_of_a_cloud_have_their_classes_on_the_short_axis(axes):
+    theirs = (ours := NOISE.reshape(40, 3, 64)).copy()
+    theirs[..., :16] *= -1
+    assert distance(ours.transpose(axes), theirs.transpose(axes), ["miou"]) == 0.25
+
+
+@pytest.mark.parametrize("hints", [{"metrics": ["f1"]}, {"name": "probabilities"}])
+def test_independent_probabilities_are_compared_label_by_label(hints):
+    ours = [[0.9, 0.8, 0.1]] * 4
+    assert distance(ours, [[0.9, 0.1, 0.1]] + [[0.8, 0.9, 0.2]] * 3, **hints) == 0.25
