@@ -167,7 +167,8 @@ class PrivacyReport:
 
     def all_warnings(self) -> list[str]:
         """Return the given warnings, and those about the results."""
-        found = [*self.warnings, *evaluation_warnings(self.headline, self.noisy.summary, {})]
+        found = list(self.warnings)
+        found += evaluation_warnings(self.headline, self.noisy.summary, {}, is_private=True)
         if self.noisy.num_failed:
             found.append(f"{self.noisy.num_failed} reports were zeros: the loss was not finite")
         values = map(self.value, (self.noisy, self.without, self.plain))

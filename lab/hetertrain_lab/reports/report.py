@@ -180,12 +180,16 @@ class Report:
 
 
 def evaluation_warnings(
-    headline: Headline | None, summary: Summary | None, names: Mapping[str, str]
+    headline: Headline | None,
+    summary: Summary | None,
+    names: Mapping[str, str],
+    *,
+    is_private: bool = False,
 ) -> list[str]:
     """Say why a direction or a mean may be wrong, and which nodes lack a value."""
     found = [headline.warning] if headline is not None and headline.warning else []
     if headline is not None and summary is not None:
-        found += summary.averaging_warnings()
+        found += summary.averaging_warnings(is_private=is_private)
     if summary is not None and summary.num_problems:
         text = by_reason(summary.problems, names)
         if more := summary.num_problems - len(summary.problems):

@@ -70,6 +70,14 @@ def test_a_plain_job_that_is_cut_short_never_flatters_the_private_one(monkeypatc
     assert "cut short after 0.25 of" in " ".join(behind.warnings)
 
 
+def test_a_private_trial_recommends_no_pooled_metric_because_it_pools_nothing(monkeypatch):
+    report, _ = compare(monkeypatch, 0.0)
+    results = [Result(node=name, metrics={"mse": 1, "miou": 0.5}, examples=8) for name in "ab"]
+    report = replace(report, noisy=replace(report.noisy, summary=summarise(results, "mse")))
+    (text,) = (each for each in report.all_warnings() if "miou" in each)
+    assert text.endswith("a private job pools no metric")
+
+
 @pytest.mark.slow
 def test_few_steps_shorten_the_plain_job_and_the_next_command_has_bounds(tmp_path):
     given = {"vehicles": 25, "steps": 1, "privacy": {"reports": 2}, "skip_export": True}

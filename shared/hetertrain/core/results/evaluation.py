@@ -190,15 +190,16 @@ class Summary:
             for name, figure in self.figures.items()
         }
 
-    def averaging_warnings(self) -> list[str]:
+    def averaging_warnings(self, *, is_private: bool = False) -> list[str]:
         """Warn once of a plain mAP, and once of a plain IoU."""
         found: dict[str, str] = {}
         for name, figure in self.figures.items():
             if self.answered > 1 and not (figure.pooled or figure.unpooled):
                 found.setdefault(pooling_function(name), name)
+        cause = "a private job pools no metric"
         return [
             f"{name} is a mean over nodes, which differs from its value on all their frames: "
-            f"return hetertrain.metrics.{function} from evaluate"
+            + (cause if is_private else f"return hetertrain.metrics.{function} from evaluate")
             for function, name in found.items()
             if function
         ]
