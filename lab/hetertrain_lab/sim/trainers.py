@@ -256,7 +256,7 @@ class Lesson:
 
     def progress_of(self, node: str) -> Progress | None:
         """Return the training progress of a vehicle, or None if it has had no trainer."""
-        found = (*self._trainers.values(), *self._parked.values())
+        found: list[Trainer | ParkedTrainer] = [*self._trainers.values(), *self._parked.values()]
         return next((each.progress for each in found if each.node.id == node), None)
 
     def _seed_of(self, index: int, life: int) -> int:
