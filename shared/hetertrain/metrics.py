@@ -37,7 +37,6 @@ from hetertrain.errors import TrainError
 __all__ = ["Metric", "auc", "f1", "iou", "mean_average_precision", "quantile", "r2", "rmse"]
 
 _UNLABELLED_SHARE_MAX = 0.1
-_VOID_LABELS = (pixels.VOID, *pixels.NEGATIVE_VOIDS)
 _ROWS_MAX, _BATCHES_MAX = 1 << 15, 256
 """An mAP with more detections joins neighbours, and one with more batches joins these."""
 
@@ -121,7 +120,7 @@ class Metric(Poolable):
                 "the negative class, pass targets > 0"
             ).data_free()
         is_class = is_macro and pixels.has_void_class(predicted, targets)
-        is_void = np.isin(targets, pixels.NEGATIVE_VOIDS if is_class else _VOID_LABELS)
+        is_void = np.isin(targets, pixels.NEGATIVE_VOIDS if is_class else pixels.VOID_LABELS)
         return np.compress(~is_void, rows, 0)
 
     def _statistic(self, rows: Floats) -> Statistic:
@@ -258,11 +257,11 @@ def f1(predicted: Any, targets: Any, average: Literal["binary", "macro"] = "bina
     if average == "binary":
         text = 'f1 takes 0 and 1, as scores > 0.5, or else average="macro"'
         _check_classes(rows[:, 0], 2, text)
-        _check_classes(rows[:, 1], 2, text, _VOID_LABELS)
+        _check_classes(rows[:, 1], 2, text, pixels.VOID_LABELS)
         return Metric(Kind.F1, 0, rows)
     text = f"f1 takes classes from 0 to {pooling.CLASSES_MAX - 1}, as logits.argmax(1)"
     _check_classes(rows[:, 0], pooling.CLASSES_MAX, text)
-    _check_classes(rows[:, 1], pooling.CLASSES_MAX, text, _VOID_LABELS)
+    _check_classes(rows[:, 1], pooling.CLASSES_MAX, text, pixels.VOID_LABELS)
     return Metric(Kind.MACRO_F1, 0, rows)
 
 
@@ -350,7 +349,9 @@ def auc(scores: Any, targets: Any) -> Metric:
         TrainError: the shapes differ, or a target is neither 0 nor 1.
     """
     rows = np.column_stack([each.ravel() for each in _pair("auc", scores, targets)])
-    _check_classes(rows[:, 1], 2, "auc takes scores, and then targets of 0 and 1", _VOID_LABELS)
+    _check_classes(
+        rows[:, 1], 2, "auc takes scores, and then targets of 0 and 1", pixels.VOID_LABELS
+    )
     return Metric(Kind.AUC, 0, rows)
 
 
@@ -397,7 +398,9 @@ def _frames(frames: Any, third: str) -> list[boxes.Boxes]:
                 f"not {corners.shape}, {labels.shape} and {values.shape}"
             )
         limit = average_precision.CLASSES_MAX
-        _check_classes(labels, limit, f"{name} takes labels from 0 to {limit - 1}", _VOID_LABELS)
+        _check_classes(
+            labels, limit, f"{name} takes labels from 0 to {limit - 1}", pixels.VOID_LABELS
+        )
         each = boxes.Boxes(corners.reshape(-1, 4), labels, values)
         found.append(each.only(~np.isin(labels, pixels.NEGATIVE_VOIDS)))
     return found

@@ -8,10 +8,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
-
-from torch import nn
 
 from hetertrain.cli.progress import working
 from hetertrain.core.aggregation.update import Checkpoint
@@ -24,7 +21,13 @@ from hetertrain_lab.trial.probe import Probe
 from hetertrain_lab.trial.rehearsal import exporter_silenced
 from hetertrain_vehicle.training import inspection
 from hetertrain_vehicle.training.inspection.files import OTHER_FILE, FileFindings
-from hetertrain_vehicle.training.inspection.rebuilt import OTHER_MODEL, Finding, Rebuilt, rebuild
+from hetertrain_vehicle.training.inspection.rebuilt import (
+    NOT_COMPARED,
+    OTHER_MODEL,
+    Finding,
+    Rebuilt,
+    rebuild,
+)
 from hetertrain_vehicle.training.real_calls import RealCalls
 from hetertrain_vehicle.training.schedules import Progress
 
@@ -41,7 +44,7 @@ def check_release(
     is_trained: bool = False,
 ) -> tuple[list[str], list[str]]:
     """Compare the best version with its release: the rebuilt model on the data of the dry run's
-    vehicle, and the files of a task's own export on all vehicles' data.
+    vehicle, and the files of a task's own export on that of up to 32 vehicles.
 
     Args:
         probe: the trial's task and vehicles.
@@ -53,26 +56,27 @@ def check_release(
     Returns:
         The warnings, in which these replace the dry run's on the same subject, and remarks.
     """
-    warnings, notes = list(earlier), list[str]()
-    # The dry run has said what fails.
-    with suppress(Exception), forked_rng(nn.Module()):
-        rebuilt, of_model = _inspect_model(probe, best, progress)
+    warnings, files = list(earlier), FileFindings()
+    with forked_rng(None):
+        try:
+            rebuilt, of_model = _inspect_model(probe, best, progress)
+        except Exception as error:  # the user's code may raise anything
+            return warnings, [_sentence(f"{NOT_COMPARED}: {describe(error)}")]
         kind, replaced = type(rebuilt.task), [OTHER_MODEL] * bool(of_model)
-        files = FileFindings()
         if probe.settings.exports and kind.export is not Task.export:
             try:
                 files = _inspect_files(probe, rebuilt, is_trained=is_trained)
                 replaced.append(OTHER_FILE)
             except Exception as error:  # the user's code may raise anything
                 warnings.append(f"the best model could not be exported here: {describe(error)}")
-        warnings = [each for each in warnings if not each.startswith(tuple(replaced))]
-        for text, method in (
-            *files.still_true(of_model),
-            *((w, kind.export) for w in files.warnings),
-        ):
-            warnings.append(f"{text} ({place})" if (place := definition_of(method)) else text)
-        notes = [f"{each[0].upper()}{each[1:]}." for each in (*rebuilt.notes, *files.notes)]
-    return warnings, notes
+    warnings = [each for each in warnings if not each.startswith(tuple(replaced))]
+    for text, method in (*files.still_true(of_model), *((w, kind.export) for w in files.warnings)):
+        warnings.append(f"{text} ({place})" if (place := definition_of(method)) else text)
+    return warnings, [_sentence(each) for each in (*rebuilt.notes, *files.notes)]
+
+
+def _sentence(note: str) -> str:
+    return f"{note[0].upper()}{note[1:]}."
 
 
 def _inspect_model(
@@ -94,7 +98,8 @@ def _inspect_model(
 
 def _inspect_files(probe: Probe, rebuilt: Rebuilt, *, is_trained: bool) -> FileFindings:
     fleet = probe.new_task()
-    others = (fleet.trainer(node) for node in probe.nodes[:VEHICLES_MAX] if node != probe.sound)
+    nodes = [node for node in probe.nodes if node != probe.sound]
+    others = map(fleet.trainer, nodes[: VEHICLES_MAX - 1])
     rebuilt.others = [each for each in others if not fleet.result(rebuilt.model, each).failure]
     task = fleet.new_task()
     model, verification = rebuild(rebuilt.trainer, task), Verification(refuses_extremes=False)

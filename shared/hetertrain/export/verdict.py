@@ -116,28 +116,31 @@ def rounding_of(path: Path, model: nn.Module) -> str:
     Generated inputs cannot clear such a graph: a predicted class, for example, may only change on
     real ones.
     """
-    import onnx_ir as ir
-
-    try:
-        graph = ir.load(path).graph
-    except Exception:  # onnxruntime's own format is none of ONNX's, and protobuf has its own errors
+    if (graph := _graph_of(path)) is None:
         return ""
     quantises = any(part in node.op_type for node in graph.all_nodes() for part in _QUANTISING)
     if quantises and not any("Quant" in type(each).__name__ for each in model.modules()):
         return QUANTISED
-    is_half = any(each.dtype == ir.DataType.FLOAT16 for each in graph.initializers.values())
+    is_half = any(str(each.dtype) == "FLOAT16" for each in graph.initializers.values())
     return HALVED * (is_half and all(each.dtype != torch.float16 for each in model.parameters()))
 
 
 def selects(path: Path) -> bool:
     """Tell whether a graph selects or ranks, so that a small error can reorder its outputs."""
+    graph = _graph_of(path)
+    return graph is not None and any(node.op_type in _SELECTING for node in graph.all_nodes())
+
+
+def _graph_of(path: Path) -> Any:
+    """Parse a graph without its external weights. Return None for a file in onnxruntime's own
+    format, and for a damaged one, whose doubt says why.
+    """
     import onnx_ir as ir
 
     try:
-        graph = ir.load(path).graph
-    except Exception:  # onnxruntime's own format is none of ONNX's
-        return False
-    return any(node.op_type in _SELECTING for node in graph.all_nodes())
+        return ir.load(path).graph
+    except Exception:  # protobuf has its own errors
+        return None
 
 
 def _graph_doubt(path: Path, model: nn.Module, inputs: Any, inner: Verification) -> str:
@@ -250,11 +253,6 @@ def _other_models(
             yield file
 
 
-def _external_files(graph: Path) -> set[str]:
-    import onnx_ir as ir
-
-    try:
-        tensors = [each.const_value for each in ir.load(graph).graph.initializers.values()]
-    except Exception:  # The graph's own doubt says why.
-        return set()
-    return {str(each.location) for each in tensors if isinstance(each, ir.ExternalTensor)}
+def _external_files(path: Path) -> set[str]:
+    values = () if (graph := _graph_of(path)) is None else graph.initializers.values()
+    return {str(getattr(each.const_value, "location", "")) for each in values}

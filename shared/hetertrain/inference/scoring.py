@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from hetertrain.core.results import masks
 from hetertrain.core.results.names import is_placeholder
 from hetertrain.errors import SettingsError
 from hetertrain.inference.background import Warnings
@@ -21,10 +22,7 @@ Score = Mapping[str, Any]
 """Numbers or ``Metric`` objects by name."""
 FROM_COUNTS = frozenset(COSTS)
 ADVICE = "give hetertrain.runner a function as metrics"
-VOID_LABELS = frozenset({255, -1, -100})
-"""What data sets and PyTorch's losses give to elements without a class."""
-CLASSES_MAX = 200
-"""Beside larger integers, 255 is an ordinary value."""
+VOID_LABELS = frozenset(masks.VOID_LABELS)
 _REGRESSION = frozenset({"mae", "mse", "rmse"})
 
 
@@ -127,7 +125,11 @@ def _void_labels(
     labels, void = set(np.unique(truth).tolist()), VOID_LABELS - history.classes
     if is_integer and (labels <= {-1, 1} or labels <= {0, 255}):  # Usual codes of two classes.
         return ()
-    return labels & void if labels - void <= set(range(CLASSES_MAX if is_integer else 2)) else ()
+    return (
+        labels & void
+        if labels - void <= set(range(masks.MANY_CLASSES if is_integer else 2))
+        else ()
+    )
 
 
 def _by_element(output: Any, truth: Any, watched: Collection[str], warn: Warnings) -> Score:

@@ -225,7 +225,7 @@ def judge_export(
 ) -> Verdict:
     """Judge the files that a task has exported under a ``verification``.
 
-    ``rebuild`` returns the version's model anew, because an export may change its own in place.
+    ``rebuild`` builds the version's model again, because an export may modify the one it gets.
     """
     from hetertrain.export.verdict import Verdict, judge_files, runtime_name
 

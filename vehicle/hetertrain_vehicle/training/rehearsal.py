@@ -54,7 +54,7 @@ from hetertrain.task.failures import causes, definition_of, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
 from hetertrain_vehicle.training import inspection
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
-from hetertrain_vehicle.training.inspection.rebuilt import Finding
+from hetertrain_vehicle.training.inspection.rebuilt import NOT_COMPARED, Finding
 from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.real_calls import RealCalls
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
@@ -371,7 +371,7 @@ class _Rehearsal:
         self._begin(Stage.COMPARE)
         rebuilt, of_model = None, list[Finding]()
         if trainer is not None:
-            with suppress(Exception):  # The inspection's steps may have broken the model.
+            try:
                 trainer.load(*self._evaluated)
                 if error := inspection.finish_epoch(trainer, self._epoch_seconds()):
                     cause = describe(error, code=self._stages.code)
@@ -381,6 +381,9 @@ class _Rehearsal:
                 )
                 of_model = rebuilt.inspect(self._values.learnt(self._new_task()))
                 rebuilt.load(*self._evaluated)
+                self._notes += rebuilt.notes
+            except Exception as failure:  # The inspection's steps may have broken the model.
+                self._notes.append(f"{NOT_COMPARED}: {describe(failure, code=self._stages.code)}")
         if exported is not None and self._class.export is not Task.export:
             files = inspection.inspect_files(rebuilt, *exported, is_trained=False)
             self._notes += files.notes

@@ -14,6 +14,7 @@ from hetertrain.errors import TrainError
 Array = NDArray[Any]
 VOID, NEGATIVE_VOIDS = 255, (-1, -100)
 """The labels that data sets and PyTorch's losses give to elements without a class."""
+VOID_LABELS = (VOID, *NEGATIVE_VOIDS)
 MANY_CLASSES = 200
 """Beside a class from this one on, ``VOID`` is an ordinary class."""
 PIECE_VALUES = 1 << 17

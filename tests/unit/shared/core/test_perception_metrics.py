@@ -1,6 +1,5 @@
 """IoU and mAP over a fleet, against plain implementations on all frames together."""
 
-import pickle
 import tracemalloc
 from dataclasses import replace
 from enum import Enum
@@ -161,7 +160,8 @@ def test_batches_of_detections_add_up_in_bounded_memory():
     batches = [car(seed, 30, false=90) for seed in range(30)]
     total = sum(mean_ap(*each, 0.5) for each in batches)
     assert float(total) == pytest.approx(float(mean_ap(*joined(batches), 0.5)), abs=0.001)
-    assert (total.examples, len(pickle.dumps(total)) < 1 << 21) == (900, True)
+    assert total.examples == 900
+    assert sum(each.nbytes + 256 for each in total._batches) < 1 << 21  # With each array's header.
 
 
 def test_both_maps_and_an_iou_fit_one_evaluation_and_need_no_direction():

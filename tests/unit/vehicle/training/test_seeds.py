@@ -135,7 +135,7 @@ def test_a_function_gives_training_counting_and_evaluation_the_same_split(librar
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["data", "data module", "module"])
-def test_a_lightning_task_keeps_its_split_and_shuffles_anew(place, tmp_path):
+def test_a_lightning_task_keeps_its_split_and_reshuffles(place, tmp_path):
     lightning, seen = pytest.importorskip("lightning.pytorch"), []
 
     class Hooks:

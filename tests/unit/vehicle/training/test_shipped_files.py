@@ -2,6 +2,7 @@
 
 import copy
 import re
+import sys
 from itertools import count
 
 import pytest
@@ -364,3 +365,20 @@ def test_a_detector_that_finds_nothing_yet_gets_no_warning_about_its_int8_file(w
     said = capsys.readouterr().err
     assert "only a longer try can tell" in said
     assert said.endswith("model.onnx is not verified: it is quantised\n")
+
+
+@pytest.mark.slow
+def test_a_comparison_that_fails_is_reported_by_the_dry_run_and_by_try(capsys):
+    class Fragile(Segments):
+        def model(self):
+            (model := super().model()).eval = refuse
+            return model
+
+    def refuse():
+        if sys._getframe(1).f_code.co_name == "rebuild":
+            raise RuntimeError("no eval mode")
+
+    result = try_task(Fragile, vehicles=2, steps=4, step_seconds=0.1, skip_export=True)
+    said = "could not be compared with the vehicle's: RuntimeError: no eval mode"
+    assert said in capsys.readouterr().err
+    assert said in " ".join(result.details["advice"])

@@ -189,7 +189,7 @@ def _estimated(before: list[int], after: list[int], examples_before: int, exampl
 
 
 def _unscaled(parts: list[list[_Values]]) -> list[list[int]]:
-    """Return digests that ignore a scaler that each split has fitted anew, or [] without one."""
+    """Return digests that ignore a scaler that each split has refitted, or [] without one."""
     if len({each.shape[1] for part in parts for each in part}) > 1:
         return []
     tables = [np.concatenate(part) for part in parts]

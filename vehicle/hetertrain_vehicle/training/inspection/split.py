@@ -114,7 +114,7 @@ class SplitCheck:
 
     @contextmanager
     def _imported_again(self, kind: type[Task]) -> Iterator[type[Task]]:
-        """Import the task's own modules anew, as an ignition does: they may keep the split."""
+        """Import the task's own modules again, as an ignition does: they may keep the split."""
         names = _own(sys.modules.keys() - self._modules_before, kind)
         before = {name: sys.modules.pop(name) for name in names}
         try:
