@@ -139,7 +139,7 @@ class Listener:
                 self._held[message.cell] = message
             case Assignment() | JobOrder() | LogRequest() | CellList():
                 self.returned_orders.hear(message)  # Also the list that the broker retains.
-            case LogLines() | Inventory() if topic in self._log_topics(message.node):
+            case LogLines() | Inventory() if self._may_answer(topic, message):
                 self._hear_answer(topic, message, len(frame))
             case _ if not self._hear_statistics(topic, message):
                 self._log.warning("frame_refused", topic=topic[:128], reason="misplaced")
@@ -163,10 +163,13 @@ class Listener:
             report = self._log.warning if is_alone else self._log.debug
             report("frame_refused", topic=topic[:128], reason="unasked")
 
-    def _log_topics(self, node: str) -> tuple[str, ...]:
-        """Return where a node's log may come from: itself, or the gateway that hears it."""
-        seen = self._live.node(node)
-        return (topics.log(node), *([topics.log(seen.via)] if seen and seen.via else ()))
+    def _may_answer(self, topic: str, answer: LogLines | Inventory) -> bool:
+        """Tell whether the sender is the node, its gateway, or one that was asked for its log."""
+        seen = self._live.node(answer.node)
+        senders = {answer.node, *([seen.via] if seen and seen.via else ())}
+        if isinstance(answer, LogLines):
+            senders |= self._logs.gateways(answer.node)
+        return topic in map(topics.log, senders)
 
     def hear_members(self, report: CellStatus | CellMembers) -> None:
         """Take a gateway's report on its cell, as far as its nodes are enrolled."""

@@ -235,12 +235,13 @@ class ControlService:
             self._exit_code = TransportError.exit_code
             server.should_exit = True
 
-    def _ask_for_log(self, node: str, number: int) -> None:
+    def _ask_for_log(self, node: str, number: int) -> str:
         request = LogRequest(node=node, number=number)
         request = signed(request, "", "", self._signer.sign)
         seen = self._live.node(node)
-        inbox = topics.inbox(seen.via if seen is not None and seen.via else node)
-        self._connection.publish((Outgoing(inbox, pack(request)),))
+        via = "" if seen is None else seen.via
+        self._connection.publish((Outgoing(topics.inbox(via or node), pack(request)),))
+        return via
 
 
 def configure_server(app: FastAPI, settings: CloudSettings, credential: Path) -> uvicorn.Config:

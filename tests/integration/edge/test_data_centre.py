@@ -59,8 +59,14 @@ def test_each_update_counts_once_though_a_cell_is_killed_and_the_other_drained(
     centre.create_job(policy="fedbuff", pace_steps=3, eligible_labels={"region": "north"})
     for cell, car in CARS.items():
         centre.works_in(car, f"{cell}_fleet")
+
     # The gateway's report, by which the cloud knows the vehicle, can come after its first update.
-    wait_until(lambda: centre.json("node", "show", first)["live"]["is_online"], "its report")
+    # Until then, the cloud may still show it online at the gateway that it has left.
+    def is_reported() -> bool:
+        live = centre.json("node", "show", first)["live"]
+        return bool(live["is_online"] and live["via"] == "cell-0_fleet")
+
+    wait_until(is_reported, "its report")
     assert any("agent_started" in line or "update_" in line for line in centre.node_log(first))
 
     # Each failover below needs an admission, since only its favourite lists a vehicle.

@@ -21,7 +21,6 @@ from hetertrain import save_initial
 from hetertrain.identity.security import utc_now
 from hetertrain.service import ConnectionSettings
 from hetertrain.transport import mqtt
-from hetertrain_cloud.control.nodes.node_logs import REUSE_SECONDS
 from hetertrain_cloud.control.pki.authority import Authority, write_server
 from hetertrain_cloud.store.history import JobHistory
 from tests.support.cloud.control import PASSWORD
@@ -178,11 +177,10 @@ class Production:
         On a busy machine an answer can miss the API's deadline. The request is repeated only once
         the cloud has logged that late answer.
         """
-        num_late = self.logs("cloud").count("unasked")
+        num_late = self.logs("cloud").count(late := "log_answered_late")
         done = self._command("node", "log", node)
         if "did not answer" in done.stderr:
-            wait_until(lambda: self.logs("cloud").count("unasked") > num_late, "the late answer")
-            time.sleep(REUSE_SECONDS)  # A node ignores a request that closely follows its answer.
+            wait_until(lambda: self.logs("cloud").count(late) > num_late, "the late answer")
             done = self._command("node", "log", node)
         assert done.returncode == 0, done.stderr
         assert done.stdout

@@ -3,10 +3,12 @@
 ::
 
     nothing ──read──> asked ──answer in time──> answered ──REUSE_SECONDS──> nothing
-                        └──ANSWER_SECONDS──> nothing: the node is silent
+                        └──ANSWER_SECONDS──> silent ──answer──> late ──read──> answered
+                                               └──read──> asked
 
 A second caller waits for the same answer, and one just after it gets the answer that came: nodes
-answer no more often.
+answer no more often. A slow node's answer serves the caller's next attempt, which would otherwise
+time out as well. A silent node and a late answer are forgotten after ``LATE_SECONDS``.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from hetertrain.logging import get_logger
 from hetertrain.wire.node.log_share import ANSWER_SECONDS_MIN
 from hetertrain.wire.reports import LogLines
 from hetertrain_cloud.control.db.problems import ProblemError
@@ -23,6 +26,7 @@ from hetertrain_cloud.control.db.problems import ProblemError
 ANSWER_SECONDS = 4.0
 REUSE_SECONDS = ANSWER_SECONDS_MIN + 0.5
 """Longer than a node pauses between two answers, since those travel."""
+LATE_SECONDS = 60.0
 WAITING_MAX = 16
 """Most requests of the API that wait at a time: each takes a thread of it."""
 FRAME_BYTES_MAX = 64 << 10
@@ -36,21 +40,32 @@ class Asked:
     at: float
     done: threading.Event = field(default_factory=threading.Event)
     answer: LogLines | None = None
+    is_late: bool = False
+    """Whether the answer came after its caller had left, and nobody has read it since."""
+    via: str = ""
+    """The gateway that was given the request; empty: the node itself."""
+    earlier: tuple[Asked, ...] = ()
+    """The node's unanswered requests before this one."""
 
     def has_expired(self, now: float) -> bool:
         """Tell whether another request is to go out."""
         if self.answer is None:
             return now >= self.at + ANSWER_SECONDS
-        return now >= self.at + REUSE_SECONDS
+        return now >= self.at + (LATE_SECONDS if self.is_late else REUSE_SECONDS)
+
+    def unanswered(self, now: float) -> tuple[Asked, ...]:
+        """Return the node's requests to which an answer is still taken."""
+        requests = (*self.earlier, self) if self.answer is None else ()
+        return tuple(each for each in requests if now < each.at + LATE_SECONDS)
 
 
 class NodeLogs:
     """Asks nodes for the end of their logs; any thread may use it."""
 
     def __init__(
-        self, send: Callable[[str, int], None], clock: Callable[[], float] = time.monotonic
+        self, send: Callable[[str, int], str | None], clock: Callable[[], float] = time.monotonic
     ) -> None:
-        """``send`` sends a node a request of this number."""
+        """``send`` sends a node a request of this number, and returns the gateway, if any."""
         self._send = send
         self._clock = clock
         self._lock = threading.Lock()
@@ -71,30 +86,49 @@ class NodeLogs:
             asked.done.wait(max(0.0, asked.at + ANSWER_SECONDS - self._clock()))
         finally:
             self._room.release()
-        if asked.answer is None:
+        with self._lock:  # An answer is thus either read here, or late.
+            answer, asked.is_late = asked.answer, False
+        if answer is None:
             text = f"{node} did not answer within {ANSWER_SECONDS:g} s: try again"
             raise ProblemError(504, "node_silent", text, 5)
-        return asked.answer
+        return answer
 
     def _ask(self, node: str, number: int) -> Asked:
         with self._lock:
             now = self._clock()
-            self._asked = {name: a for name, a in self._asked.items() if not a.has_expired(now)}
-            asked = self._asked.get(node)
-            if asked is not None:
-                return asked
+            self._asked = {
+                name: each
+                for name, each in self._asked.items()
+                if each.unanswered(now) or not each.has_expired(now)
+            }
+            before = self._asked.get(node)
+            if before is not None and not before.has_expired(now):
+                return before
             asked = self._asked[node] = Asked(number, now)
-        self._send(node, asked.number)
+            if before is not None:
+                asked.earlier, before.earlier = before.unanswered(now), ()
+        asked.via = self._send(node, asked.number) or ""
         return asked
+
+    def gateways(self, node: str) -> set[str]:
+        """Return the gateways that owe a node's answer. The node may have left them since."""
+        with self._lock:
+            return {each.via for each in self._unanswered(node) if each.via}
+
+    def _unanswered(self, node: str) -> tuple[Asked, ...]:
+        return self._asked[node].unanswered(self._clock()) if node in self._asked else ()
 
     def accept(self, answer: LogLines) -> bool:
         """Take what a node says; False: nobody has asked for it, or it has said it already."""
         with self._lock:
-            asked = self._asked.get(answer.node)
-            if asked is None or asked.number != answer.number or asked.answer is not None:
+            if all(each.number != answer.number for each in self._unanswered(answer.node)):
                 return False
-            asked.answer, asked.at = answer, self._clock()
+            asked, now = self._asked[answer.node], self._clock()
+            is_late = asked.has_expired(now)
+            asked.answer, asked.at, asked.is_late = answer, now, is_late
         asked.done.set()
+        if is_late:
+            get_logger(part="control").info("log_answered_late", node=answer.node)
         return True
 
     take = accept  # Its name up to 0.3.0.
