@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import inf
 
 from sqlalchemy import select, update
 
@@ -24,37 +23,51 @@ class Inventories:
 
     def __init__(self, plane: ControlPlane) -> None:
         self._database, self._live = plane.database, plane.live
-        self._due_at: dict[tuple[str, int], float] = {}
-        """By online vehicle and digest, when to compare that with the stored one."""
+        self._heard = 0
+        """The fleet's change at the last review."""
+        self._named: dict[str, tuple[int, float]] = {}
+        """By vehicle, the digest in its heartbeats, and when it connected."""
+        self._due_at: dict[str, float] = {}
+        """By vehicle, when to compare that digest with the stored one, until the two are equal."""
 
     def review(self, answers: Sequence[Inventory]) -> tuple[Outgoing, ...]:
         """Store answers, drop outdated inventories, and return at most ``BATCH`` requests."""
-        now, asked = self._live.clock(), []
-        inboxes = {
-            (seen.state.node, seen.state.inventory): topics.inbox(seen.via or seen.state.node)
-            for seen, is_online in self._live.presence(self._live.online())
-            if seen and is_online and not isinstance(seen.state, PrivateState)
-        }
-        due_at = {key: self._due_at.get(key, now) for key in inboxes}
-        due = dict([key for key, at in due_at.items() if at <= now][:BATCH])
+        now, asked = self._live.clock(), {}
+        self._take_heartbeats(now)
+        waiting = self._live.presence([node for node, at in self._due_at.items() if at <= now])
+        online = [seen for seen, is_online in waiting if seen and is_online]
+        due = {seen.state.node: seen for seen in online[:BATCH]}
         if not (due or answers):
-            self._due_at = due_at
             return ()
         changes: dict[str, tuple[int | None, bytes | None]] = {}
         query = select(Node.name, Node.inventory_digest).where(Node.name.in_(due))
-        due_at |= dict.fromkeys(due.items(), inf)
         with self._database.read() as transaction:
             for node, stored in transaction.execute(query):
-                if stored and stored != due[node]:
+                digest, _ = self._named[node]
+                if stored and stored != digest:
                     changes[node] = None, None
-                if due[node] not in (0, stored):
-                    due_at[key := (node, due[node])] = now + REPEAT_SECONDS
-                    asked.append(Outgoing(inboxes[key], pack(InventoryRequest(node=node))))
+                if digest not in (0, stored):
+                    inbox = topics.inbox(due[node].via or node)
+                    asked[node] = Outgoing(inbox, pack(InventoryRequest(node=node)))
         changes |= {each.node: (each.digest, bytes(each.payload)) for each in answers}
         if changes:
             with self._database.begin() as transaction:
-                for node, (digest, payload) in sorted(changes.items()):
+                for node, (stored, payload) in sorted(changes.items()):
                     row = update(Node).where(Node.name == node)
-                    transaction.execute(row.values(inventory_digest=digest, inventory=payload))
-        self._due_at = due_at
-        return tuple(asked)
+                    transaction.execute(row.values(inventory_digest=stored, inventory=payload))
+        for node in due:
+            del self._due_at[node]
+        self._due_at |= dict.fromkeys(asked, now + REPEAT_SECONDS)
+        return tuple(asked.values())
+
+    def _take_heartbeats(self, now: float) -> None:
+        """Make the vehicles due that have connected, or name another digest."""
+        self._heard, states, _ = self._live.since(self._heard)
+        plain = {each.node: each for each in states if not isinstance(each, PrivateState)}
+        connections = self._live.connections(plain)
+        for node, (connected_at, _) in connections.items():
+            if self._named.get(node) != (named := (plain[node].inventory, connected_at)):
+                self._named[node], self._due_at[node] = named, now
+        for node in {each.node for each in states} - connections.keys() | self._live.forgotten:
+            self._named.pop(node, None)
+            self._due_at.pop(node, None)

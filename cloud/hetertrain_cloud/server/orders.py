@@ -56,7 +56,7 @@ class Orders:
         """What each vehicle was told last: its jobs, its releases, and through which gateway."""
         self._sent: dict[str, int] = {}
         """The numbers of those assignments."""
-        self._numbers: tuple[dict[str, int], dict[str, str]] | None = None
+        self._numbers: tuple[dict[str, int], Mapping[str, str]] | None = None
         """Of jobs and releases when that was, and nodes' gateways; None: not all have been told."""
         self._change = 0
         """The newest audit entry by then: an enrolment costs no walk over the fleet."""
@@ -143,8 +143,9 @@ class Orders:
             concerned = None
             is_outdated = self._plane.take_relabelled() or self._splitter.is_outdated
             if not is_outdated and before is not None and before[0] == numbers:
-                moved = {name for name, _ in gateways.items() ^ before[1].items()}
-                concerned = moved | _changed_nodes(transaction, self._change, change)
+                moved = () if gateways == before[1] else gateways.items() ^ before[1].items()
+                concerned = {name for name, _ in moved}
+                concerned |= _changed_nodes(transaction, self._change, change)
             self._splitter.read(transaction, jobs, concerned)
         if grant_rights is not None and before is not None and numbers.keys() - before[0].keys():
             grant_rights()

@@ -38,6 +38,10 @@ class Repeats:
         self._broadcasts: dict[str, tuple[float, tuple[float, ...]]] = {}
         """By topic, the time of the last publication and the pauses that remain."""
         self._scan_at = 0.0
+        self._heard = 0
+        """The fleet's change at the last scan. Only a heartbeat confirms, or makes a repeat due."""
+        self._postponed: list[str] = []
+        """The vehicles whose repeats the last scan had no room for."""
 
     def add_assignment(self, order: Assignment) -> None:
         """Note that a signed assignment was published, which replaces the vehicle's last one."""
@@ -59,7 +63,13 @@ class Repeats:
             return []
         self._scan_at = now + SCAN_SECONDS
         due: list[Assignment] = []
-        for name, (connected_at, heard_at) in self._live.connections(self._assignments).items():
+        self._heard, states, _ = self._live.since(self._heard)
+        names = [
+            *self._postponed,
+            *(each.node for each in states if each.node in self._assignments),
+        ]
+        self._postponed = []
+        for name, (connected_at, heard_at) in self._live.connections(names).items():
             each = self._assignments[name]
             is_back = connected_at > each.sent_at
             has_lasted = heard_at >= each.sent_at + DELIVERY_SECONDS
@@ -68,6 +78,8 @@ class Repeats:
             elif (is_back or has_lasted) and len(due) < REPEATS_PER_SCAN:
                 each.sent_at, each.is_repeated = now, True
                 due.append(each.order)
+            elif is_back or has_lasted:
+                self._postponed.append(name)
         return due
 
     def should_broadcast(self, topic: str, *, is_new: bool) -> bool:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Container, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from threading import Lock
 
 from hetertrain.core.frames import unpack_as
@@ -78,6 +79,12 @@ class Seen:
     """The number that its gateway has given the heartbeat."""
     is_retained: bool = False
     """Whether the broker had retained the heartbeat, which may then be far older than ``at``."""
+    patience_seconds: float = field(init=False)
+    """How long the node counts as online after this heartbeat, unless a gateway reports it."""
+
+    def __post_init__(self) -> None:
+        seconds = max(ONLINE_SECONDS, silence_seconds(self.state))
+        object.__setattr__(self, "patience_seconds", seconds)
 
     @property
     def unknown(self) -> frozenset[str]:
@@ -101,6 +108,10 @@ class LiveFleet:
         self.software_news = SoftwareNews()
         self._lock = Lock()
         self._nodes: dict[str, Seen] = {}
+        self._by_change: dict[str, Seen] = {}
+        """The same, with the newest change last. Unlike ``_nodes``, it is read under the lock."""
+        self._members: Mapping[str, str] | None = None
+        """The last result of ``members``; None: it is outdated."""
         self._statuses: dict[tuple[str, str], tuple[AggregatorStatus, float, int]] = {}
         """By job and cell, with when it was heard and the number of that change."""
         self._cells: dict[str, Cell] = {}
@@ -201,7 +212,7 @@ class LiveFleet:
             number,
             is_retained,
         )
-        self._nodes[state.node] = seen
+        self._keep(seen)
         is_sharing = state.is_online and not via and state.cell != topics.CLOUD_CELL
         (self._sharing.add if is_sharing else self._sharing.discard)(state.node)
         self._follow(before, seen)
@@ -214,6 +225,12 @@ class LiveFleet:
             or _route(before) != _route(seen)
         ):
             self.release_news.add(state, via)
+
+    def _keep(self, seen: Seen) -> None:
+        before = self._by_change.pop(name := seen.state.node, None)
+        self._nodes[name] = self._by_change[name] = seen
+        if seen.via != ("" if before is None else before.via):
+            self._members = None
 
     def _follow(self, before: Seen | None, seen: Seen) -> None:
         """Note what is new in a heartbeat."""
@@ -243,6 +260,8 @@ class LiveFleet:
                 self._stale |= self._left.pop(name, set())
                 if (seen := self._nodes.pop(name, None)) is not None:
                     self._stale.add(_topic_of(seen.state))
+                    del self._by_change[name]
+                    self._members = None
                 self._labels.pop(name, None)
                 self._online.pop(name, None)
                 self._unsaved.discard(name)
@@ -401,12 +420,12 @@ class LiveFleet:
         with self._lock:
             return [seen.state for seen in self._nodes.values()]
 
-    def members(self) -> dict[str, str]:
+    def members(self) -> Mapping[str, str]:
         """Return the gateway of each node that only its gateway hears."""
-        if not self._cells:
-            return {}  # Asked each second.
         with self._lock:
-            return {name: seen.via for name, seen in self._nodes.items() if seen.via}
+            if self._members is None:  # Asked each second.
+                self._members = {name: seen.via for name, seen in self._nodes.items() if seen.via}
+            return self._members
 
     def in_shared_cells(self) -> list[NodeState]:
         """Return the heartbeats of the online vehicles whose gateways use the cloud's broker."""
@@ -443,15 +462,14 @@ class LiveFleet:
         with self._lock:
             return [name for name, seen in self._nodes.items() if self._is_fresh(seen, now)]
 
-    def connections(self, names: Container[str]) -> dict[str, tuple[float, float]]:
+    def connections(self, names: Iterable[str]) -> dict[str, tuple[float, float]]:
         """Return when each online node among ``names`` connected, and when it was last heard."""
         with self._lock:
-            return {n: (at, self._nodes[n].at) for n, at in self._online.items() if n in names}
+            return {n: (self._online[n], self._nodes[n].at) for n in names if n in self._online}
 
     def _is_fresh(self, seen: Seen, now: float) -> bool:
         if not seen.via:
-            patience = max(ONLINE_SECONDS, silence_seconds(seen.state))
-            return seen.state.is_online and now - seen.at < patience
+            return seen.state.is_online and now - seen.at < seen.patience_seconds
         cell, gateway = self._cells[seen.via], self._nodes.get(seen.via)
         speaks = gateway is not None and not gateway.via and self._is_fresh(gateway, now)
         return seen.state.is_online and speaks and cell.is_current(now)
@@ -474,11 +492,15 @@ class LiveFleet:
         return float("inf") if heard is None else self.clock() - heard[1]
 
     def since(self, change: int) -> tuple[int, list[NodeState], list[AggregatorStatus]]:
-        """Return what changed after ``change``, and the number to ask with next."""
+        """Return what changed after ``change``, and the number to ask with next.
+
+        The cost grows with the changes, and not with the fleet, so periodic work should start here.
+        """
         with self._lock:
             if change == self._change:
                 return change, [], []
-            nodes = [seen.state for seen in self._nodes.values() if seen.change > change]
+            news = takewhile(lambda seen: seen.change > change, reversed(self._by_change.values()))
+            nodes = [seen.state for seen in news][::-1]
             # A stopped job's last status may name vehicles that were forgotten since.
             oldest = self.clock() - STATUS_SECONDS_MAX
             jobs = [

@@ -144,6 +144,8 @@ class Ledger:
         return "starting" * self._is_awaited(job, node)
 
     def _is_in_first_turn(self, job: Job, node: str) -> bool:
+        if (last := self._live.node(node)) is None or last.doing not in AT_WORK:
+            return False  # Nearly all of a large fleet are idle.
         ((seen, is_online),) = self._live.presence([node])
         is_here = seen is not None and is_online and seen.state.job == job.name
         return is_here and doing_now(seen, is_online) in AT_WORK and self._is_awaited(job, node)
