@@ -42,6 +42,7 @@ from hetertrain.wire.signing import RESERVED_NAMES, Check, Sign
 
 if TYPE_CHECKING:
     from hetertrain.identity.broker_search import BrokerSearch
+    from hetertrain.identity.enrolment import Renewer
 
 E = TypeVar("E")
 
@@ -282,25 +283,36 @@ class BrokerSettings(ConnectionSettings):
         configured = self.configured_endpoint(client_id)
         return BrokerSearch(configured, self.control_url, file, follows=self.follows_broker)
 
+    def renewer(self, *, is_early: bool = False) -> Renewer | None:
+        """Return the thread that renews our certificate, not yet started; None: there is no control
+        plane. ``is_early`` is for a node whose renewal may take days.
+
+        Raises:
+            SettingsError: there is no certificate to renew.
+        """
+        if self.control_url is None or self.tls_certificate_file is None:
+            return None
+        if self.tls_ca_file is None or self.tls_key_file is None:
+            raise SettingsError("to renew a certificate, tls_ca_file and tls_key_file must be set")
+        # Its libraries are not loaded where nothing is to be renewed.
+        from hetertrain.identity.enrolment import Renewer
+
+        return Renewer(
+            url=self.control_url,
+            key_file=Path(self.tls_key_file),
+            certificate_file=Path(self.tls_certificate_file),
+            authority_file=Path(self.tls_ca_file),
+            is_early=is_early,
+        )
+
     def start_renewer(self) -> Callable[[], None]:
         """Renew our certificate from now on, where there is a control plane; return what ends it.
 
         Raises:
             SettingsError: there is no certificate to renew.
         """
-        if self.control_url is None or self.tls_certificate_file is None:
+        if (renewer := self.renewer()) is None:
             return lambda: None
-        if self.tls_ca_file is None or self.tls_key_file is None:
-            raise SettingsError("to renew a certificate, tls_ca_file and tls_key_file must be set")
-        # Its libraries are not loaded where nothing is to be renewed.
-        from hetertrain.identity.enrolment import Renewer
-
-        renewer = Renewer(
-            url=self.control_url,
-            key_file=Path(self.tls_key_file),
-            certificate_file=Path(self.tls_certificate_file),
-            authority_file=Path(self.tls_ca_file),
-        )
         renewer.start()
         return renewer.stop
 

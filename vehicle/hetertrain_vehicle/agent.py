@@ -13,9 +13,10 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from hetertrain.core.frames import carries
 from hetertrain.core.messages import Assignment, NodeState
@@ -47,7 +48,7 @@ from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
 from hetertrain.storage.writer import Done
 from hetertrain.transport import mqtt
-from hetertrain.transport.endpoint import is_in_tpm
+from hetertrain.transport.endpoint import Endpoint, is_in_tpm
 from hetertrain.transport.shared_memory import new_memory
 from hetertrain.upgrade import prepare_vehicle
 from hetertrain.wire import topics
@@ -61,6 +62,7 @@ from hetertrain_vehicle.applicant import Applicant
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.interface import Driver
 from hetertrain_vehicle.link import Linked, VehicleLink
+from hetertrain_vehicle.link_renewal import LinkRenewal
 from hetertrain_vehicle.listed_cells import ListedCells
 from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.ota.own_inventory import OwnInventory
@@ -79,6 +81,10 @@ from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.statistics.evaluations import Evaluations
 from hetertrain_vehicle.statistics.questions import Answered, AnsweringProcess, Questions
 from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
+from hetertrain_vehicle.used_broker import UsedBroker
+
+if TYPE_CHECKING:
+    from hetertrain.identity.broker_search import BrokerSearch
 
 LAST_REPORT_SECONDS = 2.0
 """How long an agent that is to end waits for what its trainer still reports."""
@@ -174,6 +180,7 @@ class Agent:
         self._is_late = False
         """Whether the source was late at the last check."""
         self._published = publish_settings(owners, self._log)
+        self._used_broker = UsedBroker(settings, self._log)
         self._check_at = 0.0
         self._lost_at: float | None = None
         """Since when there is no link."""
@@ -232,7 +239,11 @@ class Agent:
         self._state_signer.sign = self._driver.uplink.signer
         self._driver.await_trainer()
         self._driver.recover(self._host.monotonic(), self._host.new_writer(self._mailbox.put))
-        self._stop_renewer = settings.start_renewer()
+        self._show_broker()
+        self._renewer = settings.renewer(is_early=settings.depot is not None)
+        self._renewal = LinkRenewal(self._renewer, self._log)
+        if self._renewer is not None:
+            self._renewer.start()
         self._log.info("agent_started", tier=settings.tier, is_private=self.is_private)
         for risk, advice in settings.unsafe_defaults():
             self._log.warning("unsafe_default", detail=risk, advice=advice)
@@ -306,12 +317,7 @@ class Agent:
         self, uplink: Uplink, put: Callable[[mqtt.Event], None], *, listens: bool
     ) -> mqtt.Connection:
         """Make a connection to the broker of the cell that the vehicle is in."""
-        endpoint = self._settings.endpoint_in(uplink.state.cell)
-        is_named = self._settings.depot is not None or uplink.state.cell in self._settings.cells
-        search = None if is_named else self._search
-        if self._listed is not None and (address := self._listed.address_of(uplink.state.cell)):
-            own, search = self._settings.configured_endpoint(self._settings.node), None
-            endpoint = replace(own, host=address.host, port=address.port, ca_pem=None)
+        endpoint, search = self._broker_of(uplink.state.cell)
         whole = (*uplink.subscriptions, *self._link.more_subscriptions)
         rate = TIERS[self._settings.tier].rate_bits_per_second
         connection = self._host.new_connection(
@@ -326,6 +332,19 @@ class Agent:
         if search is not None:
             connection.search, search.may_ask = search, not listens
         return connection
+
+    def _broker_of(self, cell: str) -> tuple[Endpoint, BrokerSearch | None]:
+        """Return a cell's broker, and the search for it if it is one that may move."""
+        if self._listed is not None and (address := self._listed.address_of(cell)):
+            return self._settings.shard_endpoint(address), None
+        is_named = self._settings.depot is not None or cell in self._settings.cells
+        return self._settings.endpoint_in(cell), None if is_named else self._search
+
+    def _show_broker(self) -> None:
+        """Tell the doctor. The search has stored the address at which it found a moved broker."""
+        cell = self._driver.uplink.state.cell
+        with suppress(SettingsError):  # The next connection reports a file that cannot be read.
+            self._used_broker.show(cell, self._broker_of(cell)[0])
 
     def _serve(self) -> None:
         self._check(self._host.monotonic())
@@ -440,7 +459,7 @@ class Agent:
 
     def _take_link(self, linked: Linked, now: float) -> None:
         event = self._link.hear(linked)
-        if event is None:
+        if event is None or self._renewal.take(event):
             return
         if isinstance(event, mqtt.Received) and self._take_apart(event.frame, now):
             return
@@ -452,6 +471,7 @@ class Agent:
             case mqtt.Connected():
                 self._lost_at = None
                 self._joins_since = now, self._link.bytes_down
+                self._show_broker()
             case mqtt.Disconnected():
                 self._lost_at = now if self._lost_at is None else self._lost_at
         self._driver.handle(event, now)
@@ -512,6 +532,7 @@ class Agent:
         )
         self._permit(permission.train, now)
         self._use_link(permission, self._wanted_cell(now), now)
+        self._link.publish(self._renewal.tick(self._driver.uplink.state, now))
         self._evaluate(now, may_evaluate=self._link.is_open and not permission.train)
         self._driver.notice(now)
         ledger.save(now, self._driver.store)
@@ -695,6 +716,7 @@ class Agent:
         self._count_processor(self._host.local_now())
         self._permissions.ledger.save(math.inf)
         self._published.close()
+        self._used_broker.close()
         self._owner.close()
         self._log.info("agent_stopped", updates=self._driver.num_updates)
 
@@ -704,7 +726,8 @@ class Agent:
         if self._source is not None:
             self._source.stop()
         self._recording.stop()
-        self._stop_renewer()
+        if self._renewer is not None:
+            self._renewer.stop()
         uplink = self._driver.uplink
         farewell = uplink.will
         if self._choice is not None and self._choice.job != self._job:

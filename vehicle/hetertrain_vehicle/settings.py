@@ -24,7 +24,7 @@ from hetertrain.text import suggestion
 from hetertrain.transport.endpoint import is_in_tpm
 from hetertrain.transport.mqtt import Endpoint
 from hetertrain.wire import topics
-from hetertrain.wire.cells import gateway_name
+from hetertrain.wire.cells import CellAddress, gateway_name
 from hetertrain_vehicle.rules.allowance import RESERVE_SHARE
 from hetertrain_vehicle.rules.budgets import ANY, LINK_TYPES, Limits
 
@@ -500,6 +500,20 @@ class VehicleSettings(SignalSettings, BrokerSettings):
             return endpoint
         host, port = self.broker_of(cell)
         return replace(endpoint, host=host, port=port, websocket_path=self.broker_websocket_path)
+
+    def shard_endpoint(self, address: CellAddress) -> Endpoint:
+        """Describe the broker of a shard from the control plane's list.
+
+        Raises:
+            SettingsError: the key file cannot be read.
+        """
+        own = self.configured_endpoint(self.node)
+        return replace(own, host=address.host, port=address.port, ca_pem=None)
+
+    @property
+    def names_broker(self) -> bool:
+        """Whether the owner has named the vehicle's only broker, which enrolment never does."""
+        return self.depot is not None or (self._has_own_address and not self.cells)
 
     def _may_name_a_gateway(self) -> bool:
         return self.cell != topics.CLOUD_CELL and self.cell not in self.cells

@@ -19,12 +19,14 @@ from hetertrain.wire import topics
 from hetertrain.wire.cell_status import CellStatus, HeldAssignments, expanded
 from hetertrain.wire.cells import CellList
 from hetertrain.wire.inventory import Inventory
+from hetertrain.wire.renewal import RenewalRequest
 from hetertrain.wire.reports import AggregatorStatus, CellMembers, LogLines, LogRequest
 from hetertrain_cloud.control.broker.own_role import complete_role
 from hetertrain_cloud.control.nodes.fleet import members_known
 from hetertrain_cloud.control.nodes.node_logs import FRAME_BYTES_MAX, NodeLogs
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.server.depots import call
+from hetertrain_cloud.server.relayed_renewals import RelayedRenewals
 from hetertrain_cloud.server.returned_orders import ReturnedOrders
 
 IDLE_SECONDS = 30.0
@@ -54,6 +56,7 @@ class Listener:
         self._refused: set[str] = set()
         self._inventories: dict[str, Inventory] = {}
         self.returned_orders = returned_orders
+        self.renewals = RelayedRenewals(plane)
         self.num_connections = 0
         """How often the broker was reached; each time, it may have lost what it retained."""
 
@@ -122,7 +125,12 @@ class Listener:
             is_expected = not frame or topics.is_check(topic)  # A probe is empty.
             report = self._log.debug if is_expected else self._log.warning
             report("frame_refused", topic=topic[:128], reason=error.reason, detail=str(error))
-            return
+        else:
+            self._take_message(topic, message, frame, is_retained=is_retained)
+
+    def _take_message(
+        self, topic: str, message: Message, frame: bytes, *, is_retained: bool
+    ) -> None:
         match message:
             case NodeState() if topic == topics.state(message.node, message.job, message.cell):
                 self._live.see(message, frame, is_retained=is_retained)
@@ -139,6 +147,8 @@ class Listener:
                 self._held[message.cell] = message
             case Assignment() | JobOrder() | LogRequest() | CellList():
                 self.returned_orders.hear(message)  # Also the list that the broker retains.
+            case RenewalRequest() if sender := topics.log_owner(topic):
+                self.renewals.hear(sender, message)
             case LogLines() | Inventory() if self._may_answer(topic, message):
                 self._hear_answer(topic, message, len(frame))
             case _ if not self._hear_statistics(topic, message):

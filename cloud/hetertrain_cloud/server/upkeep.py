@@ -162,6 +162,8 @@ class Reconciler:
             self._connection.publish((Outgoing(topics.inbox(gateway), frame),))
         self._retention.tick()
         self._eraser.lead()
+        if answers := self._listener.renewals.answer():
+            self._connection.publish(answers)
 
     def _finish(self) -> None:
         """Save what the next leader cannot know. It compares all rights once we have left."""

@@ -95,6 +95,11 @@ SECTIONS = {
         "The cloud [counts the vehicles](../packages.md#libraries) that lack a library.",
         {"InventoryRequest": DOWN, "Inventory": UP},
     ),
+    "Renewals": (
+        "A gateway can [carry the renewal](../protocol.md#renewal-through-a-gateway) of a "
+        "vehicle's certificate.",
+        {"RenewalRequest": UP, "RenewalAnswer": DOWN},
+    ),
     "Evaluation": (
         "A large candidate is cheaper to [rebuild](codec.md#rebuilding-a-candidate) than to fetch.",
         {"EvaluationPlan": DOWN, "BlobChunk": DOWN, "EvaluationReport": UP, "PooledReport": UP}

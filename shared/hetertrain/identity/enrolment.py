@@ -13,6 +13,7 @@ import re
 import ssl
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -75,6 +76,9 @@ defaults, because those would stop vehicles that are already at work."""
 APPROVAL_POLL_SECONDS = 5.0
 RENEWAL_SHARE = 1 / 3
 """A certificate is renewed when so much of its life is left."""
+EARLY_RENEWAL_SHARE = 0.49
+"""A depot's vehicle asks soon after the cloud first grants a new certificate, at half its life. The
+answer needs a connection of the depot and a further visit, and must arrive before the expiry."""
 LOOK_SECONDS = 5.0
 """How often the clock is compared with the certificate: a vehicle's is set some time after boot."""
 OFFLINE_SECONDS_MAX = 10.0
@@ -84,6 +88,8 @@ RETRY_SECONDS_MAX = 30.0
 CHECK_SECONDS = 3600.0
 """Between other requests."""
 REFUSED_CHECK_SECONDS = 6 * 3600.0
+ANSWERS_MAX = 4
+"""So many relayed answers wait for the renewer's thread. A further one displaces the oldest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,9 +354,8 @@ def renew(
     # An agent holds no HTTP library in memory until its certificate is due.
     from hetertrain.identity.control import ControlClient
 
-    certificate = _certificate(certificate_file)
-    name = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value
-    request = make_request(read_key(key_file), str(name), signs_verdicts=True)
+    name = _common_name(_certificate(certificate_file))
+    request = make_request(read_key(key_file), name, signs_verdicts=True)
     pem = authority_file.read_text(encoding="ascii")
     with ControlClient(url, authority_pem=pem) as client:
         answer = client.request_as_node("/renewals", {"request": request})
@@ -372,10 +377,15 @@ def note_advertised(address: BrokerAddress, certificate_file: Path) -> None:
 
 
 def install_renewal(
-    answer: Mapping[str, Any], certificate_file: Path, authority_file: Path
+    answer: Mapping[str, Any],
+    certificate_file: Path,
+    authority_file: Path,
+    *,
+    is_relayed: bool = False,
 ) -> bool:
     """Write a renewed certificate, and the authority's if its own key has extended that; return
-    whether the first is new.
+    whether the first is new. An answer that ``is_relayed`` may be an old one, so it counts only if
+    its certificate outlasts ours.
 
     Raises:
         CredentialError: the answer has no certificate for our key; nothing was written.
@@ -383,22 +393,26 @@ def install_renewal(
     """
     # The file may be the owner's bundle of several authorities.
     trusted = x509.load_pem_x509_certificates(authority_file.read_bytes())
-    renewal = verify_renewal(answer, _certificate(certificate_file), trusted)
-    is_new = rewrite(certificate_file, to_pem(renewal.certificate))
+    renewal = verify_renewal(answer, held := _certificate(certificate_file), trusted)
+    if is_relayed and renewal.certificate.not_valid_after_utc <= held.not_valid_after_utc:
+        return False
+    # The authority comes first: after a power cut between the two, the renewal is still due.
     if renewal.trusted != trusted:
         rewrite(authority_file, to_pem(*renewal.trusted))
-    return is_new
+    return rewrite(certificate_file, to_pem(renewal.certificate))
 
 
-def is_renewal_due(certificate_file: Path, now: datetime.datetime) -> bool:
-    """Tell whether a third of a certificate's life, or less, is left.
+def is_renewal_due(
+    certificate_file: Path, now: datetime.datetime, share: float = RENEWAL_SHARE
+) -> bool:
+    """Tell whether at most ``share`` of a certificate's life is left.
 
     Raises:
         CredentialError: it cannot be read.
     """
     certificate = _certificate(certificate_file)
     begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    return ends - now <= (ends - begins) * RENEWAL_SHARE
+    return ends - now <= (ends - begins) * share
 
 
 def _certificate(path: Path) -> x509.Certificate:
@@ -408,48 +422,77 @@ def _certificate(path: Path) -> x509.Certificate:
         raise CredentialError(f"{path} is not a certificate: {error}; enrol again") from error
 
 
+def _common_name(certificate: x509.Certificate) -> str:
+    return str(certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value)
+
+
 class Renewer(threading.Thread):
-    """Renews a node's certificate before it expires, for as long as the node runs."""
+    """Renews a node's certificate before it expires, for as long as the node runs.
+
+    While the API cannot be reached, it also offers a ``relayed_request``. A vehicle sends that to
+    its gateway, and gives the answer to ``hear``.
+    """
 
     def __init__(
-        self, *, url: str, key_file: Path, certificate_file: Path, authority_file: Path
+        self,
+        *,
+        url: str,
+        key_file: Path,
+        certificate_file: Path,
+        authority_file: Path,
+        is_early: bool = False,
     ) -> None:
+        """``is_early`` is for a node whose renewal may take days."""
         super().__init__(name="renewer", daemon=True)
+        self.relayed_request = ""
+        """The certificate request for a gateway to carry, or empty. Any thread may read it."""
+        self._replaced: x509.Certificate | None = None
+        """The certificate that this request replaces."""
+        self._answers: deque[dict[str, str]] = deque(maxlen=ANSWERS_MAX)
+        self._share = EARLY_RENEWAL_SHARE if is_early else RENEWAL_SHARE
         self._url = url
         self._key_file = key_file
         self._certificate_file = certificate_file
         self._authority_file = authority_file
-        self._stopping = threading.Event()
-        self._num_failed = 0
+        self._stopping, self._woken = threading.Event(), threading.Event()
+        self._num_failed = self._num_refused = 0
         self._asks_at = 0.0
         self._is_expired = False
 
     def stop(self) -> None:
         """End; a request that is under way is not waited for."""
         self._stopping.set()
+        self._woken.set()
+
+    def hear(self, certificate: str, authority: str) -> None:
+        """Queue the answer to ``relayed_request``. Any thread may call it, and it never blocks."""
+        if self.relayed_request:
+            self._answers.append({"certificate": certificate, "authority": authority})
+            self._woken.set()
 
     def run(self) -> None:
         """Look at the certificate until stopped."""
         while not self._stopping.is_set():
             self.look(utc_now(), time.monotonic())
-            self._stopping.wait(LOOK_SECONDS)
+            self._woken.wait(LOOK_SECONDS)
+            self._woken.clear()
 
     def look(self, wall: datetime.datetime, now: float) -> None:
         """Renew if that is due at ``wall``, unless it is too soon after the last request; ``now``
         is in monotonic seconds.
         """
+        for _ in range(len(self._answers)):
+            self._install_relayed(self._answers.popleft(), now)
         try:
-            is_expired = wall >= _certificate(self._certificate_file).not_valid_after_utc
+            held = _certificate(self._certificate_file)
+            if held != self._replaced:
+                self.relayed_request, self._replaced = "", None
+            is_expired = wall >= held.not_valid_after_utc
             if is_expired != self._is_expired:
                 self._is_expired, self._num_failed, self._asks_at = is_expired, 0, now
-            if now < self._asks_at or not is_renewal_due(self._certificate_file, wall):
+            if now < self._asks_at or not is_renewal_due(self._certificate_file, wall, self._share):
                 return
-            renew(
-                url=self._url,
-                key_file=self._key_file,
-                certificate_file=self._certificate_file,
-                authority_file=self._authority_file,
-            )
+            self._renew(held)
         except (HetertrainError, OSError, ValueError) as error:
             self._num_failed += 1
             jitter = random.uniform(0.5, 1.0)  # noqa: S311  # spreads requests, guards nothing
@@ -457,9 +500,39 @@ class Renewer(threading.Thread):
             if self._num_failed.bit_count() == 1:  # Ever less often: the log may be on flash.
                 get_logger().warning("certificate_not_renewed", error=str(error))
         else:
-            # By a clock that is ahead, or near the authority's end, it is still due.
-            self._num_failed, self._asks_at = 0, now + CHECK_SECONDS
-            get_logger().info("certificate_renewed", file=str(self._certificate_file))
+            self._note_renewed(now)
+
+    def _renew(self, held: x509.Certificate) -> None:
+        """Ask the API. If that fails for any reason but its refusal, offer a relayed request."""
+        try:
+            renew(
+                url=self._url,
+                key_file=self._key_file,
+                certificate_file=self._certificate_file,
+                authority_file=self._authority_file,
+            )
+        except ControlError as error:
+            if error.problem != "node_refused" and not self.relayed_request:
+                key, name = read_key(self._key_file), _common_name(held)
+                request = make_request(key, name, signs_verdicts=True, replaces=held)
+                self.relayed_request, self._replaced = request, held
+            raise
+
+    def _install_relayed(self, answer: Mapping[str, str], now: float) -> None:
+        files = self._certificate_file, self._authority_file
+        try:
+            if install_renewal(answer, *files, is_relayed=True):
+                self._note_renewed(now)
+        except (HetertrainError, OSError, ValueError) as error:
+            self._num_refused += 1
+            if self._num_refused.bit_count() == 1:
+                get_logger().warning("relayed_renewal_refused", error=str(error))
+
+    def _note_renewed(self, now: float) -> None:
+        # By a clock that is ahead, or near the authority's end, it is still due.
+        self._num_failed, self._asks_at = 0, now + CHECK_SECONDS
+        self.relayed_request, self._replaced = "", None
+        get_logger().info("certificate_renewed", file=str(self._certificate_file))
 
     def _retry_seconds(self, error: Exception) -> float:
         problem = error.problem if isinstance(error, ControlError) else ""

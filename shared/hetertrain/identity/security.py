@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import datetime
 import hashlib
+import re
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
@@ -34,6 +35,9 @@ _IN_TPM = b"key in a TPM"
 """The unstructured name in the certificate request for such a key."""
 _SIGNS_VERDICTS = b"signs its verdicts"
 """The unstructured name in the renewal of an agent that signs the states of its releases."""
+_REPLACES = b"replaces "
+"""Begins the challenge password of a relayed renewal. The held certificate's expiry follows, in
+seconds since 1970."""
 KeyStore = Literal["file", "tpm"]
 
 
@@ -126,16 +130,21 @@ def make_request(
     *,
     store: KeyStore = "file",
     signs_verdicts: bool = False,
+    replaces: x509.Certificate | None = None,
 ) -> str:
     """Return a certificate request (PEM) for a node; its signature shows that we hold the key.
 
     The request also tells the cloud the key's ``store``, which it cannot prove. A renewal instead
-    says whether the node ``signs_verdicts``, on a way that passes no gateway or broker.
+    says whether the node ``signs_verdicts``, which no gateway or broker can alter. A renewal that
+    they carry names the certificate that it ``replaces``, because they could replay it.
     """
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)])
     request = x509.CertificateSigningRequestBuilder().subject_name(name)
     if mark := _IN_TPM if store == "tpm" else _SIGNS_VERDICTS * signs_verdicts:
         request = request.add_attribute(AttributeOID.UNSTRUCTURED_NAME, mark)
+    if replaces is not None:
+        expiry = b"%d" % replaces.not_valid_after_utc.timestamp()
+        request = request.add_attribute(AttributeOID.CHALLENGE_PASSWORD, _REPLACES + expiry)
     signed = request.sign(key, hashes.SHA256())
     return signed.public_bytes(serialization.Encoding.PEM).decode()
 
@@ -162,20 +171,26 @@ def read_request(pem: str) -> tuple[str, ec.EllipticCurvePublicKey]:
 
 def reported_key_store(request_pem: str) -> KeyStore:
     """Return where a certificate request says that its key is. This is no attestation."""
-    return "tpm" if _has_mark(request_pem, _IN_TPM) else "file"
+    return "tpm" if _IN_TPM in _marks(request_pem) else "file"
 
 
 def promises_signatures(request_pem: str) -> bool:
     """Tell whether a certificate request says that its node signs the states of its releases."""
-    return _has_mark(request_pem, _SIGNS_VERDICTS)
+    return _SIGNS_VERDICTS in _marks(request_pem)
 
 
-def _has_mark(request_pem: str, mark: bytes) -> bool:
+def replaced_expiry(request_pem: str) -> int | None:
+    """Return when the certificate that a relayed renewal replaces expires, in seconds since 1970;
+    None: the request names none.
+    """
+    found = (re.fullmatch(_REPLACES + rb"(\d{1,12})", each) for each in _marks(request_pem))
+    return next((int(each[1]) for each in found if each), None)
+
+
+def _marks(request_pem: str) -> list[bytes]:
     with suppress(ValueError):
-        return any(
-            each.value == mark for each in x509.load_pem_x509_csr(request_pem.encode()).attributes
-        )
-    return False
+        return [each.value for each in x509.load_pem_x509_csr(request_pem.encode()).attributes]
+    return []
 
 
 def is_signed_by(certificate_pem: str, data: bytes, signature: bytes) -> bool:

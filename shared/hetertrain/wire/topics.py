@@ -114,8 +114,16 @@ def jobs(node: str) -> str:
 
 
 def log(node: str) -> str:
-    """What the control plane has asked a node for: the end of its log, or a question's reply."""
+    """What a node tells the control plane: the end of its log, a reply, or a renewal."""
     return f"{ROOT}/node/{node}/log"
+
+
+def log_owner(topic: str) -> str:
+    """Return the node whose ``log`` a topic is, or empty for any other topic."""
+    match topic.removeprefix(f"{ROOT}/").split("/"):
+        case ["node", node, "log"] if is_name(node):
+            return node
+    return ""
 
 
 def files(node: str, cell: str) -> str:

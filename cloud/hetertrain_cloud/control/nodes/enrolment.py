@@ -35,13 +35,21 @@ from hetertrain.identity.security import (
     promises_signatures,
     public_digest,
     read_request,
+    replaced_expiry,
     reported_key_store,
 )
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.pages import newest_first
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
-from hetertrain_cloud.control.db.tables import AuditEntry, Certificate, Claim, ForgottenNode, Node
+from hetertrain_cloud.control.db.tables import (
+    AuditEntry,
+    Cell,
+    Certificate,
+    Claim,
+    ForgottenNode,
+    Node,
+)
 from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.control.users import digest_of
 from hetertrain_cloud.schemas.fields import Body, CellHost, Labels, Name, Role
@@ -103,7 +111,7 @@ def create_claim(change: Change, wanted: NewClaim, authority: Authority) -> tupl
         role=wanted.role,
         node=wanted.node,
         labels=wanted.labels,
-        cell_hosts=wanted.cell_hosts,
+        cell_hosts=wanted.cell_hosts or _hosts_of_cell(change, wanted),
         uses_max=wanted.uses,
         uses=0,
         needs_approval=wanted.needs_approval,
@@ -113,6 +121,14 @@ def create_claim(change: Change, wanted: NewClaim, authority: Authority) -> tupl
     )
     change.add(claim, "claim_created")
     return claim, f"{CLAIM_PREFIX}.{claim.id}.{secret}.{authority.fingerprint()}"
+
+
+def _hosts_of_cell(change: Change, wanted: NewClaim) -> list[str] | None:
+    """Return the host of the cell that a claim is for, which its new hardware needs."""
+    if wanted.node is None or wanted.role != GATEWAY_ROLE:
+        return None
+    cell = change.transaction.get(Cell, wanted.node)
+    return None if cell is None else [cell.host]
 
 
 def revoke_claim(change: Change, identifier: str) -> None:
@@ -151,9 +167,10 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
     if node is None and change.transaction.get(ForgottenNode, name) is not None:
         raise conflict("name_forgotten", f"{name} was forgotten: enrol under another name")
     if node is not None and claim.node != name and not _is_cell_again(change, node, claim):
+        role = "gateway" if claim.role == GATEWAY_ROLE else claim.role
         text = (
             f"there is already a node {name}: choose another name, or create an enrolment token "
-            "for it"
+            f"for it with `hetertrain enrolment-token create --role {role} --node {name}`"
         )
         raise conflict("node_exists", text)
     if node is None or node.public_key != digest:  # Nodes that already share a key may keep it.
@@ -239,6 +256,9 @@ def renew(change: Change, authority: Authority, request_pem: str) -> Enrolled:
     """Give an active node that asks with its enrolled key a new certificate, or the one it has if
     that was made lately: the answer to an earlier request may have been lost.
 
+    A request that a gateway has carried names the certificate that it replaces. Once that one has
+    a successor, the request changes nothing, so the gateway gains nothing by replaying it.
+
     Raises:
         ProblemError: 403, the node is unknown, not active, or its key another one; 422, the
             request is malformed.
@@ -249,6 +269,10 @@ def renew(change: Change, authority: Authority, request_pem: str) -> Enrolled:
     if node is None or not is_known or node.state != "active":
         text = f"{name} is not an active node with this key: enrol it again"
         raise ProblemError(403, "node_refused", text)
+    replaced = replaced_expiry(request_pem)
+    assert node.expires_at is not None, "an active node has a certificate"
+    if replaced is not None and replaced < int(node.expires_at.timestamp()):
+        return Enrolled(node, False)
     # Only the node itself can end the need for its signature, as after a downgrade.
     node.signed_at = (
         (node.signed_at or node.enrolled_at) if promises_signatures(request_pem) else None
