@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from hetertrain import hardware
@@ -12,7 +13,7 @@ from hetertrain.core.reasons import Refusal, refusal_in
 from hetertrain.core.tiers import TIERS
 from hetertrain.doctor import obstacles
 from hetertrain.doctor.checks_link import link_check
-from hetertrain.doctor.checks_node import node_checks
+from hetertrain.doctor.checks_node import check_control, node_checks
 from hetertrain.doctor.run import BUSY, Check, Finding, Status, failed, ok, skipped, warning
 from hetertrain.errors import NoDataError, PrivacyError, TaskError
 from hetertrain.ota.sandbox import Sandbox, weaknesses
@@ -24,8 +25,9 @@ from hetertrain_vehicle.ota.assignment import WITHOUT_TORCH, Choice, against_san
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.probes import END_SECONDS, WITHOUT_CUDA, Outcome, run_probe
 from hetertrain_vehicle.running_settings import running_settings
-from hetertrain_vehicle.settings import VehicleSettings
+from hetertrain_vehicle.settings import VehicleSettings, read_depot
 from hetertrain_vehicle.task_trial import try_on_vehicle
+from hetertrain_vehicle.used_broker import used_broker
 
 LOAD_SECONDS_MAX = 600.0
 """A busy vehicle with slow flash needs minutes to import torch."""
@@ -34,6 +36,8 @@ SLOW = (
     "the machine is slow or busy, or the code waits there: try again when it is idle; a trainer "
     "may take trainer_load_seconds"
 )
+TASK_SETTINGS = frozenset({"job", "task", "labels", "seed"})
+CELL_SETTINGS = frozenset({"depot", "cell", "cells"})
 UNIT = "hetertrain-vehicle.service"
 OR_INSTALL = "or install the task on the vehicle and set task, which needs no sandbox"
 OR_CPU = "or set trainer_device to cpu"
@@ -59,15 +63,18 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
         choice = Choice.of_agent(settings)
         settings = choice.settings()
     sandbox = settings.sandbox(None) if takes_code or settings.needs_sandbox else None
-    state = settings.state()
+    cell, endpoint = used_broker(settings)
+    state = replace(settings.state(), cell=cell)
     uplink = Uplink(state, TIERS[state.tier], is_assigned=is_assigned)
     link = link_check(
-        lambda: settings.endpoint_in(settings.cell),
+        endpoint,
         # The last: whether another process is at work in its name, a vehicle hears there.
         (*uplink.subscriptions, uplink.will.topic),
         uplink.publications,
     )
     *node, control = node_checks(settings, settings.node, settings.directory)
+    if (depot := settings.depot) is not None:
+        control = replace(control, run=lambda: [_check_control_behind_depot(settings, depot)])
     seconds = min(settings.trainer_load_seconds, LOAD_SECONDS_MAX)
     limit = seconds + SPARE_SECONDS
     # Its process is ended before: after starting, training, a brief evaluation and its exit.
@@ -86,14 +93,27 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
 
 
 def _with_agents_flags(given: VehicleSettings) -> VehicleSettings:
-    """Fill in what decides about training, and only the running agent was given."""
+    """Fill in what decides about training and the cell, and only the running agent was given."""
     if (running := running_settings(given)) is None:
         return given
     names = running.model_fields_set - given.model_fields_set
-    wanted = (
-        n for n in names if n in ("job", "task", "labels", "seed") or n.startswith("trainer_")
-    )
+    if given.depot is not None or {"cell", "cells"} & given.model_fields_set:
+        names -= CELL_SETTINGS  # They do not go together, so all come from one source.
+    wanted = (n for n in names if n in TASK_SETTINGS | CELL_SETTINGS or n.startswith("trainer_"))
     return given.model_copy(update={name: getattr(running, name) for name in wanted})
+
+
+def _check_control_behind_depot(settings: VehicleSettings, depot: str) -> Finding:
+    """Check the way to the API, which a vehicle does not need while its depot carries renewals."""
+    found, name = check_control(settings), read_depot(depot)[0]
+    if found.status is not Status.FAILED:
+        # The broker that the API advertises is not this vehicle's.
+        return found if found.status is Status.SKIPPED else ok(f"{settings.control_url} answers")
+    advice = (
+        f"nothing, if the vehicle has no other network: the depot {name} carries its renewals, "
+        "but only until the certificate expires"
+    )
+    return warning(found.found, advice)
 
 
 def _statistics_checks(settings: VehicleSettings) -> list[Check]:

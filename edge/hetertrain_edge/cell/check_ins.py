@@ -84,6 +84,11 @@ def saved_instructions(settings: CellSettings) -> Instructions | None:
         return None
 
 
+def _is_passing(error: HetertrainError) -> bool:
+    problem = error.problem if isinstance(error, ControlError) else ""
+    return problem in PASSING or problem.startswith("http_5")
+
+
 class CheckIns(threading.Thread):
     """Talks to the control plane, so that the cell never waits for it."""
 
@@ -173,32 +178,72 @@ class CheckIns(threading.Thread):
             if str(error) != self.problem:
                 self._log.warning("check_in_failed", error=str(error))
             self.problem, self._num_failed = str(error), self._num_failed + 1
-            problem = error.problem if isinstance(error, ControlError) else ""
-            is_passing = problem in PASSING or problem.startswith("http_5")
-            if isinstance(error, HetertrainError) and not is_passing:
+            if isinstance(error, HetertrainError) and not _is_passing(error):
                 self._put(Refused(error))
         else:
             self._is_known, self.problem, self._num_failed = True, "", 0
             self._paid_at = max(self._paid_at, self._clock()) + DEPOT_PAUSE_SECONDS
 
     def _enrol_and_check_in(self) -> None:
+        try:
+            self._enrol_as_needed()
+        except ControlError as error:
+            if not (advice := self._enrolment_advice(error.problem)):
+                raise
+            said = str(error).removeprefix(f"{error.problem}: ")
+            raise ControlError(error.problem, f"{said}. {advice}") from error
+
+    def _enrol_as_needed(self) -> None:
+        """Check in. Enrol first without a certificate, and again if a token may end a refusal."""
         if not (self._settings.directory / CERTIFICATE_FILE).exists():
             self._enrol()
         try:
             self._check_in()
         except ControlError as error:
             # Whoever starts a removed cell wants it back; one that is removed at work stays out.
-            if error.problem != "cell_removed" or self._is_known:
+            # A refused host needs another token, which the operator may have supplied by now.
+            if error.problem not in ("cell_removed", "cell_host_refused") or self._is_known:
                 raise
-            self._enrol()
+            try:
+                self._enrol()
+            except HetertrainError as failure:
+                if error.problem == "cell_removed" or _is_passing(failure):
+                    raise
+                raise error from failure
             self._check_in()
+
+    @property
+    def _enrolment_token_command(self) -> str:
+        """The command for a token that serves both a new cell and a cell's new hardware."""
+        settings = self._settings
+        return (
+            f"`hetertrain enrolment-token create --role gateway --node {settings.node} "
+            f"--shard-host {settings.advertised_host}`"
+        )
+
+    def _enrolment_advice(self, problem: str) -> str:
+        """Return what an operator does about a refusal; empty: no enrolment token helps."""
+        settings = self._settings
+        file = settings.claim_file or "a file that --claim-file names"
+        steps = f"put a token from {self._enrolment_token_command} into {file}, and start again"
+        if problem == "cell_refused":
+            certificate = settings.directory / CERTIFICATE_FILE
+            return (
+                "If it awaits approval, run `hetertrain node approve`. If it was revoked or "
+                f"replaced, and is to serve again, delete {certificate}, {steps}"
+            )
+        if problem == "cell_host_refused":
+            return f"Correct --advertised-host, or, if only the token forbids that host, {steps}"
+        if problem == "node_exists" or problem.startswith("claim_"):
+            return f"To make this machine the shard {settings.node}, {steps}"
+        return ""
 
     def _enrol(self) -> None:
         settings = self._settings
         if settings.claim_file is None:
             raise SettingsError(
                 f"{settings.node} is not enrolled: give --claim-file, with an enrolment token from "
-                "`hetertrain enrolment-token create --role gateway --shard-host HOST`"
+                f"{self._enrolment_token_command}"
             )
         enrol(
             url=settings.control_url,

@@ -6,20 +6,24 @@ import re
 import shutil
 import subprocess
 import sys
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 import yaml
 
-from hetertrain import cli
+from hetertrain import child_process, cli, config
 from hetertrain.transport.mqtt import Connection
+from hetertrain_edge.cell.settings import CellSettings
 from hetertrain_vehicle.agent import LAST_REPORT_SECONDS
 from hetertrain_vehicle.training.trainer_process import END_SECONDS
 from tests.support.paths import ROOT
 
 UNITS = {
-    part: ROOT / part / "systemd" / f"hetertrain-{part}.service" for part in ("vehicle", "edge")
+    part: ROOT / folder / "systemd" / f"hetertrain-{part}.service"
+    for part, folder in (("vehicle", "vehicle"), ("edge", "edge"), ("depot", "edge"))
 }
+COMMANDS = {"vehicle": ["vehicle"], "edge": ["edge"], "depot": ["shard", "--depot"]}
 INSTALLED = "/opt/hetertrain/bin/hetertrain"
 STOP_SECONDS = 5.0
 """What a connection takes to say goodbye, by its default."""
@@ -37,11 +41,10 @@ def read(part: str) -> dict[str, str]:
 @pytest.mark.parametrize("part", UNITS)
 def test_a_unit_starts_its_part_again_for_ever_and_lets_it_end_in_peace(part: str) -> None:
     unit = read(part)
-    program, name, *flags = unit["ExecStart"].split()
-    assert (program, name) == (INSTALLED, part)
-    assert cli.current_words([part])[0] in cli.installed_commands()
+    assert cli.current_words(COMMANDS[part])[0] in cli.installed_commands()
     home = f"/var/lib/{unit['StateDirectory']}"
-    assert flags == ["--config", f"{home}/hetertrain.toml", "--log-json"]
+    flags = ["--config", f"{home}/hetertrain.toml", "--log-json"]
+    assert unit["ExecStart"].split() == [INSTALLED, *COMMANDS[part], *flags]
     assert unit["WorkingDirectory"] == home
     assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("always", "0")
     assert int(unit["RestartMaxDelaySec"]) > int(unit["RestartSec"]) > 0
@@ -50,6 +53,22 @@ def test_a_unit_starts_its_part_again_for_ever_and_lets_it_end_in_peace(part: st
     assert Connection.stop.__defaults__ == (STOP_SECONDS,)
     assert int(unit["TimeoutStopSec"]) > 2 * longest
     assert unit["KillMode"] == "mixed"
+
+
+def test_a_depots_unit_starts_with_the_manuals_settings_and_outwaits_its_processes(
+    tmp_path: Path,
+) -> None:
+    unit, page = read("depot"), (ROOT / "docs/how-to/edge.md").read_text(encoding="utf-8")
+    (text,) = re.findall(r"```toml\n(\s*\[cell\].*?)```", page, re.DOTALL)
+    (file := tmp_path / "hetertrain.toml").write_text(text)
+    settings = config.load(CellSettings, {"depot": True}, file).settings
+    assert settings.claim_file is not None
+    for path in (settings.state_directory, settings.claim_file):  # It can write nowhere else.
+        home = unit["WorkingDirectory"]
+        assert Path(home, path).is_relative_to(home)
+    assert not ip_address(settings.listen_host).is_loopback
+    # Its gateways end together, then its link, and then its broker.
+    assert int(unit["TimeoutStopSec"]) > 2 * child_process.STOP_SECONDS + STOP_SECONDS
 
 
 @pytest.mark.parametrize("part", UNITS)
