@@ -11,6 +11,7 @@ import pytest
 
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.training.jobs import JobSpecification
+from hetertrain_edge.cell.settings import CellSettings
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.marks import SLOW_FILE
 from tests.support.paths import ROOT
@@ -117,6 +118,8 @@ def test_documented_settings_are_valid() -> None:
             VehicleSettings(node="car-1", job="fleet", **table["vehicle"])
         elif "cloud" in table:
             CloudSettings(**table["cloud"])
+        elif "cell" in table:
+            CellSettings(**table["cell"])
         else:
             # What `job create --task` adds to a file.
             added = {"task": "a:Task", "evaluate_on_nodes": "privacy" not in table}
