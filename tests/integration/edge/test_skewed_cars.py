@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from base64 import b64decode
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -32,7 +33,7 @@ pytestmark = [
 JOB, MAIN_CLASSES = "fleet", {"car-1": 0, "car-2": 0, "car-3": 1, "car-4": 2}
 OPTIONS = "evaluate_on_nodes = false\nmegabytes_per_month = 10\n"
 """This budget pays for no continuous training, so the cars take turns although all are online."""
-TURNS_BEFORE, TURNS_AFTER = 6, 14
+TURNS_BEFORE, TURNS_OF_EACH_AFTER = 6, 4
 
 
 def write_frames(folder: Path, seed: int, main: int | None = None) -> None:
@@ -69,6 +70,13 @@ def kept_shares(fleet: WithDepot, car: str) -> list[float]:
     return decode_shares(content).tolist()
 
 
+def fewest_turns(fleet: WithDepot, after: int) -> int:
+    """Return how many merged turns every car has begun from a version newer than ``after``."""
+    merged = (each for row in fleet.versions() for each in row["contributions"])
+    turns = Counter(car for car, _, base, *_ in merged if base > after)
+    return min(turns[car] for car in MAIN_CLASSES)
+
+
 def test_turns_of_skewed_cars_reach_an_accurate_release_through_a_depot_and_a_killed_cloud(
     fleet: WithDepot,
 ) -> None:
@@ -81,9 +89,11 @@ def test_turns_of_skewed_cars_reach_an_accurate_release_through_a_depot_and_a_ki
     wait_until(lambda: len(fleet.merged()) >= TURNS_BEFORE, "further turns")
 
     fleet.kill_cloud(JOB)
-    before = len(fleet.merged())
+    last = fleet.versions()[-1]["version"]
     fleet.spawn("cloud", "cloud", "--log-json")
-    wait_until(lambda: len(fleet.merged()) >= before + TURNS_AFTER, "turns after the kill")
+    # The depot's backlog does not count: it grows with the time that the restart takes, and its
+    # turns lack the fleet's statistics and class shares if the cloud had not published them yet.
+    wait_until(lambda: fewest_turns(fleet, last) >= TURNS_OF_EACH_AFTER, "each car's new turns")
     fleet.run("job", "pause", JOB)
     wait_until(lambda: fleet.json("job", "status", JOB)["state"] == "paused", "the pause")
     fleet.run("release", "create", JOB, "--version", str(fleet.version(JOB)))
