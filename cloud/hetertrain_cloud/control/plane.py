@@ -118,6 +118,8 @@ class ControlPlane:
     """Whether this control plane does the upkeep, and which others there are."""
     sso: RelyingParty | None = None
     """The client of the identity provider, or None without single sign-on."""
+    num_share_writes: int = 0
+    """How often this process has stored vehicles' shares, which may leave no audit entry."""
     fleet: Fleet = field(init=False)
     acl: AclSource = field(init=False)
     guests: Guests = field(init=False)

@@ -258,6 +258,7 @@ class Splitter:
             vehicle.stored = share
         if not changed:
             return
+        self._plane.num_share_writes += 1
         with self._plane.change("control plane") as change:
             for share, holders in changed.items():
                 for batch in _batches(holders):

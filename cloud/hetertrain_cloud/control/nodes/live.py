@@ -26,6 +26,7 @@ from hetertrain.wire.cell_status import AGE_SECONDS_MAX, CellStatus, Relayed
 from hetertrain.wire.reports import AggregatorStatus, CellMembers
 from hetertrain.wire.server.downlink import silence_seconds
 from hetertrain_cloud.control.nodes.events import (
+    AT_WORK,
     LINK_CLOSED,
     OFFLINE,
     Event,
@@ -119,6 +120,7 @@ class LiveFleet:
         self._reports: dict[str, int] = {}
         self._sharing: set[str] = set()
         """The nodes whose own heartbeat at the cloud's broker names a gateway's cell."""
+        self._working: set[str] = set()
         self._change = 0
         self._unsaved: set[str] = set()
         self._online: dict[str, float] = {}
@@ -229,6 +231,7 @@ class LiveFleet:
     def _keep(self, seen: Seen) -> None:
         before = self._by_change.pop(name := seen.state.node, None)
         self._nodes[name] = self._by_change[name] = seen
+        (self._working.add if seen.doing in AT_WORK else self._working.discard)(name)
         if seen.via != ("" if before is None else before.via):
             self._members = None
 
@@ -266,6 +269,7 @@ class LiveFleet:
                 self._online.pop(name, None)
                 self._unsaved.discard(name)
                 self._sharing.discard(name)
+                self._working.discard(name)
             self.forgotten = names
         self.events.forget(names)
 
@@ -431,6 +435,11 @@ class LiveFleet:
         """Return the heartbeats of the online vehicles whose gateways use the cloud's broker."""
         with self._lock:
             return [seen.state for seen, is_on in self.presence(self._sharing) if seen and is_on]
+
+    def working(self) -> set[str]:
+        """Return the nodes whose newest heartbeat shows them at work, online or not."""
+        with self._lock:
+            return set(self._working)
 
     def is_online(self, name: str) -> bool:
         """Tell whether a node is online."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections import Counter, defaultdict
 from collections.abc import Container, Mapping
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cache
 
@@ -33,6 +34,19 @@ CORE_SHARE, PAUSE_SECONDS_MAX = 0.02, 60.0
 _IS_VEHICLE = (Node.state == "active") & (Node.role == "vehicle")
 
 
+@dataclass(slots=True)
+class _Roll:
+    """What the database has on the vehicles that are eligible for a job."""
+
+    stamp: object
+    """Changes whenever the rest may, unless the ledger itself stores a report."""
+    counts: Counter[str] = field(default_factory=Counter)
+    """Of those that are excluded, or have a part."""
+    lost: dict[str, tuple[str, str]] = field(default_factory=dict)
+    ready: set[str] = field(default_factory=set)
+    unreported: dict[str, Share] = field(default_factory=dict)
+
+
 class Ledger:
     """Keeps the table ``participation`` and the jobs' tallies current."""
 
@@ -43,6 +57,8 @@ class Ledger:
         """By job, its revision and the audit trail's length at the last count."""
         self._starting: dict[str, dict[str, datetime]] = {}
         """By job and vehicle, since when it has been starting."""
+        self._rolls: dict[str, _Roll] = {}
+        """Of the running jobs, so that a count of an unchanged fleet reads no vehicle's row."""
 
     @property
     def is_due(self) -> bool:
@@ -61,6 +77,7 @@ class Ledger:
             jobs = transaction.scalars(select(Job)).all()
         running = {job.name for job in jobs if job.trains}
         self._starting = {name: self._starting.get(name, {}) for name in running}
+        self._rolls = {name: roll for name, roll in self._rolls.items() if name in running}
         for job in (job for job in jobs if job.trains or job.tally is not None):
             is_open = job.trains or self._plane.now() - job.state_at < LATE
             if is_open:
@@ -69,7 +86,7 @@ class Ledger:
             tally = tally_of(job)
             stamp = job.revision, entry if tally.failed or tally.declined else 0
             if is_open or self._counted.get(job.name) != stamp:
-                self._keep(job, self._count(job, running))
+                self._keep(job, self._count(job, self._roll(job, entry), running))
                 self._counted[job.name] = stamp
         self._live.job_news.forget(news)
         if any(tally_of(job).eligible > BATCH for job in jobs):
@@ -86,6 +103,7 @@ class Ledger:
                 heard = ((node, row, _softened(job, row, reports[node])) for node, row in rows)
                 changed = {node: each for node, row, each in heard if _is_news(job, row, each)}
             if changed:
+                self._rolls.pop(job.name, None)
                 new = [same | {"node": node} | each._asdict() for node, each in changed.items()]
                 old = delete(Participation).where(mine, Participation.node.in_(changed))
                 with self._plane.database.begin() as transaction:
@@ -93,7 +111,11 @@ class Ledger:
                         transaction.execute(old)
                         transaction.execute(insert(Participation), new)
 
-    def _count(self, job: Job, running: Container[str]) -> Tally:
+    def _roll(self, job: Job, entry: int) -> _Roll:
+        """Return a job's vehicles, given the audit trail's length from before this call."""
+        stamp = entry, job.revision, job.order_number, self._plane.num_share_writes
+        if (roll := self._rolls.get(job.name)) is not None and roll.stamp == stamp:
+            return roll
         own = (Participation.job == job.name) & (Participation.node == Node.name)
         columns = cast(Node.labels, Text), STORED, Participation.part, Participation.reason
         query = select(Node.name, *columns).outerjoin(Participation, own).where(_IS_VEHICLE)
@@ -104,14 +126,29 @@ class Ledger:
         with self._plane.database.read() as transaction:
             rows = transaction.connection().execute(query).all()
         fits = cache(lambda labels: not job.missing(json.loads(labels)))  # Many have the same.
-        counts, lost = Counter[str](), {}
+        roll = _Roll(stamp)
         for node, _, share, part, reason in (row for row in rows if fits(row[1])):
             kind = "excluded" if node in (job.excluded or ()) else part
-            if kind == Part.READY and job.trains and self._is_in_first_turn(job, node):
-                kind = "starting"
-            counts[kind or self._without_report(job, node, Share.read(share), running)] += 1
-            if kind in LOST:
-                lost[node] = part, reason
+            if not kind:
+                roll.unreported[node] = Share.read(share)
+                continue
+            roll.counts[kind] += 1
+            if kind == Part.READY:
+                roll.ready.add(node)
+            elif kind in LOST:
+                roll.lost[node] = part, reason
+        if job.trains:
+            self._rolls[job.name] = roll
+        return roll
+
+    def _count(self, job: Job, roll: _Roll, running: Container[str]) -> Tally:
+        counts = roll.counts.copy()
+        for node in roll.ready & self._live.working() if job.trains else ():
+            if self._is_in_first_turn(job, node):
+                counts[Part.READY] -= 1
+                counts["starting"] += 1
+        for node, share in roll.unreported.items():
+            counts[self._without_report(job, node, share, running)] += 1
         # With fewer vehicles left, the operator should decide, and can label them one by one.
         has_enough = counts[Part.TRAINED] + counts[Part.READY] >= ENOUGH_VEHICLES
         shown: dict[str, str] = {
@@ -121,7 +158,7 @@ class Ledger:
         }
         for part, kind in shown.items():
             counts[kind] += counts.pop(part, 0)
-        lost = {node: (shown.get(part, part), reason) for node, (part, reason) in lost.items()}
+        lost = {node: (shown.get(part, part), why) for node, (part, why) in roll.lost.items()}
         eligible, silent = counts.total(), counts.pop("", 0)
         if not job.trains:  # The split of the fleet has changed since.
             counts["elsewhere"] = min(tally_of(job).elsewhere, silent)
@@ -144,8 +181,6 @@ class Ledger:
         return "starting" * self._is_awaited(job, node)
 
     def _is_in_first_turn(self, job: Job, node: str) -> bool:
-        if (last := self._live.node(node)) is None or last.doing not in AT_WORK:
-            return False  # Nearly all of a large fleet are idle.
         ((seen, is_online),) = self._live.presence([node])
         is_here = seen is not None and is_online and seen.state.job == job.name
         return is_here and doing_now(seen, is_online) in AT_WORK and self._is_awaited(job, node)

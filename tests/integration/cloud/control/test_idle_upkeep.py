@@ -1,4 +1,4 @@
-"""The upkeep of assignments and inventories grows with what is heard, and not with the fleet."""
+"""The upkeep of the control plane grows with what is heard, and not with the fleet."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ import hetertrain_cloud
 from hetertrain.core.messages import Assignment
 from hetertrain.wire import topics
 from hetertrain.wire.reports import CellMembers, Member
+from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.upkeep.ledger import Ledger
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.server.inventories import REPEAT_SECONDS, Inventories
 from hetertrain_cloud.server.orders import Orders
-from tests.support.cloud.control import Bench, enrol, say
+from tests.support.cloud.control import JOB, Bench, enrol, say
 
 SOURCE = str(Path(hetertrain_cloud.__file__).parent)
 
@@ -46,7 +48,7 @@ class Leader:
         self.live.clock, self.live.broker_error = lambda: self.now, ""
         link, signer = SimpleNamespace(publish=len), SimpleNamespace(sign=None)
         self.orders = Orders(bench.plane, link, signer, Rollouts(bench.plane))
-        self.inventories = Inventories(bench.plane)
+        self.inventories, self.ledger = Inventories(bench.plane), Ledger(bench.plane)
 
     def add(self, cars: list[str], gateway: str = "") -> None:
         """Let vehicles connect, and send them assignments that they do not confirm."""
@@ -69,6 +71,11 @@ class Leader:
         self.orders.assign()
         self.inventories.review([])
 
+    def tally(self, *kinds: str) -> list[int]:
+        self.ledger.review()
+        with self.bench.plane.database.read() as transaction:
+            return [transaction.get_one(Job, "fleet").tally[kind] for kind in kinds]
+
     def ask(self, after: float = 5) -> list[str]:
         self.now += after
         return [each.topic for each in self.inventories.review([])]
@@ -82,6 +89,37 @@ def test_a_quiet_vehicle_costs_no_work(bench, is_direct):
         leader.tick()
         counts.append(count_lines(leader.tick))
     assert counts[0] == counts[1] > 0
+
+
+def start_job(bench: Bench, name: str) -> None:
+    client = bench.client()
+    client.post("/api/v1/jobs", json=JOB | {"name": name})
+    assert client.post(f"/api/v1/jobs/{name}/start").is_success
+
+
+def test_an_idle_vehicle_costs_its_jobs_tally_no_work_until_it_trains(bench):
+    leader, counts = Leader(bench), []
+    start_job(bench, "fleet")
+    for cars in (["a"], ["b", "c", "d"]):
+        enrol(bench, bench.client(), cars)
+        for car in cars:
+            say(bench, car, doing="standby")
+        leader.ledger.review()
+        counts.append(count_lines(leader.ledger.review))
+    assert counts[0] == counts[1]
+    assert leader.tally("ready", "starting") == [4, 0]
+    say(bench, "a", doing="training")
+    assert leader.tally("ready", "starting") == [3, 1]
+
+
+def test_the_tally_follows_a_split_that_is_not_audited(bench):
+    leader = Leader(bench)
+    start_job(bench, "fleet")
+    start_job(bench, "other")
+    enrol(bench, bench.client(), ["a", "b", "c", "d"])
+    assert leader.tally("eligible", "elsewhere") == [4, 0]
+    leader.orders.assign()
+    assert leader.tally("eligible", "elsewhere") == [4, 2]
 
 
 def test_a_missing_inventory_is_asked_for_again_while_its_vehicle_is_online(bench):
