@@ -9,7 +9,7 @@ from hetertrain_cloud.console.charts import UNMEASURED
 from hetertrain_cloud.console.elements import Stat, Tone, callout, with_code
 from hetertrain_cloud.schemas.evaluations import ComparedShown, EvaluationShown, HeadlineShown
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
-from hetertrain_cloud.text import evaluation_text, figure_text
+from hetertrain_cloud.text import depot_text, evaluation_text, figure_text
 from hetertrain_cloud.text.comparison_text import gain_of, verdict_text
 from hetertrain_cloud.text.job_text import coverage_text
 
@@ -110,6 +110,8 @@ def _rank(metric: str, model: ComparedShown) -> str:
 def job_notices(job: JobShown) -> list[Notice]:
     """Return a job's warnings, nodes that lack a value, lost updates and its BatchNorm's state."""
     found: list[Notice] = [("Warning", text, "warning") for text in job.warnings]
+    tone: Tone = "warning" if any(each.problem for each in job.depots) else "quiet"
+    found += [("Depot", f"{text}.", tone) for text in depot_text.job_lines(job.depots)]
     for versions, text in figure_text.job_problems(job).items():
         found.append((f"Missing values in {versions}", text, "warning"))
     if text := figure_text.further_outliers(job):

@@ -5,7 +5,7 @@ A cell is a gateway node that enrolled with a claim for cells. For each job that
 a further gateway node with the same key and the job's labels.
 
 A *depot* is a cell whose vehicles name it. It is never listed, and so never lost. Because it checks
-in rarely, its gateways' heartbeats say how it is.
+in rarely, its gateways' heartbeats say how it is. ``depots`` keeps its record.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ from hetertrain_cloud.control.pki.authority import (
     normal_hosts,
 )
 from hetertrain_cloud.control.training.jobs import running_first
+from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.fleet import SILENCE, CellShown
 from hetertrain_cloud.usual_route import Gateways
 
@@ -66,7 +67,7 @@ def authenticate(change: Change, text: str, signature: str) -> tuple[CheckIn, No
     """Return a check-in and its cell's node, locked.
 
     Raises:
-        ProblemError: 403, it is not signed by an active cell, or not lately; 422, it is malformed.
+        ProblemError: 403, it is not signed by an active cell; 422, it is malformed.
     """
     try:
         said, signed = CheckIn.model_validate_json(text), bytes.fromhex(signature)
@@ -81,10 +82,8 @@ def authenticate(change: Change, text: str, signature: str) -> tuple[CheckIn, No
         key.verify(signed, SIGNED_PREFIX + text.encode(), ec.ECDSA(hashes.SHA256()))
     except InvalidSignature:
         raise refusal from None
-    if abs(change.now.timestamp() - said.at) > CLOCK_SKEW.total_seconds():
-        text = f"the clock of {said.name} is more than ten minutes off the control plane's"
-        raise ProblemError(403, "cell_clock_wrong", text)
     if node.state == "decommissioned":
+        _check_date(said, change.now)  # The answer makes a starting cell enrol again.
         raise ProblemError(403, "cell_removed", f"{said.name} was removed: restart it to enrol")
     # A cell's gateways have its key and claim, but are no cells: the request has the cell's name.
     if node.state != "active" or read_request(node.request)[0] != node.name:
@@ -92,12 +91,20 @@ def authenticate(change: Change, text: str, signature: str) -> tuple[CheckIn, No
     return said, node
 
 
+def _check_date(said: CheckIn, now: datetime) -> None:
+    if abs(now.timestamp() - said.at) > CLOCK_SKEW.total_seconds():
+        text = f"the clock of {said.name} is more than ten minutes off the control plane's"
+        raise ProblemError(403, "cell_clock_wrong", text)
+
+
 def check_in(change: Change, said: CheckIn, node: Node, reserved_hosts: Collection[str]) -> Cell:
     """Note how a cell is.
 
     Raises:
-        ProblemError: 403, it may not have this host; 409, there are too many cells.
+        ProblemError: 403, it is not recent, or may not have this host; 409, there are too many
+            cells.
     """
+    _check_date(said, change.now)
     transaction, (host,) = change.transaction, normal_hosts([said.host])
     cell = transaction.get(Cell, node.name, with_for_update=True)
     _check_host(change, node, host, reserved_hosts)
@@ -358,21 +365,31 @@ def store_list(transaction: Transaction, now: datetime) -> None:
     transaction.flush()
 
 
-def describe(cell: Cell, now: datetime, live: LiveFleet) -> CellShown:
-    """Describe a cell. One that has fallen silent has no sessions, whatever it said last."""
-    is_heard = live.is_online(cell.name) if cell.is_depot else is_up(cell, now)
+def figures(cell: Cell, live: LiveFleet, *, is_heard: bool) -> list[GatewayFigures]:
+    """Return a cell's gateways. One that has fallen silent has no sessions, whatever it said."""
     down = {} if is_heard and not cell.is_depot else {"is_up": False, "sessions": 0}
     gateways = {each["job"]: GatewayFigures(**each | down) for each in cell.gateways}
     if cell.is_depot:
         gateways |= {each.job: each for each in _connected(cell, live)}
+    return list(gateways.values())
+
+
+def describe(
+    cell: Cell, now: datetime, live: LiveFleet, depot: DepotShown | None = None
+) -> CellShown:
+    """Describe a cell, given its record if it is a depot."""
+    is_heard = live.is_online(cell.name) if cell.is_depot else is_up(cell, now)
+    gateways = figures(cell, live, is_heard=is_heard)
     return CellShown.of(
         cell,
         state=cell.state if is_heard or cell.is_depot or cell.state == "drained" else "lost",
         is_up=is_heard,
-        sessions=sum(each.sessions for each in gateways.values()),
-        backlog_updates=sum(each.backlog_updates for each in gateways.values()),
-        backlog_bytes=sum(each.backlog_bytes for each in gateways.values()),
-        gateways=list(gateways.values()),
+        sessions=sum(each.sessions for each in gateways),
+        backlog_updates=sum(each.backlog_updates for each in gateways),
+        backlog_bytes=sum(each.backlog_bytes for each in gateways),
+        gateways=gateways,
+        seen_at=cell.seen_at if depot is None else depot.contact_at,
+        depot=depot,
     )
 
 

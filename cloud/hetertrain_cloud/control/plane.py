@@ -15,6 +15,7 @@ from sqlalchemy.exc import OperationalError
 from hetertrain.errors import TransportError
 from hetertrain.identity.certificate_watch import CertificateWatch, Presented
 from hetertrain.storage.stored_files import DAMAGED
+from hetertrain_cloud.control import cells, depots
 from hetertrain_cloud.control.broker.access import (
     AGGREGATOR,
     BrokerAccess,
@@ -29,7 +30,7 @@ from hetertrain_cloud.control.broker.leases import leased
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import BATCH, Database
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.db.tables import AuditHead, Job, Node, Release
+from hetertrain_cloud.control.db.tables import AuditHead, Cell, Job, Node, Release
 from hetertrain_cloud.control.nodes import enrolment, events, node_software
 from hetertrain_cloud.control.nodes.fleet import Fleet
 from hetertrain_cloud.control.nodes.live import LiveFleet
@@ -45,8 +46,10 @@ from hetertrain_cloud.control.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.jobs import unknown_folders
 from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.store.file_store import FileStore
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.text import depot_text
 
 FILE_SECONDS = 86_400.0
 
@@ -253,6 +256,10 @@ class ControlPlane:
         """Say where an expelled node keeps its access after ``update_access``; empty: nowhere."""
         if node.state in enrolment.ENROLLED:
             return ""
+        unheard = depot_text.who_has_not_heard(self.depots(node))
+        return "; ".join(filter(None, (unheard, self._unenforced_at_brokers())))
+
+    def _unenforced_at_brokers(self) -> str:
         if self.broker_kind == "external":
             return (
                 "this is not enforced at the broker, whose rights its operator manages: revoke "
@@ -260,12 +267,21 @@ class ControlPlane:
             )
         if self.access is None:
             return "the embedded broker has no access rights, so the node can still use it"
-        if self.live.has_cell_brokers:
+        if others := self.live.cell_brokers():
+            with self.database.read() as transaction:
+                for depot in transaction.scalars(select(Cell).where(Cell.is_depot)):
+                    others.difference_update(cells.gateway_names(depot))
+        if others:
             return (
-                "a shard, a depot or a gateway's own broker locks the node out only once it has "
-                "next reached the control plane"
+                "a shard or a gateway's own broker locks the node out only once it has next "
+                "reached the control plane"
             )
         return ""
+
+    def depots(self, about: Node | Release | None = None) -> list[DepotShown]:
+        """Return the depots' records; ``about`` is as for ``depots.read``."""
+        with self.database.read() as transaction:
+            return depots.read(transaction, self.live, self.now(), about)
 
     def take_relabelled(self) -> bool:
         """Tell whether all assignments are to be compared, since the last call."""

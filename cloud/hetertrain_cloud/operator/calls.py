@@ -138,7 +138,7 @@ def listing(
     @reading_answers()
     def run(client: Client, a: argparse.Namespace) -> None:
         request = route(*_names(route, a), **_given(arguments, route, a))
-        found, total = _read(client, request, a.limit + 1)
+        found, total = read_items(client, request, a.limit + 1)
         items = found[: a.limit]
         if a.json:
             print_json([as_sent(item) for item in items])
@@ -153,7 +153,7 @@ def listing(
     return command(name, text, run, *arguments, is_list=True)
 
 
-def _read(client: Client, request: Request[Page[M]], num_items: int) -> tuple[list[M], int]:
+def read_items(client: Client, request: Request[Page[M]], num_items: int) -> tuple[list[M], int]:
     """Return a list's first items, and its length; that is 0 if the route does not count."""
     items: list[M] = []
     cursor = None

@@ -314,7 +314,13 @@ COMMANDS = (
         routes.list_gateways,
         rows.gateway_row,
     ),
-    listing("shard list", "list the shards and depots", routes.list_cells, rows.cell_row),
+    listing(
+        "shard list",
+        "list the shards and depots",
+        routes.list_cells,
+        rows.cell_row,
+        note=rows.cell_note,
+    ),
     call("shard show", "show a shard and its gateways", routes.show_cell, NAME),
     call(
         "shard drain",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from hetertrain.labels import label
 from hetertrain_cloud.operator.calls import Row
 from hetertrain_cloud.operator.summaries import activity, counts, evaluation_state, latest_figures
-from hetertrain_cloud.text import field_text, figure_text, release_text
+from hetertrain_cloud.text import depot_text, field_text, figure_text, release_text
 from hetertrain_cloud.text.job_text import coverage_text, state_word
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def gateway_row(gateway: GatewayShown) -> Row:
         "own broker": gateway.has_own_broker,
         "version": gateway.version,
         "local versions": gateway.local,
-        "backlog updates": gateway.backlog_updates,
+        "backlog updates": gateway.backlog_updates if gateway.is_online else "unknown",
         "waiting for": gateway.waiting_for,
     }
 
@@ -60,14 +60,22 @@ def cell_row(cell: CellShown) -> Row:
         "name": cell.name,
         "host": cell.host,
         "port": cell.port,
-        "state": cell.state,
+        "state": depot_text.state(cell),
         "up": cell.is_up,
         "depot": cell.is_depot,
         "drain requested": cell.is_to_drain,
         "vehicles": cell.sessions,
-        "backlog updates": cell.backlog_updates,
+        "backlog updates": depot_text.unknown_backlog(depot)
+        if (depot := cell.depot) and depot.backlog_updates is None
+        else cell.backlog_updates,
         "last seen": cell.seen_at,
     }
+
+
+def cell_note(cell: CellShown) -> str:
+    """Return what ``shard list`` says of a depot below its table."""
+    text = depot_text.trouble(cell.depot) if cell.depot else ""
+    return text and f"{text}."
 
 
 def claim_row(claim: ClaimShown) -> Row:

@@ -14,7 +14,7 @@ from hetertrain.text import many, printable
 from hetertrain_cloud.client.parsing import as_sent, time_as_sent
 from hetertrain_cloud.operator.answers import required
 from hetertrain_cloud.operator.calls import print_json, show
-from hetertrain_cloud.text import field_text, figure_text, release_text
+from hetertrain_cloud.text import depot_text, field_text, figure_text, release_text
 from hetertrain_cloud.text.comparison_text import released_models
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import coverage_text, has_poor_coverage, state_word
@@ -86,6 +86,7 @@ def _job_lines(job: JobShown) -> Iterator[Line]:
     yield "Nodes", _nodes(job)
     yield from (("" if place else "Split", text) for place, text in enumerate(split_lines(job)))
     yield "Activity", counts(job.nodes_by_doing)
+    yield from (("Depot", text) for text in depot_text.job_lines(job.depots))
     yield from _libraries(job)
     yield from input_facts(job.input).items()
     for place, (num, code, meaning) in enumerate(recording_rows(job)):
@@ -195,6 +196,8 @@ def _job_step(job: JobShown) -> str:
     if not num_vehicles(job):
         labels = job.specification.eligible_labels.items()
         return shlex.join(["enrolment-token", "create", *(f"--label={k}={v}" for k, v in labels)])
+    if code == "depots":
+        return "shard list"
     is_idle = code in (
         "nodes_held",
         "no_active_nodes",

@@ -8,6 +8,7 @@ from typing import Literal
 from pydantic import Field
 
 from hetertrain.identity.check_in import GatewayFigures
+from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.fields import Body, EnrolmentState
 
 SILENCE = timedelta(seconds=30)
@@ -121,6 +122,7 @@ class GatewayShown(Body):
     has_own_broker: bool = Field(
         description="it has its own broker, so its members are seen through the gateway"
     )
+    is_in_depot: bool = Field(False, description="a depot runs it, so it may be offline for days")
     members: dict[str, int] = Field(
         description="its active nodes by activity, as `/nodes?state=active&cell=NAME` lists them",
         examples=[{"training": 5, "offline": 1}],
@@ -144,7 +146,7 @@ class GatewayShown(Body):
 
 
 class CellShown(Body):
-    """A data centre's shard or a depot, as of its last check-in."""
+    """A data centre's shard or a depot, with the figures that it has last reported."""
 
     name: str
     host: str
@@ -162,4 +164,5 @@ class CellShown(Body):
     backlog_updates: int = Field(description="acknowledged there, and not yet by the cloud")
     backlog_bytes: int
     gateways: list[GatewayFigures]
-    seen_at: datetime
+    seen_at: datetime = Field(description="a shard's last check-in, or a depot's last contact")
+    depot: DepotShown | None = Field(None, description="null: it is a shard, or was revoked")

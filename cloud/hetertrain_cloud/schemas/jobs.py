@@ -11,6 +11,7 @@ from hetertrain.core.results.evaluation import NAMED_MAX
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.record_options import RecordingSpan, RecordOptions
 from hetertrain_cloud.schemas.coverage import Cause, Coverage
+from hetertrain_cloud.schemas.depots import DepotOfJob
 from hetertrain_cloud.schemas.evaluations import (
     ComparisonShown,
     DivergenceShown,
@@ -270,10 +271,13 @@ class JobShown(Body):
     code_since: int = Field(
         0, description="the first version of the job's current code; 0: the code has never changed"
     )
+    depots: list[DepotOfJob] = Field(
+        [], description="while it runs: its vehicles' depots that have a problem or are offline"
+    )
     discarded_updates: int = Field(
         0,
         description="updates in gateways' backlogs that were lost, because they are from an "
-        "excluded or revoked vehicle, or may have built on its work",
+        "excluded or revoked vehicle, may have built on its work, or predate a rollback",
     )
     batch_norm: BatchNormShown | None = Field(
         None, description="null: the model has no BatchNorm, or the job is private or without sap"

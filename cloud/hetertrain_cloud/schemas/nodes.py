@@ -148,7 +148,7 @@ class Check(Body):
     title: str = Field(description="what must hold")
     state: CheckState = Field(
         description="`waiting`: it resolves by itself, or an operator must approve the node or "
-        "start its job; `unknown`: an earlier check does not hold"
+        "start its job; `unknown`: an earlier check does not hold, or its depot is offline"
     )
     detail: str = Field(description="what was found")
     advice: str = Field(description="what to do; empty: nothing")

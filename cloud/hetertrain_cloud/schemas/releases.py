@@ -10,6 +10,7 @@ from pydantic import Field
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.record_options import RecordingSpan
 from hetertrain_cloud.schemas.coverage import Coverage
+from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown
 from hetertrain_cloud.schemas.field import FieldSampleShown, FieldStatus
 from hetertrain_cloud.schemas.fields import Body
@@ -191,7 +192,14 @@ class ReleaseStory(ReleaseShown):
         description="concerns about its version, and gaps in its protection"
     )
     fallback: str = Field("", description="what its vehicles would run after a rollback")
-    aftermath: str = Field("", description="once it is rolled back: what its vehicles run now")
+    aftermath: str = Field(
+        "",
+        description="once it is rolled back: which depots have not heard that, and what its "
+        "vehicles run now",
+    )
+    unheard_by: list[DepotShown] = Field(
+        [], description="the depots that have not heard its rollback, and may still offer it"
+    )
     shadow: ShadowStatus | None = Field(None, description="null: it was never a shadow")
     canary: ShadowStatus | None = Field(
         None, description="the comparison that decides its stages; null: no vehicle has sent one"

@@ -3,21 +3,66 @@
 A depot is offline for most of the day, and its uplink is metered. So it lists its assignments on
 each connection, and gets only those that have changed. That list also names its parked vehicles,
 of which a control plane that has restarted has no heartbeat.
+
+The leader also adds to each depot's record (``control.depots``) what only the broker tells, and
+calls a connected depot until it has confirmed its orders.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime, timedelta
 
-from sqlalchemy import select
+from sqlalchemy import select, update
 
 from hetertrain.core.frames import pack
+from hetertrain.identity.check_in import DEPOT_CHECK_IN_SECONDS
 from hetertrain.wire import topics
 from hetertrain.wire.cell_status import HeldAssignments, ReportWanted
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control import cells
+from hetertrain_cloud.control import depots as records
 from hetertrain_cloud.control.db.tables import Cell, Job
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.schemas.depots import DepotShown
+
+CHECK_IN_PATIENCE = timedelta(seconds=90)
+"""A depot checks in whenever it lists its assignments, but may pause for a minute first."""
+CHECK_IN_LEAD, CHECK_IN_LAG = timedelta(seconds=5), timedelta(seconds=15)
+"""That check-in may be stored so much earlier or later than the list is taken."""
+CALL_PAUSE_MIN, CALL_PAUSE_MAX = timedelta(seconds=4), timedelta(seconds=DEPOT_CHECK_IN_SECONDS)
+"""Calls for the same reason are repeated after a pause that doubles."""
+
+
+@dataclass(slots=True)
+class _Connection:
+    """What a depot owes on its present connection."""
+
+    lists: tuple[datetime, datetime] | None = None
+    """The times of its first and its latest list since its last check-in."""
+    reason: object = None
+    """Why it was last called."""
+    call_at: datetime | None = None
+    pause: timedelta = CALL_PAUSE_MIN
+
+    def is_mute(self, now: datetime) -> bool:
+        """Tell whether it has answered twice without checking in. A link that has died unnoticed
+        gives no second answer.
+        """
+        if self.lists is None:
+            return False
+        first, latest = self.lists
+        return latest - first >= CHECK_IN_PATIENCE and now - latest >= CHECK_IN_LAG
+
+    def should_call(self, reason: object, now: datetime) -> bool:
+        """Tell whether a call for this reason is due, and if so, schedule the next one."""
+        if reason != self.reason:
+            self.reason, self.call_at, self.pause = reason, None, CALL_PAUSE_MIN
+        if self.call_at is not None and now < self.call_at:
+            return False
+        self.call_at, self.pause = now + self.pause, min(2 * self.pause, CALL_PAUSE_MAX)
+        return True
 
 
 class Depots:
@@ -32,6 +77,7 @@ class Depots:
         self._held: dict[str, Mapping[str, int]] = {}
         """By depot, the numbers of its vehicles' assignments in its last list."""
         self._unanswered: set[str] = set()
+        self._connections: dict[str, _Connection] = {}
 
     def calls(self) -> tuple[Outgoing, ...]:
         """Read the depots again, and return a call for each whose instructions have changed."""
@@ -55,6 +101,61 @@ class Depots:
         if held.cell in self._told:
             self._held[held.cell] = held.numbers
             self._unanswered.add(held.cell)
+            link, now = self._connections.setdefault(held.cell, _Connection()), self._plane.now()
+            link.lists = link.lists[0] if link.lists else now, now
+
+    def confirm(self, depot: str, number: int) -> None:
+        """Record that a depot holds the assignments that follow from the orders up to a number."""
+        with self._plane.database.begin() as transaction:
+            records.note_heard(transaction, depot, Cell.assignments_heard, number)
+
+    def review(self) -> tuple[Outgoing, ...]:
+        """Store what the depots' heartbeats say, and return a call for each that owes an answer."""
+        plane, live, now = self._plane, self._plane.live, self._plane.now()
+        if not self._told or live.broker_error:
+            return ()
+        before = self._connections
+        self._connections = {
+            n: before.get(n, _Connection()) for n in self._told if live.is_online(n)
+        }
+        for name in before.keys() - self._connections.keys():
+            self._note_end(name, now)
+        if not self._connections:
+            return ()
+        with plane.database.read() as transaction:
+            rows = transaction.scalars(select(Cell).where(Cell.name.in_(self._connections))).all()
+            shown = {
+                each.name: each
+                for each in records.read(transaction, live, now, names=self._connections)
+            }
+        calls = []
+        for cell in (each for each in rows if each.name in shown):
+            link = self._connections[cell.name]
+            if (
+                link.lists
+                and cell.checked_in_at
+                and cell.checked_in_at >= link.lists[0] - CHECK_IN_LEAD
+            ):
+                link.lists = None
+            if news := records.news(cell, shown[cell.name], live, is_mute=link.is_mute(now)):
+                # A check-in since the row was read knows better.
+                same = update(Cell).filter_by(name=cell.name, checked_in_at=cell.checked_in_at)
+                with plane.database.begin() as transaction:
+                    transaction.execute(same.values(news))
+            if any(reason := _owed(cell, shown[cell.name], link, now)) and link.should_call(
+                reason, now
+            ):
+                calls.append(call(cell.name))
+        return tuple(calls)
+
+    def _note_end(self, depot: str, now: datetime) -> None:
+        """Store when a link ended: at its last will, or without one at its last heartbeat."""
+        live = self._plane.live
+        if (seen := live.node(depot)) is not None and not seen.is_retained:
+            at = now - timedelta(seconds=live.clock() - seen.at)
+            earlier = update(Cell).where(Cell.name == depot, Cell.seen_at < at)
+            with self._plane.database.begin() as transaction:
+                transaction.execute(earlier.values(seen_at=at))
 
     def holding(self, node: str) -> set[str]:
         """Return the depots that keep a vehicle's assignment."""
@@ -71,6 +172,16 @@ class Depots:
             name = self._unanswered.pop()
             heard = dict.fromkeys(node for node, via in gateways.items() if via == name)
             yield name, {**heard, **self._held.get(name, {})}
+
+
+def _owed(cell: Cell, record: DepotShown, link: _Connection, now: datetime) -> tuple[object, ...]:
+    """Return the reasons to call a depot, each of which is false if it does not apply."""
+    orders = [(each.kind, each.count, each.at) for each in record.unheard]
+    if link.lists is None:
+        # The hour keeps a replayed check-in from causing many calls on a metered link.
+        return orders, cell.refusal and now.replace(minute=0, second=0, microsecond=0)
+    first, latest = link.lists
+    return orders, latest < first + CHECK_IN_PATIENCE <= now and first
 
 
 def call(gateway: str, gone: tuple[str, ...] = ()) -> Outgoing:

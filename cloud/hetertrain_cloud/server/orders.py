@@ -20,6 +20,7 @@ from hetertrain.core.messages import Assignment, JobOrder, WantedJob
 from hetertrain.identity.security import Signer
 from hetertrain.ota.release_order import with_publishers
 from hetertrain.wire import topics
+from hetertrain.wire.cell_status import DEPOT_VEHICLES_MAX
 from hetertrain.wire.cells import CellList
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import signed
@@ -201,6 +202,18 @@ class Orders:
                 self._connection.publish((Outgoing(topics.inbox(depot), frame),))
         if gone := tuple(n for n, number in held.items() if number is not None and n not in active):
             self._connection.publish((call(depot, gone),))
+        if self._is_current(held):
+            # The previous round's number, since this round may have read the releases too early.
+            self.depots.confirm(depot, self._change)
+
+    def _is_current(self, held: Mapping[str, int | None]) -> bool:
+        """Tell whether a depot has the newest assignments, as far as its list has room for them."""
+        is_cut = sum(number is not None for number in held.values()) >= DEPOT_VEHICLES_MAX
+        return all(
+            number == self._sent.get(name) or (number is None and is_cut)
+            for name, number in held.items()
+            if name in self._splitter.vehicles
+        )
 
     def _publish(self, order: Assignment, gateways: set[str]) -> None:
         frame = pack(order)

@@ -139,6 +139,8 @@ class Reconciler:
             self._rollouts.advance()
             self._yielding.review()
             self._plane.guests.review(self._plane.now())
+            if calls := self.orders.depots.review():
+                self._connection.publish(calls)
             if requests := self._inventories.review(self._listener.take_inventories()):
                 self._connection.publish(requests)
         self._forget_missed()

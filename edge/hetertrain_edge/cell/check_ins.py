@@ -8,6 +8,7 @@ and when the control plane calls it, and otherwise every few hours.
 from __future__ import annotations
 
 import secrets
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from math import inf
 
 from hetertrain import config
 from hetertrain.core.retry import retry_seconds
-from hetertrain.errors import ControlError, HetertrainError, SettingsError
+from hetertrain.errors import ControlError, HetertrainError, SettingsError, StoreError
 from hetertrain.identity.acl_folder import RIGHTS_BYTES_MAX, AclFolder
 from hetertrain.identity.broker_renewal import CERTIFICATE_FILE as BROKER_CERTIFICATE_FILE
 from hetertrain.identity.check_in import (
@@ -24,6 +25,7 @@ from hetertrain.identity.check_in import (
     DEPOT_CHECK_IN_SECONDS,
     SIGNED_PREFIX,
     CheckIn,
+    CloudTime,
     GatewayFigures,
     Instructions,
     State,
@@ -49,6 +51,10 @@ PAUSE_SECONDS_MIN = 0.5
 DEPOT_BURST, DEPOT_PAUSE_SECONDS = 20, 60.0
 """After so many check-ins in quick succession, a depot's further news waits for this long."""
 TIMEOUT_SECONDS = 10.0
+DISK_FREE_BYTES_MIN = 64 << 20
+"""With less room, a depot says that its disk is full."""
+CLOCK_STEP_SECONDS = 120.0
+"""A depot checks in when its clock is set by more than this."""
 RETRY_SECONDS_MAX = 1800.0
 PASSING = frozenset(
     {
@@ -89,6 +95,19 @@ def _is_passing(error: HetertrainError) -> bool:
     return problem in PASSING or problem.startswith("http_5")
 
 
+def _cloud_time(client: ControlClient, refusal: ControlError) -> int:
+    """Ask for the control plane's time. A check-in with that date is as hard to replay as any, so a
+    depot with a wrong clock still gets its revocations.
+
+    Raises:
+        ControlError: ``refusal``, if the control plane does not tell, as up to 0.8.0.
+    """
+    try:
+        return CloudTime.model_validate(client.request_as_node("/time", None)).seconds
+    except ControlError as error:
+        raise refusal from error
+
+
 class CheckIns(threading.Thread):
     """Talks to the control plane, so that the cell never waits for it."""
 
@@ -116,6 +135,9 @@ class CheckIns(threading.Thread):
         self._news: object = None
         self._is_known = False
         """The control plane has taken a check-in of this process."""
+        self._clock_lead, self._is_disk_full = time.time() - time.monotonic(), False
+        self._write_failure = ""
+        """Why the last instructions could not be saved; empty: they were."""
         self.problem = ""
         """Why the last check-in failed; empty: it did not."""
 
@@ -130,8 +152,21 @@ class CheckIns(threading.Thread):
                 if state == "drained"
                 or not settings.certificate_of(gateway_name(settings.node, each.job)).exists()
             }
+            self._look_at_machine()
         before, self._news = self._news, (state, told)
         if self._news != (before or ("starting", {})):
+            self.ask()
+
+    def _look_at_machine(self) -> None:
+        """Check in when the depot's clock was set, or its disk has filled up or has room again."""
+        lead = time.time() - time.monotonic()
+        try:
+            free = shutil.disk_usage(self._settings.directory).free
+        except OSError:
+            return  # The next write says what is wrong.
+        is_full = free < (2 if self._is_disk_full else 1) * DISK_FREE_BYTES_MIN  # No flapping.
+        if abs(lead - self._clock_lead) > CLOCK_STEP_SECONDS or is_full != self._is_disk_full:
+            self._clock_lead, self._is_disk_full = lead, is_full
             self.ask()
 
     def ask(self) -> None:
@@ -258,12 +293,37 @@ class CheckIns(threading.Thread):
         self._log.info("cell_enrolled")
 
     def _check_in(self) -> None:
+        settings = self._settings
+        pem = (settings.directory / AUTHORITY_FILE).read_text("ascii")
+        with ControlClient(
+            settings.control_url, authority_pem=pem, timeout_seconds=TIMEOUT_SECONDS
+        ) as client:
+            try:
+                told = self._send(client, int(time.time()))
+            except ControlError as error:
+                if error.problem != "cell_clock_wrong" or not settings.depot:
+                    raise
+                told = self._send(client, _cloud_time(client, error))
+                self._log.warning("clock_wrong", error=str(error))
+        if settings.depot and not told.is_depot:  # It would send the whole fleet here.
+            raise SettingsError(f"the cloud at {settings.control_url} knows no depots: upgrade it")
+        try:
+            self._install(told)
+        except StoreError as error:
+            self._write_failure = f"its disk is full or broken ({str(error).partition('; ')[0]})"
+            raise
+        if self._write_failure:
+            self._write_failure = ""
+            self.ask()
+
+    def _send(self, client: ControlClient, at: int) -> Instructions:
         settings, (state, gateways) = self._settings, self._figures
         directory = settings.directory
         certificate = settings.broker_directory / BROKER_CERTIFICATE_FILE
+        full = f"its disk is full, with less than {2 * DISK_FREE_BYTES_MIN >> 20} MiB free"
         text = CheckIn(
             name=settings.node,
-            at=int(time.time()),
+            at=at,
             boot=self._boot,
             host=settings.advertised_host,
             port=settings.advertised_port or settings.listen_port,
@@ -272,19 +332,14 @@ class CheckIns(threading.Thread):
             broker_certificate=certificate.read_text("ascii") if certificate.exists() else "",
             rights_digest=self._rights.known(self._clock()),
             is_depot=settings.depot,
+            clock=int(time.time()),
+            disk_problem=full if self._is_disk_full else self._write_failure[:500],
         ).model_dump_json()
         signer = Signer(directory / KEY_FILE, directory / CERTIFICATE_FILE)
         signature, _ = signer.sign(SIGNED_PREFIX + text.encode())
-        pem = (directory / AUTHORITY_FILE).read_text("ascii")
-        with ControlClient(
-            settings.control_url, authority_pem=pem, timeout_seconds=TIMEOUT_SECONDS
-        ) as client:
-            body = {"check_in": text, "signature": signature.hex()}
-            answer = client.request_as_node("/cell-check-ins", body, RIGHTS_BYTES_MAX)
-        told = Instructions.model_validate(answer)
-        if settings.depot and not told.is_depot:  # It would send the whole fleet here.
-            raise SettingsError(f"the cloud at {settings.control_url} knows no depots: upgrade it")
-        self._install(told)
+        body = {"check_in": text, "signature": signature.hex()}
+        answer = client.request_as_node("/cell-check-ins", body, RIGHTS_BYTES_MAX)
+        return Instructions.model_validate(answer)
 
     def _install(self, told: Instructions) -> None:
         settings = self._settings

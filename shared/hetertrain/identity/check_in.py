@@ -1,7 +1,8 @@
 """What a data centre's cell and the control plane tell each other every few seconds, over HTTPS.
 
 The cell signs each check-in with its enrolled key, and dates it, so any replica can verify it. A
-depot checks in on news, and otherwise every few hours.
+depot checks in on news, and otherwise every few hours. The signature covers the text as it was
+sent, so an older control plane verifies it, and ignores the fields that it does not know.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class CheckIn(BaseModel):
 
     name: Name
     at: Count
-    """Seconds since 1970."""
+    """Seconds since 1970. A depot whose clock is wrong gives the control plane's time."""
     boot: Digest
     """Differs after each start."""
     host: Annotated[str, Field(pattern=f"^{HOST_PATTERN}$")]
@@ -50,6 +51,16 @@ class CheckIn(BaseModel):
     """PEM; empty: it has none."""
     rights_digest: Digest
     is_depot: bool = False
+    clock: Count | None = None
+    """What a depot's own clock shows, in the same unit."""
+    disk_problem: Text = ""
+    """Why a depot cannot write, or soon cannot; empty: it can."""
+
+
+class CloudTime(BaseModel):
+    """The control plane's clock."""
+
+    seconds: Count = Field(description="since 1970")
 
 
 class CellJob(BaseModel):

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from hetertrain.identity.acl_folder import ACL_FILE
 from hetertrain.ota.released import find_release
 from hetertrain.ota.sandbox import weaknesses
 from tests.support.processes.depot import DEPOT, WithDepot
@@ -76,7 +77,9 @@ def test_a_vehicle_gets_job_code_and_release_while_the_uplink_is_down(fleet: Wit
     wait_until(lambda: len(fleet.events(CAR, "update_settled")) > num_updates, "a further update")
     fleet.end(CAR)
     assert not fleet_of(fleet, JOB)
-    assert DEPOT not in str(fleet.json("alerts"))
+    alerts = str(fleet.json("alerts"))
+    assert (DEPOT in alerts, "job_without_nodes" in alerts) == (False, False)
+    assert fleet.shown()["depot"]["backlog_updates"] is None
 
     fleet.reconnect()
     settled = {(CAR, each["seq"]) for each in fleet.events(CAR, "update_settled")}
@@ -110,3 +113,16 @@ def test_a_vehicle_gets_job_code_and_release_while_the_uplink_is_down(fleet: Wit
     fleet.depot()
     shown = lambda: fleet.json("release", "show", f"{JOB}-1")  # noqa: E731
     wait_until(lambda: shown()["state"] == "taken_back", "the vehicle's result")
+    wait_until(lambda: not fleet.shown()["depot"]["unheard"], "the rollback's confirmation")
+
+    fleet.disconnect()
+    wait_until(lambda: not fleet.shown()["is_up"], "the last outage")
+    assert f"has not heard the revocation of {CAR}" in fleet.json("node", "revoke", CAR)["warning"]
+    assert "depot_needs_attention" in str(fleet.json("alerts"))
+    assert fleet.end(DEPOT) == 0
+    fleet.reconnect()
+    fleet.depot()
+    wait_until(lambda: not fleet.json("node", "show", CAR)["warning"], "its confirmation")
+    acl = next((fleet.directory / "volumes" / DEPOT).rglob(ACL_FILE)).read_text()
+    assert f"user {CAR}\ntopic deny #" in acl
+    assert "depot_needs_attention" not in str(fleet.json("alerts"))

@@ -30,7 +30,7 @@ def status(gateway: GatewayShown) -> dict[str, Any]:
     if gateway.state != "active":
         return {"text": gateway.state, "tone": words.NODE_TONES[gateway.state]}
     if not gateway.is_online:
-        return {"text": "offline", "tone": "bad"}
+        return {"text": "offline", "tone": "quiet" if gateway.is_in_depot else "bad"}
     doing, _, more = str(gateway.doing or "").partition("; ")
     waits = f"waiting for {gateway.waiting_for}" if gateway.waiting_for else ""
     if waits.startswith(USUAL):
@@ -58,7 +58,9 @@ def uplink(gateway: GatewayShown) -> str | None:
 
 def backlog(gateway: GatewayShown) -> str | None:
     """Say what a gateway still has to deliver."""
-    return None if gateway.job is None else cells.backlog(gateway)
+    if gateway.job is None:
+        return None
+    return cells.backlog(gateway) if gateway.is_online else "unknown"
 
 
 def version(gateway: GatewayShown) -> str | None:

@@ -114,6 +114,8 @@ def status_tone(check: Check | None, *, is_training: bool) -> Tone:
         return "quiet" if check.code == "job" else "busy"
     if is_training:
         return "good"
+    if check is not None and (check.code, check.state) == ("online", "unknown"):
+        return "quiet"
     return "warning" if check is not None and check.code == "eligible" else "bad"
 
 
@@ -140,6 +142,12 @@ def show_explanation(found: Explanation) -> None:
                 with tag("li", "", "check"):
                     tag("span", check.title)
                     tag("span", _detail(check), "muted")
+
+
+def show_warning(warning: str) -> None:
+    """Say where a revoked node may still have access."""
+    if warning:
+        callout("The node may still have access", words.sentence(warning), "warning")
 
 
 def show_state(shown: tuple[str, bool]) -> None:
@@ -328,6 +336,7 @@ class OneNode:
             )
         with tag("div", "", "split"):
             with tag("div", "", "stack"):
+                self._warning = Region(show_warning, "stack")
                 with card("Training status"):
                     self._why = Region(show_explanation, "stack")
                 self._refused = Region(show_refusals, "stack")
@@ -375,6 +384,7 @@ class OneNode:
         is_online = bool(live and live.is_online)
         self._state.show((node.state, is_online))
         self._buttons.show(node, key=(node.state, node.role))
+        self._warning.show(node.warning)
         why = await self._view.api.send(routes.explain_node(self._name))
         checks = [(c.code, c.title, c.state, _detail(c), c.advice, c.link) for c in why.checks]
         self._why.show(why, key=(why.is_training, why.summary, checks))

@@ -267,7 +267,9 @@ def show_news(view: View, release: ReleaseStory) -> None:
     """Say what matters now."""
     state, reason = release.state, release.reason
     if state in ENDED:
-        now = release.aftermath and words.sentence(f"now {release.aftermath}")
+        now = release.aftermath and words.sentence(
+            "now " * (not release.unheard_by) + release.aftermath
+        )
         callout(words.sentence(f"{words.label(state)}: {reason}"), now, "bad")
         is_changed = release.canary and release.canary.is_disagreement
         if state == Phase.TAKEN_BACK and release.worse and is_changed:

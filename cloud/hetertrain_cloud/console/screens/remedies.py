@@ -40,6 +40,7 @@ PAGES = {
     "nodes_pending": ("Review the nodes", "claims:read"),
     "nodes_unseen": ("Check the vehicles", "nodes:read"),
     "gateways_unseen": ("Check the gateways", "nodes:read"),
+    "depot_needs_attention": ("Check the depot", "nodes:read"),
     "claim_expiring": ("Review the enrolment tokens", "claims:read"),
     "token_expiring": ("Review the API tokens", "users:read"),
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from sqlalchemy import select
 
-from hetertrain_cloud.control.alerts import credentials, jobs, nodes, releases, server
+from hetertrain_cloud.control.alerts import credentials, depots, jobs, nodes, releases, server
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, KNOWN, SEVERITIES, Alert
 from hetertrain_cloud.control.alerts.credentials import (
     AUTHORITY_EXPIRY,
@@ -87,17 +87,19 @@ CLAIMS_MAX, JOBS_MAX = 50, 500
 def alerts(plane: ControlPlane) -> list[Alert]:
     """Return the active alerts, the most severe first."""
     now, census = plane.now(), plane.fleet.census(plane.now())
+    records = plane.depots()
     with plane.database.read() as transaction:
         all_jobs = transaction.scalars(select(Job).order_by(Job.name)).all()
         found = [
             *nodes.check(plane, transaction, census.total, now),
+            *depots.check(records, now),
             *credentials.check(transaction, now),
             *credentials.check_sso(plane, transaction),
             *releases.check(transaction, plane.live.states(), now),
             *server.check_volumes(transaction, now),
         ]
     # These may open transactions of their own.
-    found += jobs.check(plane, all_jobs, census, now)
+    found += jobs.check(plane, all_jobs, census, records, now)
     found += credentials.check_certificates(plane, now)
     found += server.check(plane, all_jobs)
     return sorted(found, key=lambda a: (SEVERITIES.index(a.severity), a.code, a.name))

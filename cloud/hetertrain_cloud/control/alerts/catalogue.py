@@ -154,7 +154,8 @@ CATALOGUE = {
         "warning",
         "No node has the job's labels, or none works on it; or a private job lacks vehicles, or "
         "has had no report for 24 hours. Info for the first 3 days without an active node if "
-        "recent versions were over an hour apart, as when vehicles are parked.",
+        "recent versions were over an hour apart, as when vehicles are parked. Not raised if all "
+        "its vehicles are behind offline depots, or if one of their depots has a problem.",
         "Each node's page says why it is offline or not training.",
     ),
     "rollback_failed": Entry(
@@ -290,6 +291,14 @@ CATALOGUE = {
         "Start it again with its volume, which may hold acknowledged updates. If the volume is "
         "lost, use `hetertrain shard remove NAME --force`. Its vehicles use other shards "
         "meanwhile.",
+        page="/gateways",
+    ),
+    "depot_needs_attention": Entry(
+        "cell",
+        "warning",
+        "A depot has a wrong clock or a full disk, or cannot check in. Or it has not heard a "
+        "rollback or revocation that concerns its vehicles, and is offline or has had a minute.",
+        "",
         page="/gateways",
     ),
     "nodes_pending": Entry(

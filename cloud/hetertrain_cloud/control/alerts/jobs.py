@@ -11,6 +11,7 @@ from statistics import median
 
 from hetertrain.core.aggregation.newest_work import STATE_COPIED
 from hetertrain.core.recipe import RECIPE
+from hetertrain_cloud.control import depots
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, raised
 from hetertrain_cloud.control.alerts.coverage import check as check_coverage
 from hetertrain_cloud.control.alerts.nodes import PARKED
@@ -23,6 +24,7 @@ from hetertrain_cloud.control.nodes.fleet import Census
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.job_state import job_state
+from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.system import Severity
 from hetertrain_cloud.store.batch_norm_record import FIT_NOTE, read_fit
 from hetertrain_cloud.store.history import JobHistory
@@ -67,7 +69,11 @@ WITHOUT_NODES = {
 
 
 def check(
-    plane: ControlPlane, jobs: Sequence[Job], census: Census, now: datetime
+    plane: ControlPlane,
+    jobs: Sequence[Job],
+    census: Census,
+    records: Sequence[DepotShown],
+    now: datetime,
 ) -> Iterator[Alert]:
     """Yield the alerts about jobs."""
     for job in jobs:
@@ -75,7 +81,12 @@ def check(
         if state.problem:
             yield raised("store_behind", f"{job.name}: {state.problem}.", name=job.name)
         times = plane.history(job.name).times(TIMES)
-        yield from job_alerts(job, state.waiting, times, plane.live, now)
+        waiting = state.waiting
+        if records and waiting[0] in depots.IDLE:
+            with plane.database.read() as transaction:
+                behind = depots.of_job(transaction, records, job)
+            waiting = depots.waiting(waiting, *behind, census.num_vehicles(job))
+        yield from job_alerts(job, waiting, times, plane.live, now)
         yield from check_coverage(plane.stores, job, now)
         if _is_watched(job, now):
             yield from _worsening(plane, job)
@@ -135,7 +146,7 @@ def _progress(
         yield raised(
             "job_without_nodes", without, name=name, since=newest, severity=severity, advice=advice
         )
-    elif code in ("job_yields", "budget"):
+    elif code in ("job_yields", "budget", "depots"):
         return
     elif code == "nodes_held":
         yield raised("nodes_held", f"{name} is paused by rules: {text}.", name=name, since=newest)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
 from sqlalchemy import or_, select
 from sqlalchemy.orm import Session as Transaction
-from sqlalchemy.orm import load_only
 
 from hetertrain.core.messages import NodeState
 from hetertrain.ota.lifecycle import OFFERED, Phase
@@ -20,7 +19,7 @@ from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, first_se
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts
-from hetertrain_cloud.control.ota.fallback import aftermath, stranded
+from hetertrain_cloud.control.ota.fallback import aftermath, stranded, with_unknown_release
 from hetertrain_cloud.text import field_text
 
 TAKEN_BACK, UNSIGNED = timedelta(hours=24), timedelta(minutes=10)
@@ -30,9 +29,10 @@ Found = tuple[str, str, str]
 
 def check(transaction: Transaction, states: Iterable[NodeState], now: datetime) -> Iterator[Alert]:
     """Yield the alerts about releases; ``states`` are the vehicles' last heartbeats."""
-    yield from _releases(transaction, now)
-    yield from _in_the_field(transaction)
-    for code, name, text in release_alerts(transaction, states, now):
+    ahead = with_unknown_release(transaction, states)
+    yield from _releases(transaction, ahead, now)
+    yield from _in_the_field(transaction, ahead)
+    for code, name, text in _rollouts(transaction, ahead, now):
         yield raised(code, text, name=name)
 
 
@@ -43,7 +43,7 @@ def _retraining(transaction: Transaction, name: str) -> str:
     return f"Its job is not running: run `hetertrain job start {name}`, wait for a better version"
 
 
-def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
+def _in_the_field(transaction: Transaction, ahead: Collection[str]) -> Iterator[Alert]:
     for name, job, status in field.watched(transaction):
         row = transaction.get_one(Release, name)
         if status.decayed_at is not None:
@@ -63,7 +63,7 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
             alert = raised("release_outlier", text, name=name)
             yield replace(alert, node=next(iter(status.outliers)))
         texts = [status.kept] * bool(status.kept)
-        if bare := stranded(transaction, name, row.model):
+        if bare := stranded(transaction, name, row.model, ahead):
             who = many(
                 len(bare), "vehicle on which it failed has", "vehicles on which it failed have"
             )
@@ -73,7 +73,7 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
             yield raised("release_kept", text, name=name, summary=summary)
 
 
-def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:
+def _releases(transaction: Transaction, ahead: Collection[str], now: datetime) -> Iterator[Alert]:
     """Look for releases that wait for somebody, and for those that were taken back lately."""
     waiting = Release.state.in_((Phase.UNSIGNED, Phase.WAITING_FOR_APPROVAL))
     ended = (Release.state == Phase.TAKEN_BACK) & (Release.state_at > now - TAKEN_BACK)
@@ -82,7 +82,7 @@ def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:
         if release.state == Phase.TAKEN_BACK:
             # A release without an ended stage was taken back by hand.
             if release.stages and not _has_successor(transaction, release):
-                result = aftermath(transaction, release)
+                result = aftermath(transaction, release, ahead)
                 text = f"{name} was rolled back: {release.reason}. Now {result}."
                 summary = f"{name} was rolled back, and now {result}."
                 yield raised("release_taken_back", text, name=name, since=since, summary=summary)
@@ -107,6 +107,10 @@ def release_alerts(
     transaction: Transaction, states: Iterable[NodeState], now: datetime
 ) -> Iterator[Found]:
     """Look at rollouts, at stored verdicts, and at the vehicles' last heartbeats."""
+    return _rollouts(transaction, with_unknown_release(transaction, states), now)
+
+
+def _rollouts(transaction: Transaction, ahead: Collection[str], now: datetime) -> Iterator[Found]:
     for release in transaction.scalars(
         select(Release).where(Release.state == Phase.ROLLING_OUT)
     ).all():
@@ -114,7 +118,9 @@ def release_alerts(
         if step.is_stalled:
             yield "release_stalled", release.name, f"{release.name} is stalled: {step.reason}."
     yield from _troubled(transaction)
-    yield from _unknown(transaction, states)
+    if ahead:
+        where = f"{many(len(ahead), 'vehicle')}, such as {min(ahead)}"
+        yield "release_unknown", "", f"A release that this database lacks is in use in {where}."
 
 
 def _troubled(transaction: Transaction) -> Iterator[Found]:
@@ -132,18 +138,3 @@ def _troubled(transaction: Transaction) -> Iterator[Found]:
                 found[name].append(f"{node}: {reworded(record.why)}")
         for name, nodes in found.items():
             yield code, name, f"{name} {text} {many(len(nodes), 'vehicle')} ({min(nodes)})."
-
-
-def _unknown(transaction: Transaction, states: Iterable[NodeState]) -> Iterator[Found]:
-    used = [
-        (s.node, each.release)
-        for s in states
-        for each in s.releases
-        if each.state == Standing.IN_USE
-    ]
-    rows = transaction.scalars(select(Release).options(load_only(Release.manifest))) if used else ()
-    known = set(map(releases.digest_of, rows))
-    nodes = {node for node, digest in used if digest not in known}
-    if nodes and (nodes := nodes & releases.active_vehicles(transaction).keys()):
-        where = f"{many(len(nodes), 'vehicle')}, such as {min(nodes)}"
-        yield "release_unknown", "", f"A release that this database lacks is in use in {where}."

@@ -7,7 +7,7 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Query
 from pydantic import Field, StringConstraints
 
-from hetertrain.identity.check_in import CHECK_IN_SECONDS, Instructions
+from hetertrain.identity.check_in import CHECK_IN_SECONDS, CloudTime, Instructions
 from hetertrain.wire.cells import CELLS_MAX
 from hetertrain_cloud.control import cells
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
@@ -43,23 +43,23 @@ def check_in(body: SignedCheckIn, plane: Plane) -> Instructions:
     return operations.check_in(plane, body.check_in, body.signature)
 
 
+@router.get("/time", dependencies=[Depends(limited("cell", CHECK_INS_PER_MINUTE))])
+def show_time(plane: Plane) -> CloudTime:
+    """Show the control plane's time, by which a depot with a wrong clock dates its check-ins."""
+    return CloudTime(seconds=int(plane.now().timestamp()))
+
+
 @router.get("/cells", dependencies=READ)
 def list_cells(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[CellShown]:
     """List a data centre's shards, by name."""
     query = by_name(Cell, cursor)
-    return listed(
-        plane.database,
-        query,
-        limit,
-        "name",
-        lambda cell: cells.describe(cell, plane.now(), plane.live),
-    )
+    return listed(plane.database, query, limit, "name", operations.describer(plane))
 
 
 @router.get("/cells/{name}", dependencies=READ)
 def show_cell(name: Name, plane: Plane) -> CellShown:
     """Show a shard."""
-    return cells.describe(plane.database.find(Cell, name), plane.now(), plane.live)
+    return operations.describer(plane)(plane.database.find(Cell, name))
 
 
 @router.post("/cells/{name}/drain", dependencies=WRITE)
@@ -67,7 +67,7 @@ def drain_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
     """Drain a shard until it is resumed: move its vehicles, and forward its backlog."""
     with plane.change(caller.name) as change:
         cell = cells.order_drain(change, name, is_to_drain=True)
-        return cells.describe(cell, change.now, plane.live)
+    return operations.describer(plane)(cell)
 
 
 @router.post("/cells/{name}/resume", dependencies=WRITE)
@@ -75,7 +75,7 @@ def resume_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
     """Return a drained shard to service."""
     with plane.change(caller.name) as change:
         cell = cells.order_drain(change, name, is_to_drain=False)
-        return cells.describe(cell, change.now, plane.live)
+    return operations.describer(plane)(cell)
 
 
 @router.delete("/cells/{name}", status_code=204, dependencies=WRITE)

@@ -7,6 +7,7 @@ from typing import Annotated
 from fastapi import APIRouter, Path, Query
 from pydantic import Base64Bytes, Field
 
+from hetertrain.ota.lifecycle import Phase
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import (
@@ -19,6 +20,7 @@ from hetertrain_cloud.control.ota import (
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.signing import NewPromotion, NewSignature
 from hetertrain_cloud.control.pki import publisher_list
+from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.fields import Body, Labels, LongLine, Name, like
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.releases import (
@@ -83,14 +85,14 @@ def preview_release(body: Audience, plane: Plane) -> ReleasePreview:
 def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> ReleaseStory:
     """Create a release. It is exported next, and then waits for a publisher's signature."""
     release = creation.create(plane.stores, plane.fleet, plane.key_holders, caller.name, body)
-    return release_view.story(plane.stores, release)
+    return _story(plane, release)
 
 
 @router.get("/releases/{name}", dependencies=READ)
 def show_release(name: ReleaseName, plane: Plane) -> ReleaseStory:
     """Show a release: its origin, its approvals and its results."""
     release = plane.database.find(Release, name)
-    return release_view.story(plane.stores, release)
+    return _story(plane, release)
 
 
 @router.get("/releases/{name}/vehicles", dependencies=READ)
@@ -108,7 +110,7 @@ def sign_release(
     """Add the publisher's signature. The release then begins, or waits for approval."""
     with plane.change(caller.name) as change:
         release = signing.sign(change, name, body, needs_approval=plane.needs_second_approval)
-    return release_view.story(plane.stores, release)
+    return _story(plane, release)
 
 
 @router.post("/releases/{name}/promote", dependencies=WRITE)
@@ -118,7 +120,7 @@ def promote_release(
     """Begin a shadow's rollout, with the files that its vehicles have already."""
     with plane.change(caller.name) as change:
         release = signing.promote(change, name, body, needs_approval=plane.needs_second_approval)
-    return release_view.story(plane.stores, release)
+    return _story(plane, release)
 
 
 @router.post("/releases/{name}/approve", dependencies=WRITE)
@@ -127,7 +129,7 @@ def approve_release(name: ReleaseName, caller: Caller, plane: Plane) -> ReleaseS
     with plane.change(caller.name) as change:
         release = change.find(Release, name)
         rules.approve(change, release)
-    return release_view.story(plane.stores, release)
+    return _story(plane, release)
 
 
 @router.post("/releases/{name}/take-back", dependencies=WRITE)
@@ -138,7 +140,7 @@ def take_back_release(
     with plane.change(caller.name) as change:
         release = change.find(Release, name)
         rules.take_back(change, release, f"{caller.name}: {body.reason}")
-    return release_view.story(plane.stores, release)
+    return _story(plane, release)
 
 
 @router.put("/publishers", status_code=204, dependencies=WRITE)
@@ -149,3 +151,9 @@ def announce_publishers(body: NewPublishers, caller: Caller, plane: Plane) -> No
     is_admin = "users:write" in caller.rights
     with plane.change(caller.name) as change:
         publisher_list.announce(change, body.publishers, may_change_key=is_admin)
+
+
+def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
+    if release.state != Phase.TAKEN_BACK:
+        return release_view.story(plane.stores, release)
+    return release_view.story(plane.stores, release, plane.depots(release), plane.live.states())

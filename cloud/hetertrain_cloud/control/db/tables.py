@@ -325,6 +325,18 @@ class Cell(Table):
     gateways: Mapped[list[Json]] = mapped_column(JSON, default=list)
     """The figures of those that it runs."""
     seen_at: Mapped[datetime] = mapped_column(UtcTime)
+    """A shard's last check-in, or a depot's last contact of any kind."""
+    checked_in_at: Mapped[datetime | None] = mapped_column(UtcTime)
+    """This and the following columns are a depot's record (``control.depots``)."""
+    counted_at: Mapped[datetime | None] = mapped_column(UtcTime)
+    """When the backlog in ``gateways`` was last known whole."""
+    dated_at: Mapped[int] = mapped_column(BigInteger, default=0, server_default="0")
+    """The latest ``CheckIn.at`` that was accepted."""
+    rights_heard: Mapped[int] = mapped_column(BigInteger, default=0, server_default="0")
+    assignments_heard: Mapped[int] = mapped_column(BigInteger, default=0, server_default="0")
+    problems: Mapped[dict[str, str]] = mapped_column(JSON, default=dict, server_default="{}")
+    refusal: Mapped[str] = mapped_column(Text, default="", server_default="")
+    """Why a check-in was refused since the last accepted one; empty: none was."""
 
 
 class ListOfCells(Table):

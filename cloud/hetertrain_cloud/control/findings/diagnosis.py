@@ -35,9 +35,13 @@ from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.nodes.node_reasons import TRAIN_FAILED_PREFIX, reasons_of
 from hetertrain_cloud.control.training.jobs import is_new
 from hetertrain_cloud.record_options import MEANINGS
+from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.nodes import CheckState
+from hetertrain_cloud.text import depot_text
 
 JOBS_NAMED_MAX = 3
+NEED_DEPOT = ("online", "assigned", "ordered", "model", "taking_part")
+"""The checks that a depot's problem can make fail."""
 PHRASES = {
     ("IsCharging", "false"): "the vehicle is not charging",
     ("IsCharging", "true"): "the vehicle is charging",
@@ -58,6 +62,8 @@ class Case:
     live: LiveFleet
     now: datetime
     access_error: str = ""
+    depot: DepotShown | None = None
+    """The depot through which it has last reported."""
 
     @property
     def said(self) -> NodeState | None:
@@ -151,11 +157,20 @@ def explain(case: Case) -> Explanation:
         if isinstance(found, str):
             checks.append(Check(code, title, "ok", found))
             continue
+        found = _with_depot(case.depot, found) if code in NEED_DEPOT else found
         summary = f"{found.detail.rstrip(' .:')}."  # What others say in it may end in any way.
         checks.append(Check(code, title, found.state, summary, found.advice, found.link))
     if summary and case.is_training:
         summary = f"The node still trains, but: {summary}"
     return Explanation(case.is_training, summary or checks[-1].detail, checks)
+
+
+def _with_depot(depot: DepotShown | None, fault: Fault) -> Fault:
+    """Name a depot's problem, because waiting does not help then."""
+    if depot is None or not depot.problem:
+        return fault
+    text = f"{fault.detail.rstrip(' .:')}. Its depot {depot.name} has a problem: {depot.problem}"
+    return Fault(text, "repair the depot first", "/gateways")
 
 
 def _enrolled(case: Case) -> str | Fault:
@@ -259,6 +274,15 @@ def _online(case: Case) -> str | Fault:
         f"check that the device has power and a network; `hetertrain {part} doctor` on it names "
         "the layer that fails"
     )
+    if (depot := case.depot) is not None and not depot.is_connected:
+        text = (
+            f"What the node does is unknown, because its depot {depot.name} has been offline for "
+            f"{_time((case.now - depot.contact_at).total_seconds())}"
+        )
+        advice = "nothing to do: vehicles train at an offline depot, which reports that later"
+        if orders := depot_text.not_heard(depot_text.pressing(depot)):
+            advice = f"restore the depot's uplink, because it {orders[0]}"
+        return Fault(text, advice, "/gateways", "unknown")
     if seen is None:
         last = case.node.seen_at
         text = "The node was never online: it was not started, or does not reach the broker"
@@ -267,9 +291,7 @@ def _online(case: Case) -> str | Fault:
     if case.is_online:
         return f"last report {ago} ago" + (f", through gateway {seen.via}" if seen.via else "")
     if seen.via and (said.is_online or not case.live.is_online(seen.via)):
-        text = (
-            f"The node is offline: its gateway {seen.via} last received a report from it {ago} ago"
-        )
+        text = f"The node's last report came through its gateway {seen.via}, {ago} ago"
         return Fault(
             text, f"check gateway {seen.via} first; then {advice}", url_path("nodes", seen.via)
         )

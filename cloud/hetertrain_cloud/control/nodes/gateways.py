@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 
+from sqlalchemy import select
+
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.ota.phrases import reworded
+from hetertrain.wire.cells import gateway_name
+from hetertrain.wire.topics import NO_JOB
 from hetertrain_cloud.control.db.pages import by_name, page_of
-from hetertrain_cloud.control.db.tables import Node
+from hetertrain_cloud.control.db.tables import Cell, Node
 from hetertrain_cloud.control.nodes.fleet import Fleet, most
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.stores import Stores
@@ -22,20 +26,26 @@ def gateway_page(
     query = by_name(Node, cursor).where(Node.role == GATEWAY_ROLE)
     with stores.database.read() as transaction:
         rows = transaction.scalars(query.limit(limit + 1)).all()
+        depots = transaction.execute(select(Cell.name, Cell.jobs).where(Cell.is_depot)).all()
+    in_depots = {gateway_name(name, job) for name, jobs in depots for job in (NO_JOB, *jobs)}
     gateways, next_cursor = page_of(rows, limit, lambda node: node.name)
     cells = fleet.census(stores.now()).total.cells
-    items = [_gateway(live, node, most(cells.get(node.name, Counter()))) for node in gateways]
+    items = [
+        _gateway(live, node, most(cells.get(node.name, Counter())), in_depots) for node in gateways
+    ]
     return Page(items=items, next_cursor=next_cursor)
 
 
-def _gateway(live: LiveFleet, node: Node, members: dict[str, int]) -> GatewayShown:
+def _gateway(
+    live: LiveFleet, node: Node, members: dict[str, int], in_depots: set[str]
+) -> GatewayShown:
     ((seen, is_online),) = live.presence([node.name])
     said = None if seen is None else seen.state
     status = None if said is None else live.status(said.job, node.name)
     return GatewayShown.model_validate(
         {name: getattr(said, name, None) for name in GatewayShown.model_fields}
         | {"name": node.name, "state": node.state, "seen_at": node.seen_at}
-        | {"is_online": is_online, "members": members}
+        | {"is_online": is_online, "members": members, "is_in_depot": node.name in in_depots}
         | {"waiting_for": None if said is None else reworded(said.waiting_for)}
         | {"has_own_broker": live.has_own_broker(node.name)}
         | {"local": status and status.local, "cell_bytes_up": status and status.uplink_bytes}

@@ -385,10 +385,10 @@ class LiveFleet:
             cells = self._cells.items()
             return {n: c.omitted for n, c in cells if c.omitted != 0 and self.has_own_broker(n)}
 
-    @property
-    def has_cell_brokers(self) -> bool:
-        """Whether any gateway has reported a cell with a broker of its own."""
-        return bool(self._cells)
+    def cell_brokers(self) -> set[str]:
+        """Return the gateways that have reported a cell with a broker of its own."""
+        with self._lock:
+            return set(self._cells)
 
     def cell_certificates(self) -> dict[str, Presented]:
         """Return what the brokers of cells present, by the gateways that report it now."""

@@ -107,3 +107,10 @@ def _parse_refusal(text: str, *, pauses_training: bool) -> tuple[str, Arguments]
         return Code.BUDGET, (f"at most {disk[1]} MiB of state" if disk else rule,)
     values = (None if value == "not known" else value for _, value in conditions_of(text))
     return Code.RULE, (rule, *values)
+
+
+def store_failure(state: NodeState) -> str:
+    """Return why a gateway cannot write to its disk; empty: its heartbeat does not say so."""
+    text = state.waiting_for
+    is_failure = "; check the disk" in text or text.startswith("cannot write ")
+    return f"its disk is full or broken ({text.partition('; check the disk')[0]})" * is_failure

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from hetertrain.errors import CredentialError
 from hetertrain.identity.check_in import Instructions
 from hetertrain.identity.security import read_certificate
-from hetertrain_cloud.control import cells
-from hetertrain_cloud.control.db.tables import Node
+from hetertrain_cloud.control import cells, depots
+from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.db.tables import Cell, Node
 from hetertrain_cloud.control.pki.authority import hosts_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.settings import split_hosts
+from hetertrain_cloud.schemas.fleet import CellShown
 
 
 def check_in(plane: ControlPlane, text: str, signature: str) -> Instructions:
@@ -21,13 +23,28 @@ def check_in(plane: ControlPlane, text: str, signature: str) -> Instructions:
     Raises:
         ProblemError: as ``cells.authenticate`` and ``cells.check_in``.
     """
-    with plane.change("check-in") as change:
-        said, node = cells.authenticate(change, text, signature)
-        cell = cells.check_in(change, said, node, _reserved_hosts(plane))
-        jobs, changed = cells.assign_jobs(change, plane.authority, cell, node)
+    said = None
+    try:
+        with plane.change("check-in") as change:
+            said, node = cells.authenticate(change, text, signature)
+            cell = cells.check_in(change, said, node, _reserved_hosts(plane))
+            jobs, changed = cells.assign_jobs(change, plane.authority, cell, node)
+            if cell.is_depot:
+                depots.note_check_in(change.transaction, cell, said, change.now)
+            newest = depots.newest_order(change.transaction)
+    except ProblemError as error:
+        if said is not None and said.is_depot:
+            why = depots.clock_problem(said.at, plane.now()) or error.detail
+            with plane.database.begin() as transaction:
+                depots.note_refusal(transaction, said.name, why)
+        raise
     _update_access(plane, changed, must_succeed=False)
     if cell.is_depot:  # It may not ask again for hours.
         plane.acl.rights(is_exact=True)
+    rights = plane.acl.files(said.rights_digest, cells.gateway_names(cell), cell.name)
+    if cell.is_depot and rights is None:
+        with plane.database.begin() as transaction:
+            depots.note_heard(transaction, cell.name, Cell.rights_heard, newest)
     return Instructions(
         is_to_drain=cell.is_to_drain,
         is_depot=cell.is_depot,
@@ -40,8 +57,14 @@ def check_in(plane: ControlPlane, text: str, signature: str) -> Instructions:
         certificate=cells.broker_certificate(
             plane.authority, node, cell.host, said.broker_certificate, plane.now()
         ),
-        rights=plane.acl.files(said.rights_digest, cells.gateway_names(cell), cell.name),
+        rights=rights,
     )
+
+
+def describer(plane: ControlPlane) -> Callable[[Cell], CellShown]:
+    """Return a function that describes cells as they are now."""
+    now, records = plane.now(), {each.name: each for each in plane.depots()}
+    return lambda cell: cells.describe(cell, now, plane.live, records.get(cell.name))
 
 
 def remove(plane: ControlPlane, actor: str, name: str, *, is_forced: bool) -> None:

@@ -11,6 +11,7 @@ from hetertrain.core.results.collapse import collapse_warnings
 from hetertrain.core.results.evaluation import NAMED_MAX, Headline
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.phrases import reworded
+from hetertrain_cloud.control import depots
 from hetertrain_cloud.control.coverage.result import caution, coverage_of, why_not_stopping
 from hetertrain_cloud.control.db.declaration import declaration_of, record_of
 from hetertrain_cloud.control.db.pages import by_name, page_of
@@ -69,7 +70,10 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
     census, history = plane.fleet.census(plane.now()), JobResults(plane.stores, job)
     nodes = census.job(job.name)
     standing = job_state(plane.stores, job, census, plane.live)
-    code, text = standing.waiting
+    with plane.database.read() as transaction:
+        records = depots.read(transaction, plane.live, plane.now()) if job.trains else []
+        troubled, num_behind = depots.of_job(transaction, records, job)
+    code, text = depots.waiting(standing.waiting, troubled, num_behind, census.num_vehicles(job))
     newest = next(iter(measurements(history, history.metrics(1))), None)
     status, top, headline = plane.live.status(job.name), history.best(), history.headline()
     versions = (-1 if top is None else top, -1 if newest is None else newest.version)
@@ -104,6 +108,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
     return JobShown.of(
         job,
         coverage=coverage,
+        depots=troubled,
         dropouts=dropouts,
         libraries=None if is_listed else count_libraries(plane.database, job),
         replaced_by=replaced_by,

@@ -7,9 +7,10 @@ from math import nan
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from sqlalchemy import select
 
-from hetertrain_cloud.control import alerts, cells
+from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.db.tables import Cell, Job
 from hetertrain_cloud.control.nodes.node_software import bounded
+from hetertrain_cloud.control.operations.cells import describer
 from hetertrain_cloud.control.ota.field import watched
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
@@ -96,18 +97,22 @@ def _gauge_cells(registry: CollectorRegistry, plane: ControlPlane) -> None:
     up = gauge("up", "1 if the shard has checked in within 30 seconds, else 0; absent for a depot")
     state = gauge("state", "1 for the shard's current state", "state")
     sessions = gauge("sessions", "Vehicles connected to the shard's gateways")
-    updates = gauge("backlog_updates", "Acknowledged updates that the shard has not forwarded")
-    num_bytes = gauge("backlog_bytes", "Size of the shard's backlog")
+    updates = gauge(
+        "backlog_updates",
+        "Acknowledged updates that the shard has not forwarded; absent for an offline depot",
+    )
+    num_bytes = gauge("backlog_bytes", "Size of the shard's backlog; absent for an offline depot")
+    describe = describer(plane)
     with plane.database.read() as transaction:
-        rows = transaction.scalars(select(Cell))
-        found = [cells.describe(cell, plane.now(), plane.live) for cell in rows]
+        found = list(map(describe, transaction.scalars(select(Cell))))
     for cell in found:
         if not cell.is_depot:  # Its outages are normal, and alerting rules fire on a 0.
             up.labels(cell.name).set(cell.is_up)
         state.labels(cell.name, cell.state).set(1)
         sessions.labels(cell.name).set(cell.sessions)
-        updates.labels(cell.name).set(cell.backlog_updates)
-        num_bytes.labels(cell.name).set(cell.backlog_bytes)
+        if cell.depot is None or cell.depot.backlog_updates is not None:
+            updates.labels(cell.name).set(cell.backlog_updates)
+            num_bytes.labels(cell.name).set(cell.backlog_bytes)
 
 
 def _gauge_releases(registry: CollectorRegistry, plane: ControlPlane) -> None:

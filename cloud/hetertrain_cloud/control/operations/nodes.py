@@ -10,6 +10,7 @@ from sqlalchemy import select
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session as Transaction
 
+from hetertrain_cloud.control import depots
 from hetertrain_cloud.control.cells import is_cell_gateway
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import find
@@ -123,7 +124,8 @@ def explain(plane: ControlPlane, name: str) -> diagnosis.Explanation:
     with plane.database.read() as transaction:
         node = find(transaction, Node, name)
         jobs = transaction.scalars(select(Job).order_by(Job.name)).all()
-    case = diagnosis.Case(node, jobs, plane.live, plane.now(), plane.access_error)
+        depot = depots.of_node(transaction, plane.live, plane.now(), name)
+    case = diagnosis.Case(node, jobs, plane.live, plane.now(), plane.access_error, depot)
     return diagnosis.explain(case)
 
 

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Container, Iterable
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
+from sqlalchemy.orm import load_only
 
+from hetertrain.core.messages import NodeState
 from hetertrain.ota.lifecycle import ENDED, Phase
 from hetertrain.ota.standing import PRESENT, Standing
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.ota.releases import IS_VEHICLE, active_vehicles, rollout_of
+from hetertrain_cloud.control.ota.releases import IS_VEHICLE, active_vehicles, digest_of, rollout_of
 
 
 def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool]:
@@ -46,9 +49,25 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
     return f"its vehicles would return to {' or '.join(sorted(names))}" * bool(names), False
 
 
-def stranded(transaction: Transaction, name: str, job: str) -> list[str]:
+def with_unknown_release(transaction: Transaction, states: Iterable[NodeState]) -> set[str]:
+    """Name the active vehicles that use a release which the database lacks, as after a restore."""
+    used = [
+        (s.node, each.release)
+        for s in states
+        for each in s.releases
+        if each.state == Standing.IN_USE
+    ]
+    rows = transaction.scalars(select(Release).options(load_only(Release.manifest))) if used else ()
+    known = set(map(digest_of, rows))
+    nodes = {node for node, digest in used if digest not in known}
+    return nodes and nodes & active_vehicles(transaction).keys()
+
+
+def stranded(
+    transaction: Transaction, name: str, job: str, ahead: Container[str] = ()
+) -> list[str]:
     """Name the active vehicles that have failed a release, and report no other one under the
-    model's name ``job``.
+    model's name ``job``. ``ahead`` is the result of ``with_unknown_release``.
     """
     failed = select(ReleaseVerdict.node).where(
         ReleaseVerdict.release == name, ReleaseVerdict.is_good.is_(False)
@@ -56,11 +75,13 @@ def stranded(transaction: Transaction, name: str, job: str) -> list[str]:
     served = select(ReleaseVerdict.node).join(Release).where(Release.model == job)
     served = served.where(ReleaseVerdict.state.in_(PRESENT), ReleaseVerdict.node.in_(failed))
     query = select(Node.name).where(IS_VEHICLE, Node.name.in_(failed), Node.name.not_in(served))
-    return list(transaction.scalars(query.order_by(Node.name)))
+    return [node for node in transaction.scalars(query.order_by(Node.name)) if node not in ahead]
 
 
-def aftermath(transaction: Transaction, release: Release) -> str:
-    """Say what the active vehicles that had a taken-back release run now, by their last reports."""
+def aftermath(transaction: Transaction, release: Release, ahead: Container[str] = ()) -> str:
+    """Say what the active vehicles that had a taken-back release run now, by their last reports.
+    ``ahead`` is the result of ``with_unknown_release``.
+    """
     had_it = select(ReleaseVerdict.node).where(
         ReleaseVerdict.release == release.name,
         ReleaseVerdict.node.in_(select(Node.name).where(IS_VEHICLE)),
@@ -74,12 +95,14 @@ def aftermath(transaction: Transaction, release: Release) -> str:
     states: defaultdict[str, dict[str, str]] = defaultdict(dict)
     for node, name, state in transaction.execute(query):
         states[node][name] = state
-    counts = Counter(_running(own, release.name) for own in states.values())
+    counts = Counter(
+        _running(own, release.name, is_ahead=node in ahead) for node, own in states.items()
+    )
     parts = [many(num, *verbs) + rest for (*verbs, rest), num in counts.most_common()]
     return ", ".join(parts) or "no vehicle has reported that it had the release"
 
 
-def _running(states: dict[str, str], taken_back: str) -> tuple[str, str, str]:
+def _running(states: dict[str, str], taken_back: str, *, is_ahead: bool) -> tuple[str, str, str]:
     """Describe one vehicle by its state for each release: a singular, a plural and the rest."""
     if states[taken_back] == Standing.UNDISCLOSED:
         return "vehicle does", "vehicles do", " not disclose a model"
@@ -90,4 +113,6 @@ def _running(states: dict[str, str], taken_back: str) -> tuple[str, str, str]:
         return "vehicle runs", "vehicles run", f" {others[0]}"
     if states[taken_back] in PRESENT:
         return "vehicle has", "vehicles have", f" not yet confirmed the rollback of {taken_back}"
+    if is_ahead:
+        return "vehicle runs", "vehicles run", " a release that this database lacks"
     return "vehicle has", "vehicles have", " no model"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from math import isnan
 from typing import Any
@@ -12,6 +13,7 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import load_only
 
 from hetertrain.core.frames import unpack_as
+from hetertrain.core.messages import NodeState
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.lifecycle import OFFERED, UNDER_WAY, Phase
 from hetertrain.ota.messages import Release as SignedRelease
@@ -25,10 +27,11 @@ from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import FieldSample, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import cautions, disagreements, in_use, shadows, verdicts
 from hetertrain_cloud.control.ota import releases as rules
-from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text
+from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text, with_unknown_release
 from hetertrain_cloud.control.ota.field import status_of
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.groups import worse_groups
+from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.field import FieldSampleShown
 from hetertrain_cloud.schemas.nodes import NodeRelease
 from hetertrain_cloud.schemas.pages import Page
@@ -39,6 +42,7 @@ from hetertrain_cloud.schemas.releases import (
     ReleaseStory,
     VehicleShown,
 )
+from hetertrain_cloud.text import depot_text
 
 
 def page(database: Database, job: str | None, limit: int, start: int) -> Page[ReleaseShown]:
@@ -53,8 +57,18 @@ def page(database: Database, job: str | None, limit: int, start: int) -> Page[Re
     return Page(items=items, next_cursor=next_cursor)
 
 
-def story(stores: Stores, release: Release) -> ReleaseStory:
-    """Describe what a release is made of, who approved it, and how it does."""
+def story(
+    stores: Stores,
+    release: Release,
+    depots: Sequence[DepotShown] = (),
+    states: Iterable[NodeState] = (),
+) -> ReleaseStory:
+    """Describe what a release is made of, who approved it, and how it does.
+
+    A release that was rolled back also needs the depots' records about it, and the vehicles' last
+    heartbeats.
+    """
+    behind = [each for each in depots if depot_text.pressing(each)]
     frame, origin = release.frame or release.shadow_frame, release.origin
     signed = None if frame is None else unpack_as(SignedRelease, frame)
     current = origin.current.groups if origin.current else {}
@@ -73,6 +87,11 @@ def story(stores: Stores, release: Release) -> ReleaseStory:
             records, now = {node: each for _, node, each in rows}, stores.now().timestamp()
             warnings += disagreements.lacking_evidence(rules.rollout_of(release), records, now)
         is_back = release.state == Phase.TAKEN_BACK and release.tally is None
+        result = [depot_text.who_has_not_heard(behind)]
+        if is_back:
+            result.append(
+                aftermath(transaction, release, with_unknown_release(transaction, states))
+            )
         return ReleaseStory.of(
             release,
             publisher=None if signed is None else signed.publisher,
@@ -83,7 +102,8 @@ def story(stores: Stores, release: Release) -> ReleaseStory:
             is_stalled=step is not None and step.is_stalled,
             warnings=warnings + [fallback] * (is_bare and release.state in UNDER_WAY),
             fallback=fallback,
-            aftermath=aftermath(transaction, release) if is_back else "",
+            aftermath="; ".join(filter(None, result)),
+            unheard_by=behind,
             shadow=shadows.status_of(transaction, release),
             canary=shadows.canary_of(transaction, release),
             worse_groups=[label for label, *_ in worse],

@@ -198,6 +198,7 @@ PUBLIC = {
         "/api/v1/broker-renewals",
         "/api/v1/broker-rights",
         "/api/v1/cell-check-ins",
+        "/api/v1/time",
     ),
 }
 ONES_OWN = {

@@ -118,7 +118,7 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
         case(via="rsu-7", seconds_ago=45.0),
         "online",
         "failing",
-        "The node is offline: its gateway rsu-7 last received a report from it 45 s ago.",
+        "The node's last report came through its gateway rsu-7, 45 s ago.",
     ),
     "offline": (
         left("offline", "the node, which is not connected"),

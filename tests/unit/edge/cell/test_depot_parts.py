@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import shutil
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -139,3 +141,17 @@ def test_the_broker_that_an_enrolled_gateway_finds_is_pinged_rarely(tmp_path: Pa
     settings = DepotGatewaySettings(node="c", job="none", control_url="https://a", **files)
     endpoint = settings.broker_search("c").choose()
     assert (endpoint.is_quiet, endpoint.is_prompt) == (True, False)
+
+
+def test_a_depot_checks_in_when_its_clock_is_set_or_its_disk_fills_up(tmp_path, monkeypatch):
+    made, real = depot(tmp_path), time.time
+
+    def is_news(free_mib, hours=0) -> bool:
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free_mib << 20))
+        monkeypatch.setattr(time, "time", lambda: real() + 3600 * hours)
+        made._is_due.clear()
+        made.report("starting", [])
+        return made._is_due.is_set()
+
+    assert [is_news(mib) for mib in (900, 60, 70, 60, 130)] == [False, True, False, False, True]
+    assert [is_news(900, hours) for hours in (3, 3, 0)] == [True, False, True]

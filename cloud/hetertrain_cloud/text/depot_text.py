@@ -1,0 +1,98 @@
+"""Puts a depot's record into words, for commands, the console and alerts alike."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from hetertrain.text import first_of, many
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.depots import DepotOfJob, DepotShown, UnheardOrder
+    from hetertrain_cloud.schemas.fleet import CellShown
+
+NAMED_MAX = 5
+
+
+def state(cell: CellShown) -> str:
+    """Return one word for a shard or a depot. Only a sound, connected depot is ``serving``."""
+    if cell.depot is not None and cell.depot.problem:
+        return "faulty"
+    is_offline = cell.is_depot and not cell.is_up and cell.state not in ("drained", "lost")
+    return "offline" if is_offline else cell.state
+
+
+def _time(at: datetime) -> str:
+    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def unknown_backlog(depot: DepotShown) -> str:
+    """Say that a depot's backlog is unknown, with the last figure and its time."""
+    return f"unknown ({many(depot.last_backlog_updates, 'update')} at {_time(depot.backlog_at)})"
+
+
+def _link(depot: DepotShown) -> str:
+    return "connected" if depot.is_connected else f"offline since {_time(depot.contact_at)}"
+
+
+def _order(order: UnheardOrder) -> str:
+    vehicles = many(order.vehicles, "vehicle")
+    if order.kind == "rollback":
+        return f"the rollback of {order.names[0]}, and may still offer that release to {vehicles}"
+    if order.kind == "publishers":
+        return f"the revocation of a publisher, whom {vehicles} may still trust"
+    shown = order.names[:NAMED_MAX]
+    more = f" and {order.count - len(shown):,} more" * (order.count > len(shown))
+    revocation = f"the revocation of {', '.join(shown)}{more}"
+    if order.vehicles:
+        return f"{revocation}, which concerns {order.vehicles:,} of its vehicles"
+    return f"{revocation}, and may still admit {'it' if order.count == 1 else 'them'} on a visit"
+
+
+def pressing(depot: DepotShown) -> list[UnheardOrder]:
+    """Return the unheard orders that concern some of the depot's vehicles."""
+    return [order for order in depot.unheard if order.vehicles]
+
+
+def not_heard(orders: Sequence[UnheardOrder]) -> list[str]:
+    """Return a clause for each order, of which a depot is the subject."""
+    return [f"has not heard {_order(order)}" for order in orders]
+
+
+def who_has_not_heard(depots: Sequence[DepotShown]) -> str:
+    """Name the depots that lack one order, the most concerned first; empty: there are none.
+
+    Each record must list that order alone.
+    """
+    behind = sorted((d for d in depots if d.unheard), key=lambda d: -d.unheard[0].vehicles)
+    texts = [f"{d.name} ({_link(d)}) {not_heard(d.unheard)[0]}" for d in behind[:NAMED_MAX]]
+    if rest := behind[NAMED_MAX:]:
+        vehicles = many(sum(each.unheard[0].vehicles for each in rest), "vehicle")
+        who = many(len(rest), "more depot has", "more depots have")
+        texts.append(f"{who} not heard it, which concerns {vehicles}")
+    return "; ".join(texts)
+
+
+def trouble(depot: DepotShown) -> str:
+    """Say what needs an operator's attention at a depot; empty: nothing does."""
+    clauses = [f"has a problem: {depot.problem}"] * bool(depot.problem)
+    text = first_of(clauses + not_heard(pressing(depot)), NAMED_MAX, ". It ")
+    return text and f"{depot.name} ({_link(depot)}) {text}"
+
+
+def of_job(depot: DepotOfJob) -> str:
+    """Say how a depot keeps the cloud from knowing or helping a job's vehicles."""
+    text = (
+        f"{depot.name} serves {many(depot.vehicles, 'vehicle')} of the job, and is {_link(depot)}"
+    )
+    if depot.backlog_updates is None:
+        text += f". Its backlog is {unknown_backlog(depot)}"
+    return text + f". It has a problem: {depot.problem}" * bool(depot.problem)
+
+
+def job_lines(depots: Sequence[DepotOfJob]) -> list[str]:
+    """Describe the first of a job's depots, and count the others."""
+    more = len(depots) - NAMED_MAX
+    rest = [f"{more:,} more are offline or have a problem: see the list of shards"] * (more > 0)
+    return [*map(of_job, depots[:NAMED_MAX]), *rest]
