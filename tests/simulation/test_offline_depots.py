@@ -8,7 +8,7 @@ import pytest
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.recipe import DAY, HOUR
 from hetertrain.logging import silent_logger
-from hetertrain_cloud.store.history import DISCARDED_NOTE
+from hetertrain_cloud.store.history import DISCARDED_NOTE, JobHistory
 from hetertrain_lab.bench.scale.offline import Buses, Cars, simulate
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
@@ -117,6 +117,19 @@ def test_a_batch_that_is_refused_again_after_a_restart_counts_its_lost_updates_o
 
     assert fleet.gateways[0].driver.backlog == (0, 0)
     assert fleet.cloud.driver.store.noted(DISCARDED_NOTE) == "2"
+
+
+@pytest.mark.parametrize("forward", ["exact", "bundle"])
+def test_what_an_offline_gateway_has_quarantined_is_noted_once_in_the_cloud(depot, forward):
+    fleet = depot({"forward": forward})
+    fleet.gateways[0].driver.machine.quarantined = (("faulty", 7, "too_large"),)
+    drive_all(fleet)
+    run(fleet, OUTAGE_SECONDS)
+    drive_all(fleet)
+    run(fleet, 600)
+
+    rows = JobHistory(fleet.cloud.driver.store.path.parent).refusals(9, node="faulty")
+    assert [(row["seq"], row["reason"], row["count"]) for row in rows] == [(7, "too_large", 1)]
 
 
 def test_an_aggregator_expects_the_cars_that_a_control_plane_would_name():

@@ -60,7 +60,7 @@ from hetertrain_cloud.aggregator.machine_options import (
     apply_options,
     batch_norm_status,
 )
-from hetertrain_cloud.aggregator.refusals import RefusalLog, count_discarded
+from hetertrain_cloud.aggregator.refusals import RefusalLog, count_discarded, quarantined_at_gateway
 from hetertrain_cloud.aggregator.run_id import is_plausible, later_run_id
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
@@ -573,7 +573,7 @@ class JobDriver:
             if verdict.known:
                 self.turns.tell_gateways((node for node, _ in verdict.known), now)
             if isinstance(event, PartialSums | Bundle):
-                count_discarded(self.store, event, verdict)
+                self._report_losses(event, verdict)
             self.store.then(lambda now: self.cell.answer(verdict, now), now)
         self._report(ready)
         if ready.sync is not None:
@@ -582,6 +582,12 @@ class JobDriver:
         if ready.new_version is not None:
             self._release_version(ready.new_version, now)
         self.cell.pull(ready.pulls, now)
+
+    def _report_losses(self, batch: PartialSums | Bundle, verdict: Verdict) -> None:
+        """Tell the operator of the updates that a gateway has discarded or quarantined."""
+        count_discarded(self.store, batch, verdict)
+        for refused in quarantined_at_gateway(batch, verdict):
+            self.cell.note(refused)
 
     def _report(self, ready: Ready) -> None:
         """Tell the operator of refusals within a bundle, and of nodes with copied state."""

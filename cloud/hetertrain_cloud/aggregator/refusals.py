@@ -43,6 +43,16 @@ def count_discarded(store: Store, batch: PartialSums | Bundle, verdict: Verdict)
         store.note(DISCARDED_NOTE, str(int(store.noted(DISCARDED_NOTE) or 0) + lost))
 
 
+def quarantined_at_gateway(batch: PartialSums | Bundle, verdict: Verdict) -> list[Verdict]:
+    """Return the refusals that a gateway reports. It repeats them until a batch is merged."""
+    detail = f"gateway {batch.node} reports that it has refused this update"
+    return [
+        Verdict(node=node, seq=seq, outcome=Outcome.QUARANTINED, reason=reason, detail=detail)
+        for node, seq, reason in batch.quarantined
+        if verdict.outcome is Outcome.MERGED
+    ]
+
+
 @dataclass(slots=True)
 class _Group:
     """Refusals that share a row."""

@@ -163,12 +163,12 @@ def further_outliers(job: JobShown) -> str:
 
 
 def discarded(job: JobShown) -> str:
-    """Count the updates that gateways' backlogs have lost to exclusions; empty: there are none."""
+    """Count the updates that gateways' backlogs have lost; empty: there are none."""
     if not job.discarded_updates:
         return ""
     return (
-        f"{many(job.discarded_updates, 'update')} that gateways had collected, because of vehicles "
-        "that were excluded or revoked or left the job meanwhile"
+        f"{many(job.discarded_updates, 'update')} that gateways had collected, because of a "
+        "rollback, or of vehicles that were excluded or revoked or left the job meanwhile"
     )
 
 

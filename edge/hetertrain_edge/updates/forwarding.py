@@ -209,7 +209,9 @@ class Forwarding:
         if passage.form is Form.BUNDLE:
             bases = {version: statistics.get(version, Statistics()) for version in batch.bases}
             bundle = bundle_of(self._node, seq, batch.sync, passage.frames, batch.run_id, bases)
-            return pack(replace(bundle, discarded=batch.num_discarded))
+            return pack(
+                replace(bundle, discarded=batch.num_discarded, quarantined=batch.quarantined)
+            )
         partial, payloads = passage.partial, list[bytes]()
         if passage.chain is not None:
             partial, payloads = _encode_chain(passage.chain, passage.recipe, tensors)
@@ -217,7 +219,8 @@ class Forwarding:
             payloads = self._encode(passage, statistics, budget_bytes, tensors)
         terms = self._node, seq, batch.sync, partial, batch.run_id, payloads
         sums = sums_of(*terms, is_chain=passage.chain is not None)
-        sums = replace(sums, discarded=batch.num_discarded, classes=tuple(passage.classes.values()))
+        sums = replace(sums, discarded=batch.num_discarded, quarantined=batch.quarantined)
+        sums = replace(sums, classes=tuple(passage.classes.values()))
         moments, progress = (
             tuple(passage.moments.values()),
             tuple(passage.progress[-CELL_NODES_MAX:]),

@@ -34,10 +34,12 @@ from hetertrain.core.collector import Collector
 from hetertrain.core.events import NodeGone, Tick, Waiting, waiting_for_updates
 from hetertrain.core.messages import (
     NO_UPDATE,
+    QUARANTINED_MAX,
     Flushed,
     NodeState,
     Outcome,
     Pull,
+    Quarantined,
     Reason,
     Receipt,
     Sync,
@@ -82,6 +84,8 @@ class Batch:
     is_chain: bool = False
     num_discarded: int = 0
     """The gateway's ``num_discarded`` when the batch left."""
+    quarantined: Quarantined = ()
+    """Likewise its ``quarantined``."""
 
     @property
     def keys(self) -> tuple[Key, ...]:
@@ -148,7 +152,9 @@ class Gateway(Collector):
     """Accepted updates of a run that ended before the cloud had them; the driver that shows them
     sets this back."""
     num_discarded: int = 0
-    """Chained updates that were dropped here, and of which the cloud has not heard."""
+    """Accepted updates that were dropped here, and of which the cloud has not heard."""
+    quarantined: Quarantined = ()
+    """The newest updates that were quarantined here, and of which the cloud has not heard."""
     step: LocalStep = field(default_factory=LocalStep)
     """That of the next update. The driver, which knows the schedule, sets it."""
     is_offline: bool = False
@@ -230,7 +236,7 @@ class Gateway(Collector):
         """
         key = (update.node, update.seq)
         is_orphan = update.run_id != self.gate.run_id
-        self.num_orphaned += is_orphan
+        self._orphan(is_orphan)
         if is_orphan or key in self.waiting.updates:
             return False
         self.waiting.add(Queued.of(update, step, next(self._places)))
@@ -254,7 +260,7 @@ class Gateway(Collector):
     def add_to(self, partial: Partial, update: Update) -> None:
         """Add an update that was accepted to a partial, unless the model has changed its size."""
         if not self.fits(update):
-            self.num_orphaned += 1
+            self._orphan(1)
             return
         delta = codec.parse(update.payload, self.gate.size)
         partial.add(update, delta, self.statistics_at(update.base_version), self.recipe)
@@ -288,6 +294,10 @@ class Gateway(Collector):
     def _accept(self, update: Update, now: float) -> Verdict:
         verdict = self._merge(update, now)
         self.note(update, verdict, update.base_version)
+        if verdict.outcome is Outcome.QUARANTINED and verdict.reason != Reason.LEFT_OUT:
+            entry = update.node, update.seq, str(verdict.reason)
+            others = (each for each in self.quarantined if each != entry)
+            self.quarantined = (*others, entry)[-QUARANTINED_MAX:]
         return verdict
 
     def _merge(self, update: Update, now: float) -> Verdict:
@@ -326,10 +336,11 @@ class Gateway(Collector):
         assert batch is not None, "the verdict is on a batch in flight"
         if not verdict.is_refusal:
             self.num_discarded -= batch.num_discarded
+            self.quarantined = tuple(q for q in self.quarantined if q not in batch.quarantined)
         if verdict.outcome is not Outcome.REJECTED:
             return batch.keys
         if batch.run_id != self.gate.run_id:
-            self.num_orphaned += len(batch.updates)
+            self._orphan(len(batch.updates))
             return batch.keys
         if batch.updates and not verdict.known:
             # The cloud is full, or in a run not known here yet: only a version changes it.
@@ -349,6 +360,10 @@ class Gateway(Collector):
             done += built_on
         return tuple(each.key for each in done)
 
+    def _orphan(self, num: int) -> None:
+        self.num_orphaned += num
+        self.num_discarded += num
+
     def _change_run(self, model: Model) -> tuple[Key, ...]:
         """Go over to another run of the job, if it is one; return the updates that have nowhere to
         go: the models that they started from no longer exist anywhere.
@@ -359,7 +374,7 @@ class Gateway(Collector):
         if config.run_id == before.run_id and sizes == (before.size, before.integer_size):
             return ()
         orphans, self.waiting, self._first_at = tuple(self.waiting.updates), UpdateQueue(), None
-        self.num_orphaned += len(orphans)
+        self._orphan(len(orphans))
         self.statistics = {}
         return orphans
 
@@ -414,7 +429,10 @@ class Gateway(Collector):
         return self._send(Batch(self.waiting.take(self.limits), self.gate.run_id, sync), now)
 
     def _send(self, batch: Batch, now: float) -> Batch:
-        self._left_at, self.in_flight = now, replace(batch, num_discarded=self.num_discarded)
+        self._left_at = now
+        self.in_flight = replace(
+            batch, num_discarded=self.num_discarded, quarantined=self.quarantined
+        )
         self._flying = frozenset(self.in_flight.keys)
         self._not_before = -math.inf
         self._first_at = now if self.waiting else None

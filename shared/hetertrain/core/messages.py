@@ -778,6 +778,12 @@ class Update(Content):
     """The shares of the classes among the node's labels, if its invitation has asked for them."""
 
 
+QUARANTINED_MAX = 32
+Quarantined = Annotated[
+    tuple[tuple[Name, Count, ShortText], ...], Field(max_length=QUARANTINED_MAX)
+]
+
+
 @message(17)
 class PartialSums(Content):
     """A gateway's partial. The payload is the sums of each group, one after the other: int64, or
@@ -811,8 +817,11 @@ class PartialSums(Content):
     is_ordered: bool = field(default=False, metadata=SPARSE)
     """Whether a chain's contributions are in the order of its steps, as they are after 0.8.0."""
     discarded: Count = field(default=0, metadata=SPARSE)
-    """How many chained updates the gateway has dropped since its last merged batch, because they
-    had built on updates that the cloud left out."""
+    """How many updates the gateway has dropped since its last merged batch, because their run had
+    ended, or they had built on updates that the cloud left out."""
+    quarantined: Quarantined = field(default=(), metadata=SPARSE)
+    """The node, ``seq`` and ``Reason`` of the newest updates that the gateway has quarantined since
+    its last merged batch."""
 
 
 @message(19)
@@ -826,6 +835,8 @@ class Bundle(Content):
     sizes: tuple[Count, ...]
     """Bytes of each frame."""
     discarded: Count = field(default=0, metadata=SPARSE)
+    """As in ``PartialSums``."""
+    quarantined: Quarantined = field(default=(), metadata=SPARSE)
     """As in ``PartialSums``."""
 
 

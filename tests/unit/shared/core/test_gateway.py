@@ -13,7 +13,7 @@ from hetertrain.core.aggregation.update import Contribution, Group, Model, Parti
 from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import CELL_SHARE, REFUSED_SECONDS, Batch, BatchPolicy, Gateway
-from hetertrain.core.messages import Flushed, Outcome, Pull, Sync, Update, Verdict
+from hetertrain.core.messages import QUARANTINED_MAX, Flushed, Outcome, Pull, Sync, Update, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.queue import BATCH_UPDATES_MAX
 from tests.support.builders import (
@@ -255,6 +255,15 @@ def test_only_a_run_that_ended_makes_orphans() -> None:
     assert gateway.num_orphaned == 2
     gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.REJECTED), 4.0)
     assert (gateway.num_orphaned, gateway.nodes()) == (3, set())
+    assert gateway.num_discarded == 3
+
+
+def test_a_gateway_keeps_its_newest_quarantines_for_the_cloud() -> None:
+    gateway = make_gateway()
+    for seq in range(QUARANTINED_MAX + 2):
+        gateway.handle(make_update("n0", seq, 1e9), 1.0)
+    assert [seq for _, seq, _ in gateway.quarantined] == list(range(2, QUARANTINED_MAX + 2))
+    assert gateway.quarantined[0] == ("n0", 2, "too_large")
 
 
 def test_a_cell_that_is_served_an_older_version_after_a_power_cut_is_not_refused() -> None:
