@@ -35,6 +35,7 @@ from hetertrain.core.messages import (
     Content,
     NodeState,
     PartialSums,
+    Verdict,
 )
 from hetertrain.core.pacing.period import Period
 from hetertrain.core.pacing.progress import Progress

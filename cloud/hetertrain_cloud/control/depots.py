@@ -190,14 +190,16 @@ def _record(
 
 def _vehicles(transaction: Transaction, depots: Collection[str]) -> dict[str, dict[str, Labels]]:
     """Return the active vehicles that each of these depots has reported, with their labels."""
+    # With an inner join, SQLite would look each node up at each depot.
     query = (
-        select(BrokerGuest.broker, Node.name, cast(Node.labels, Text))
-        .join(Node, Node.name == BrokerGuest.node)
-        .where(BrokerGuest.broker.in_(depots), Node.state == "active")
+        select(BrokerGuest.broker, BrokerGuest.node, Node.state, cast(Node.labels, Text))
+        .outerjoin(Node, Node.name == BrokerGuest.node)
+        .where(BrokerGuest.broker.in_(depots))
     )
     found, labels_of = defaultdict[str, dict[str, Labels]](dict), cache(json.loads)
-    for depot, node, labels in transaction.connection().execute(query):
-        found[depot][node] = labels_of(labels)
+    for depot, node, state, labels in transaction.connection().execute(query).all():
+        if state == "active":
+            found[depot][node] = labels_of(labels)
     return found
 
 
