@@ -1,5 +1,5 @@
 """The cloud's one record of each depot: its last contact, its problem, its backlog, and the orders
-that it has not heard. Whatever tells an operator of a depot calls ``read``.
+that it has not confirmed. Whatever tells an operator of a depot calls ``read``.
 
 The record is the depot's row, so it survives a restart, and all replicas agree on it. Check-ins
 write it here, and the leader adds what the broker tells (``server.depots``).
@@ -46,7 +46,7 @@ from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.nodes.node_reasons import store_failure
 from hetertrain_cloud.control.ota.releases import rollout_of
 from hetertrain_cloud.control.pki.authority import CLOCK_SKEW
-from hetertrain_cloud.schemas.depots import NAMES_SHOWN, DepotOfJob, DepotShown, UnheardOrder
+from hetertrain_cloud.schemas.depots import NAMES_SHOWN, DepotOfJob, DepotShown, UnconfirmedOrder
 
 CONTACT_PRECISION = timedelta(minutes=1)
 """While a depot is connected and has no news, its last contact is stored this often."""
@@ -184,7 +184,7 @@ def _record(
         backlog_updates=backlog if is_known else None,
         last_backlog_updates=backlog if is_known else cells.total(cell, "backlog_updates"),
         backlog_at=now if is_known else cell.counted_at or cell.seen_at,
-        unheard=list(orders.unheard_by(cell, contact_at)),
+        unconfirmed=list(orders.unconfirmed_by(cell, contact_at)),
     )
 
 
@@ -204,7 +204,7 @@ def _vehicles(transaction: Transaction, depots: Collection[str]) -> dict[str, di
 
 
 class _Orders:
-    """The orders that some depot has not heard. Vehicles are read only if there is one."""
+    """The orders that some depot has not confirmed. Vehicles are read only if there is one."""
 
     def __init__(
         self, transaction: Transaction, depots: Sequence[Cell], about: Node | Release | None
@@ -233,24 +233,24 @@ class _Orders:
         behind = [each.name for each in self._depots if each.assignments_heard < newest]
         return _vehicles(self._transaction, behind)
 
-    def unheard_by(self, depot: Cell, contact_at: datetime) -> Iterator[UnheardOrder]:
+    def unconfirmed_by(self, depot: Cell, contact_at: datetime) -> Iterator[UnconfirmedOrder]:
         """Yield the orders that a depot has not confirmed."""
         assigned = [each for each in self._assigned if each.number > depot.assignments_heard]
         for each in assigned:
             if each.action == ROLLBACK:
                 num = self._num_offered(each.object, self._served[depot.name], contact_at)
-                yield UnheardOrder(
+                yield UnconfirmedOrder(
                     kind="rollback", names=[each.object], count=1, at=each.at, vehicles=num
                 )
         if lists := [each.at for each in assigned if each.action == PUBLISHERS]:
             num = len(self._served[depot.name])
-            yield UnheardOrder(
+            yield UnconfirmedOrder(
                 kind="publishers", names=[], count=len(lists), at=lists[0], vehicles=num
             )
         if revoked := [each for each in self._revocations if each.number > depot.rights_heard]:
             names = {each.object for each in revoked}
             own = names & self._expelled_guests[depot.name]
-            yield UnheardOrder(
+            yield UnconfirmedOrder(
                 kind="revocation",
                 names=[*sorted(own), *sorted(names - own)][:NAMES_SHOWN],
                 count=len(names),

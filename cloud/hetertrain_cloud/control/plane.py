@@ -256,8 +256,8 @@ class ControlPlane:
         """Say where an expelled node keeps its access after ``update_access``; empty: nowhere."""
         if node.state in enrolment.ENROLLED:
             return ""
-        unheard = depot_text.who_has_not_heard(self.depots(node))
-        return "; ".join(filter(None, (unheard, self._unenforced_at_brokers())))
+        unconfirmed = depot_text.who_has_not_confirmed(self.depots(node))
+        return "; ".join(filter(None, (unconfirmed, self._unenforced_at_brokers())))
 
     def _unenforced_at_brokers(self) -> str:
         if self.broker_kind == "external":

@@ -94,7 +94,7 @@ def run_announce(arguments: argparse.Namespace) -> int:
     try:
         with connect(arguments) as client, reading_answers():
             client.send(routes.announce_publishers(body=body))
-            unheard = _depots_behind(client)
+            unconfirmed = _depots_behind(client)
     except ControlError as error:
         if error.problem not in ("path_unknown", "http_404"):
             raise
@@ -106,22 +106,22 @@ def run_announce(arguments: argparse.Namespace) -> int:
         "vehicles keep what they have installed: replace a revoked publisher's tasks, and roll "
         "back the releases that you distrust\n"
     )
-    if unheard:
-        sys.stderr.write(f"warning: {printable(unheard)}\n")
+    if unconfirmed:
+        sys.stderr.write(f"warning: {printable(unconfirmed)}\n")
     return 0
 
 
 def _depots_behind(client: Client) -> str:
-    """Say which depots have not heard the list of publishers; empty: all have."""
+    """Say which depots have not confirmed the list of publishers; empty: all have."""
     behind = []
     try:
         for cell in read_items(client, routes.list_cells(), CELLS_MAX)[0]:
             if depot := cell.depot:
                 orders = [each for each in depot_text.pressing(depot) if each.kind == "publishers"]
-                behind.append(depot.model_copy(update={"unheard": orders}))
+                behind.append(depot.model_copy(update={"unconfirmed": orders}))
     except ControlError as error:  # The list was sent all the same.
-        return f"it is unknown which depots have heard it: {error}"
-    return depot_text.who_has_not_heard(behind)
+        return f"it is unknown which depots have confirmed it: {error}"
+    return depot_text.who_has_not_confirmed(behind)
 
 
 def run_list(_arguments: argparse.Namespace) -> int:

@@ -12,7 +12,7 @@ from hetertrain_cloud.schemas.fields import Body
 NAMES_SHOWN = 20
 
 
-class UnheardOrder(Body):
+class UnconfirmedOrder(Body):
     """An order whose arrival a depot has not confirmed."""
 
     kind: Literal["rollback", "revocation", "publishers"] = Field(
@@ -39,7 +39,7 @@ class DepotShown(Body):
     )
     last_backlog_updates: int = Field(description="its backlog at `backlog_at`")
     backlog_at: datetime = Field(description="when its backlog was last known")
-    unheard: list[UnheardOrder] = Field(description="the orders that it has not confirmed")
+    unconfirmed: list[UnconfirmedOrder] = Field(description="the orders that it has not confirmed")
 
 
 class DepotOfJob(DepotShown):

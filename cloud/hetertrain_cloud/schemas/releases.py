@@ -194,11 +194,11 @@ class ReleaseStory(ReleaseShown):
     fallback: str = Field("", description="what its vehicles would run after a rollback")
     aftermath: str = Field(
         "",
-        description="once it is rolled back: which depots have not heard that, and what its "
+        description="once it is rolled back: which depots have not confirmed that, and what its "
         "vehicles run now",
     )
-    unheard_by: list[DepotShown] = Field(
-        [], description="the depots that have not heard its rollback, and may still offer it"
+    unconfirmed_by: list[DepotShown] = Field(
+        [], description="the depots that have not confirmed its rollback, and may still offer it"
     )
     shadow: ShadowStatus | None = Field(None, description="null: it was never a shadow")
     canary: ShadowStatus | None = Field(

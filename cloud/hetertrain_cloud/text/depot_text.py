@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from hetertrain.text import first_of, many
 
 if TYPE_CHECKING:
-    from hetertrain_cloud.schemas.depots import DepotOfJob, DepotShown, UnheardOrder
+    from hetertrain_cloud.schemas.depots import DepotOfJob, DepotShown, UnconfirmedOrder
     from hetertrain_cloud.schemas.fleet import CellShown
 
 NAMED_MAX = 5
@@ -36,7 +36,7 @@ def _link(depot: DepotShown) -> str:
     return "connected" if depot.is_connected else f"offline since {_time(depot.contact_at)}"
 
 
-def _order(order: UnheardOrder) -> str:
+def _order(order: UnconfirmedOrder) -> str:
     vehicles = many(order.vehicles, "vehicle")
     if order.kind == "rollback":
         return f"the rollback of {order.names[0]}, and may still offer that release to {vehicles}"
@@ -50,34 +50,34 @@ def _order(order: UnheardOrder) -> str:
     return f"{revocation}, and may still admit {'it' if order.count == 1 else 'them'} on a visit"
 
 
-def pressing(depot: DepotShown) -> list[UnheardOrder]:
-    """Return the unheard orders that concern some of the depot's vehicles."""
-    return [order for order in depot.unheard if order.vehicles]
+def pressing(depot: DepotShown) -> list[UnconfirmedOrder]:
+    """Return the unconfirmed orders that concern some of the depot's vehicles."""
+    return [order for order in depot.unconfirmed if order.vehicles]
 
 
-def not_heard(orders: Sequence[UnheardOrder]) -> list[str]:
+def not_confirmed(orders: Sequence[UnconfirmedOrder]) -> list[str]:
     """Return a clause for each order, of which a depot is the subject."""
-    return [f"has not heard {_order(order)}" for order in orders]
+    return [f"has not confirmed {_order(order)}" for order in orders]
 
 
-def who_has_not_heard(depots: Sequence[DepotShown]) -> str:
+def who_has_not_confirmed(depots: Sequence[DepotShown]) -> str:
     """Name the depots that lack one order, the most concerned first; empty: there are none.
 
     Each record must list that order alone.
     """
-    behind = sorted((d for d in depots if d.unheard), key=lambda d: -d.unheard[0].vehicles)
-    texts = [f"{d.name} ({_link(d)}) {not_heard(d.unheard)[0]}" for d in behind[:NAMED_MAX]]
+    behind = sorted((d for d in depots if d.unconfirmed), key=lambda d: -d.unconfirmed[0].vehicles)
+    texts = [f"{d.name} ({_link(d)}) {not_confirmed(d.unconfirmed)[0]}" for d in behind[:NAMED_MAX]]
     if rest := behind[NAMED_MAX:]:
-        vehicles = many(sum(each.unheard[0].vehicles for each in rest), "vehicle")
+        vehicles = many(sum(each.unconfirmed[0].vehicles for each in rest), "vehicle")
         who = many(len(rest), "more depot has", "more depots have")
-        texts.append(f"{who} not heard it, which concerns {vehicles}")
+        texts.append(f"{who} not confirmed it, which concerns {vehicles}")
     return "; ".join(texts)
 
 
 def trouble(depot: DepotShown) -> str:
     """Say what needs an operator's attention at a depot; empty: nothing does."""
     clauses = [f"has a problem: {depot.problem}"] * bool(depot.problem)
-    text = first_of(clauses + not_heard(pressing(depot)), NAMED_MAX, ". It ")
+    text = first_of(clauses + not_confirmed(pressing(depot)), NAMED_MAX, ". It ")
     return text and f"{depot.name} ({_link(depot)}) {text}"
 
 

@@ -113,11 +113,13 @@ def test_a_vehicle_gets_job_code_and_release_while_the_uplink_is_down(fleet: Wit
     fleet.depot()
     shown = lambda: fleet.json("release", "show", f"{JOB}-1")  # noqa: E731
     wait_until(lambda: shown()["state"] == "taken_back", "the vehicle's result")
-    wait_until(lambda: not fleet.shown()["depot"]["unheard"], "the rollback's confirmation")
+    wait_until(lambda: not fleet.shown()["depot"]["unconfirmed"], "the rollback's confirmation")
 
     fleet.disconnect()
     wait_until(lambda: not fleet.shown()["is_up"], "the last outage")
-    assert f"has not heard the revocation of {CAR}" in fleet.json("node", "revoke", CAR)["warning"]
+    assert (
+        f"has not confirmed the revocation of {CAR}" in fleet.json("node", "revoke", CAR)["warning"]
+    )
     assert "depot_needs_attention" in str(fleet.json("alerts"))
     assert fleet.end(DEPOT) == 0
     fleet.reconnect()

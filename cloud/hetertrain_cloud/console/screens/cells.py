@@ -22,16 +22,16 @@ def status(cell: CellShown) -> dict[str, str]:
     """Say how a cell is."""
     down = [each.job for each in cell.gateways if not each.is_up]
     depot, text = cell.depot, depot_text.state(cell)
-    unheard = depot_text.not_heard(depot_text.pressing(depot)) if depot else []
+    unconfirmed = depot_text.not_confirmed(depot_text.pressing(depot)) if depot else []
     notes = (
         "depot" if cell.is_depot else "",
         "drained by an operator" if cell.is_to_drain else "",
         "shut down" if cell.state == "drained" and not cell.is_up else "",
         f"no gateway for {', '.join(down)}" if down and cell.is_up and not cell.is_depot else "",
         depot.problem if depot else "",
-        first_of(unheard, depot_text.NAMED_MAX, "; "),
+        first_of(unconfirmed, depot_text.NAMED_MAX, "; "),
     )
-    tone = "warning" if unheard and text in ("serving", "offline") else TONES.get(text, "quiet")
+    tone = "warning" if unconfirmed and text in ("serving", "offline") else TONES.get(text, "quiet")
     return {"text": text, "tone": tone, "note": "; ".join(filter(None, notes))}
 
 

@@ -268,7 +268,7 @@ def show_news(view: View, release: ReleaseStory) -> None:
     state, reason = release.state, release.reason
     if state in ENDED:
         now = release.aftermath and words.sentence(
-            "now " * (not release.unheard_by) + release.aftermath
+            "now " * (not release.unconfirmed_by) + release.aftermath
         )
         callout(words.sentence(f"{words.label(state)}: {reason}"), now, "bad")
         is_changed = release.canary and release.canary.is_disagreement

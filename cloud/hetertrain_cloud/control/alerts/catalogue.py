@@ -296,9 +296,10 @@ CATALOGUE = {
     "depot_needs_attention": Entry(
         "cell",
         "warning",
-        "A depot has a wrong clock or a full disk, or cannot check in. Or it has not heard a "
+        "A depot has a wrong clock or a full disk, or cannot check in. Or it has not confirmed a "
         "rollback or revocation that concerns its vehicles, and is offline or has had a minute.",
-        "",
+        "Repair the problem at the depot. Until it has confirmed an order, keep the vehicles that "
+        "this concerns away from it.",
         page="/gateways",
     ),
     "nodes_pending": Entry(

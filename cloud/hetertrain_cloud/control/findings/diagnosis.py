@@ -280,7 +280,7 @@ def _online(case: Case) -> str | Fault:
             f"{_time((case.now - depot.contact_at).total_seconds())}"
         )
         advice = "nothing to do: vehicles train at an offline depot, which reports that later"
-        if orders := depot_text.not_heard(depot_text.pressing(depot)):
+        if orders := depot_text.not_confirmed(depot_text.pressing(depot)):
             advice = f"restore the depot's uplink, because it {orders[0]}"
         return Fault(text, advice, "/gateways", "unknown")
     if seen is None:

@@ -87,7 +87,7 @@ def story(
             records, now = {node: each for _, node, each in rows}, stores.now().timestamp()
             warnings += disagreements.lacking_evidence(rules.rollout_of(release), records, now)
         is_back = release.state == Phase.TAKEN_BACK and release.tally is None
-        result = [depot_text.who_has_not_heard(behind)]
+        result = [depot_text.who_has_not_confirmed(behind)]
         if is_back:
             result.append(
                 aftermath(transaction, release, with_unknown_release(transaction, states))
@@ -103,7 +103,7 @@ def story(
             warnings=warnings + [fallback] * (is_bare and release.state in UNDER_WAY),
             fallback=fallback,
             aftermath="; ".join(filter(None, result)),
-            unheard_by=behind,
+            unconfirmed_by=behind,
             shadow=shadows.status_of(transaction, release),
             canary=shadows.canary_of(transaction, release),
             worse_groups=[label for label, *_ in worse],

@@ -1,4 +1,4 @@
-"""The cloud tells the truth of a depot: its contact, problem, backlog and unheard orders."""
+"""The cloud tells the truth of a depot: its contact, problem, backlog and unconfirmed orders."""
 
 import re
 import shutil
@@ -125,23 +125,23 @@ def test_a_rollback_names_the_depot_until_that_has_confirmed_it(site, run):  # n
     site.cut()
     assert ALERT not in site.alerts()
 
-    unheard = (
-        "has not heard the rollback of slope-1, and may still offer that release to 4 vehicles"
+    unconfirmed = (
+        "has not confirmed the rollback of slope-1, and may still offer that release to 4 vehicles"
     )
-    assert unheard in run("release rollback slope-1 mistake").out
+    assert unconfirmed in run("release rollback slope-1 mistake").out
     site.bench.plane.live = LiveFleet(site.bench.plane.live.clock)  # As at any other replica.
     site.bench.plane.live.broker_error = ""
     site.restart()
     site.tick()
-    assert unheard in run("release show slope-1").out
-    assert unheard in run("shard list").out
+    assert unconfirmed in run("release show slope-1").out
+    assert unconfirmed in run("shard list").out
     assert [code for code, text in site.alerts().items() if "depot" in text] == [ALERT]
 
     site.beat()
     site.talk(takes_orders=False)
-    assert site.show(1)["unheard_by"][0]["unheard"][0]["vehicles"] == 4
+    assert site.show(1)["unconfirmed_by"][0]["unconfirmed"][0]["vehicles"] == 4
     site.talk(60)
-    assert (site.show(1)["unheard_by"], ALERT in site.alerts()) == ([], False)
+    assert (site.show(1)["unconfirmed_by"], ALERT in site.alerts()) == ([], False)
     assert site.talk(300) == 0
 
 
@@ -159,7 +159,7 @@ def test_a_release_that_came_and_went_during_an_outage_concerns_no_depot(site):
     site.tick(HOUR)
     site.release(share=1.0)
     site.take_back(1)
-    assert (site.show(1)["unheard_by"], ALERT in site.alerts()) == ([], False)
+    assert (site.show(1)["unconfirmed_by"], ALERT in site.alerts()) == ([], False)
 
 
 @pytest.mark.parametrize("action", ["revoke", "decommission"])
@@ -167,7 +167,7 @@ def test_a_revocation_is_heard_only_once_the_depot_has_installed_it(site, action
     site.cut()
     body = {"action": action, "nodes": ["car-4"]}
     (result,) = site.client.post(f"{API}/nodes/actions", json=body).json()["results"]
-    assert "has not heard the revocation of car-4, and may still admit it" in result["detail"]
+    assert "has not confirmed the revocation of car-4, and may still admit it" in result["detail"]
     assert ALERT not in site.alerts(), "it has never been there"
     warning = site.client.post(f"{API}/nodes/car-0/{action}").json()["warning"]
     assert "revocation of car-0, which concerns 1 of its vehicles" in warning
@@ -177,7 +177,7 @@ def test_a_revocation_is_heard_only_once_the_depot_has_installed_it(site, action
     site.talk(70, check_in=lambda: site.check_in(installs=False))
     assert (ALERT in site.alerts(), site.pill()["tone"]) == (True, "warning")
     site.talk(240)
-    assert "has not heard" not in site.get("nodes/car-0")["warning"]
+    assert "has not confirmed" not in site.get("nodes/car-0")["warning"]
     assert (ALERT in site.alerts(), site.pill()["tone"]) == (False, "good")
 
 
@@ -186,9 +186,9 @@ def test_a_connected_depot_confirms_orders_without_an_alert(site):
     site.talk()
     site.take_back(1)
     site.client.post(f"{API}/nodes/car-0/revoke")
-    assert (len(site.record()["unheard"]), ALERT in site.alerts()) == (2, False)
+    assert (len(site.record()["unconfirmed"]), ALERT in site.alerts()) == (2, False)
     site.talk()
-    assert site.record()["unheard"] == []
+    assert site.record()["unconfirmed"] == []
 
 
 def test_a_publishers_revocation_names_the_depot(site, run, monkeypatch):  # noqa: F811
@@ -198,7 +198,7 @@ def test_a_publishers_revocation_names_the_depot(site, run, monkeypatch):  # noq
     assert "a publisher, whom 4 vehicles may still trust" in run("publisher revoke ben").err
     site.beat()
     site.talk()
-    assert site.record()["unheard"] == []
+    assert site.record()["unconfirmed"] == []
 
 
 def test_an_offline_depot_has_the_links_end_and_an_unknown_backlog(site, run):  # noqa: F811
@@ -285,13 +285,13 @@ def test_a_depot_with_a_wrong_clock_and_a_failing_disk_says_both(
     assert re.search(
         "its clock is 3 hours .*; its disk is full or broken", site.record()["problem"]
     )
-    assert site.record()["unheard"]
+    assert site.record()["unconfirmed"]
 
     shutil.rmtree(blocker.parent)
     for _ in range(2):
         depot._attempt()
     assert "user car-0\ntopic deny #" in (settings.broker_directory / ACL_FILE).read_text()
-    assert ("disk" in site.record()["problem"], site.record()["unheard"]) == (False, [])
+    assert ("disk" in site.record()["problem"], site.record()["unconfirmed"]) == (False, [])
 
 
 def test_neither_a_stranger_nor_a_replay_plants_a_problem_or_causes_many_calls(site):
