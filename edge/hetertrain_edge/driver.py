@@ -3,8 +3,8 @@ socket.
 
 South it collects its vehicles' updates, makes them durable and answers; north it sends one merged
 partial at a time and follows the cloud's versions, which it passes on to each tier of its cell. It
-is an application relay with a store of its own, not a bridge of brokers, and needs no task and no
-torch.
+has a store of its own, is no bridge of brokers, and needs no task and no torch. All else that
+passes between the cloud and the cell is the work of relays (``assembly``).
 
 Without the cloud it goes on: what it acknowledges stays in its store, and where there is no more
 room, in its vehicles' stores; and if it may, it makes versions of its own for its cell.
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from logging import ERROR, WARNING
 from math import inf
@@ -28,14 +29,11 @@ from hetertrain.core.aggregation.gate import Gate, quarantine
 from hetertrain.core.aggregation.update import Model, Partial
 from hetertrain.core.events import NodeGone, Tick, Waiting
 from hetertrain.core.exclusions import Exclusions
-from hetertrain.core.frames import pack
 from hetertrain.core.gateway import Batch, BatchPolicy, Event, Gateway, Ready
 from hetertrain.core.messages import (
     NO_UPDATE,
     Assignment,
     Content,
-    FleetClasses,
-    FleetMoments,
     Invitation,
     JobOrder,
     ModelContent,
@@ -47,7 +45,6 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
-from hetertrain.core.node.moment_share import P
 from hetertrain.core.pacing.period import median_step_seconds
 from hetertrain.core.private import PRIVATE, Call, MaskedReport
 from hetertrain.core.reasons import Code, Coded, reasons_in
@@ -56,25 +53,21 @@ from hetertrain.core.tiers import Tier
 from hetertrain.errors import StoreError
 from hetertrain.link.cell import Cell
 from hetertrain.link.cell import Event as CellEvent
-from hetertrain.link.upstream import Link, Upstream
+from hetertrain.link.upstream import Channel, Link, Upstream
 from hetertrain.logging import Logger
 from hetertrain.moved import renamed_arguments
 from hetertrain.storage.outbox import Pending
-from hetertrain.storage.saved_moments import load_pooled, save_pooled
 from hetertrain.storage.store import Store
 from hetertrain.storage.writer import Done, Writer
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.evaluation import EvaluationReport
-from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.evaluation_client import Fetched
 from hetertrain.wire.node.uplink import Heard, Uplink
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain.wire.server.downlink import Downlink
-from hetertrain.wire.server.moment_server import PooledServer
 from hetertrain_edge.following import Following
 from hetertrain_edge.private.private_cell import PrivateCell
-from hetertrain_edge.relay.saved_evaluation import SavedEvaluation
 from hetertrain_edge.reporting import Reporting
 from hetertrain_edge.updates.backlog import INBOX_BYTES_MAX, Loaded
 from hetertrain_edge.updates.cell_versions import CellVersions
@@ -98,9 +91,8 @@ class GatewayDriver:
         directory: Path,
         first_seq: int,
         north: Link,
-        south: Link,
+        south: Channel,
         log: Logger,
-        relays_orders: bool = False,
         forward: Form = Form.EXACT,
         batch_policy: BatchPolicy | None = None,
         inbox_bytes_max: int = INBOX_BYTES_MAX,
@@ -109,8 +101,7 @@ class GatewayDriver:
         works_offline: bool = True,
         local_bytes_max: float | None = None,
     ) -> None:
-        """Open the store in ``directory``; in a new one partials count from ``first_seq``. Where
-        the cell has a broker of its own, an operator's orders must be relayed to it.
+        """Open the store in ``directory``; in a new one partials count from ``first_seq``.
 
         Partials are sent as ``forward`` and ``batch_policy`` say. What the cloud has not settled
         takes ``inbox_bytes_max`` of the disk. Once the cloud is out of reach for so many seconds,
@@ -122,14 +113,13 @@ class GatewayDriver:
             StoreError: the directory is not usable.
         """
         self.uplink = uplink
-        self._node = uplink.state.node
-        self._relays_orders = relays_orders
-        self._order: JobOrder | None = None
-        """The newest order of an operator."""
-        self._log = log
-        self._stores = Stores(directory, first_seq, forward, inbox_bytes_max, uplink, log)
-        self._north = Upstream(uplink, north, self._hear, log, self._stores.store)
-        self.refuse_older = self._north.refuse_older
+        self.on_heard: Callable[[Heard, float], None] = lambda _event, _now: None
+        """Gets what the cloud has said, after the driver has acted on it."""
+        self._is_wanted = True
+        """Whether the job runs, as far as is known."""
+        self.log = log
+        self.stores = Stores(directory, first_seq, forward, inbox_bytes_max, uplink, log)
+        self.north = Upstream(uplink, north, self._hear, log, self.stores.store)
         self.turns = downlink.turns
         """Decides which vehicles of the cell train."""
         self._recipe = self.turns.recipe = downlink.broadcaster.recipe = recipe
@@ -138,7 +128,7 @@ class GatewayDriver:
         self.cell.limit(0)
         downlink.codec = uplink.codec
         self._batch_policy = batch_policy
-        self.private = PrivateCell(self.cell, self._north, first_seq, batch_policy, log)
+        self.private = PrivateCell(self.cell, self.north, first_seq, batch_policy, log)
         self.machine: Gateway | None = None
         self.num_partials = 0
         self.offered: int | None = None
@@ -148,7 +138,7 @@ class GatewayDriver:
         """Whether any nodes, and any older ones, trained when the last batch left."""
         self._writer: Writer | None = None
         self._local = LocalVersions(local_after_seconds, bytes_max=local_bytes_max)
-        self._versions = CellVersions(self.cell, self._stores.backlog, directory, log, self._local)
+        self._versions = CellVersions(self.cell, self.stores, log, self._local)
         self._down_since: float | None = 0.0
         """When the link to the cloud broke; None: it stands."""
         self.own_work = ""
@@ -159,8 +149,7 @@ class GatewayDriver:
         self._updates_by_lag: Counter[int] = Counter()
         self._works_offline, self._explained = works_offline, ("", False)
         self._reporting = Reporting()
-        self._evaluation = SavedEvaluation(directory / "evaluation", uplink.evaluation, log)
-        self._following = Following(self._north, self.cell, works_offline=works_offline)
+        self._following = Following(self.north, self.cell, works_offline=works_offline)
 
     def recover(self, now: float, writer: Writer | None = None) -> None:
         """Take up what a crash interrupted: the partial in flight, updates not yet in one, and the
@@ -175,31 +164,21 @@ class GatewayDriver:
         self._writer = writer
         if (noted := self.store.noted(INVITATION_NOTE)) is not None:
             self._follow(Invitation(**json.loads(noted)), now)
-        self.uplink.moments = load_pooled(FleetMoments, self.store, self.uplink.state)
-        self.uplink.classes = load_pooled(FleetClasses, self.store, self.uplink.state)
-        self.cell.downlink.moments.offer(self.uplink.moments)
-        self.cell.downlink.classes.offer(self.uplink.classes)
         machine = self._recollect(now)
         model = None if machine is None else self._versions.recover(machine, now)
         if model is not None:
             self.uplink.hold(model)
-        if self._works_offline:
-            self._evaluation.load()
-            self._offer_plan(now)
-            self.cell.evaluation.note(self.uplink.evaluation.unsent.values())
-        if self._relays_orders:  # Its cell's broker may have restarted too, without the cloud.
-            self._north.recall_order(now)
         self.store.start(writer, now)
 
     def _recollect(self, now: float) -> Gateway | None:
         """Begin with what is on the disk; None: there is no configuration yet."""
-        self.machine, head = None, self._stores.config.load()
+        self.machine, head = None, self.stores.config.load()
         return None if head is None else self._take_up(head, now)
 
     def _take_up(self, head: ModelContent, now: float) -> Gateway:
         """Begin with the configuration of a version, and the updates that are on the disk."""
         machine = self.machine = self._build_machine(head)
-        backlog, forwarding = self._stores.backlog, self._stores.forwarding
+        backlog, forwarding = self.stores.backlog, self.stores.forwarding
         pending = backlog.recover(machine, now)
         self.private.recover(backlog, now, is_private=head.config.policy.name == PRIVATE)
         if pending is not None:
@@ -207,7 +186,7 @@ class GatewayDriver:
                 self._add_up_again(pending, machine, now)
             self._offer(pending.seq, pending.content, now)
         self._limit()
-        self._log.info("gateway_recovered", updates=len(machine.waiting))
+        self.log.info("gateway_recovered", updates=len(machine.waiting))
         return machine
 
     def _add_up_again(self, pending: Pending, machine: Gateway, now: float) -> None:
@@ -220,20 +199,20 @@ class GatewayDriver:
                 machine.add_to(partial, update)
             return True
 
-        self._stores.backlog.load(machine.in_flight.keys, take, now)
+        self.stores.backlog.load(machine.in_flight.keys, take, now)
         self.store.commit(now)
-        self._stores.forwarding.recover(pending.seq, pending.content, partial)
+        self.stores.forwarding.recover(pending.seq, pending.content, partial)
 
     def _retry(self, now: float) -> None:
         """Take the work up from the disk, if that is well again."""
         try:
-            if not self._stores.reopen(now):
+            if not self.stores.reopen(now):
                 return
-            self._versions.use(self._stores.backlog)
+            self._versions.forget_merge()
             self._recollect(now)
             self.store.start(self._writer, now)
         except StoreError as error:
-            self._stores.fail(error, now)
+            self.stores.fail(error, now)
             return
         if self._versions.newest is not None:
             self._learn(self._versions.newest, now)
@@ -252,7 +231,7 @@ class GatewayDriver:
             weights=config.weights,
             version=head.version,
             statistics=dict(config.statistics),
-            bytes_max=self._stores.forwarding.bytes_max(head.size),
+            bytes_max=self.stores.forwarding.bytes_max(head.size),
             batch_policy=self._batch_policy,
             recipe=self._recipe,
         )
@@ -262,19 +241,14 @@ class GatewayDriver:
         return machine
 
     @property
-    def _is_wanted(self) -> bool:
-        """Whether the job runs, as far as is known."""
-        return self._order is None or self._order.trains
-
-    @property
     def store(self) -> Store:
         """What the gateway has on its disk."""
-        return self._stores.store
+        return self.stores.store
 
     @property
     def backlog(self) -> tuple[int, int]:
         """How many updates the cloud has not settled, and their bytes."""
-        backlog, (reports, report_bytes) = self._stores.backlog, self.private.backlog
+        backlog, (reports, report_bytes) = self.stores.backlog, self.private.backlog
         return len(backlog) + reports, backlog.num_bytes + report_bytes
 
     def drain(self, is_draining: bool, now: float) -> None:
@@ -290,12 +264,12 @@ class GatewayDriver:
         """When to call ``tick``, if nothing happens before."""
         if self.store.is_due:
             return 0.0
-        links = min(self._north.wakes_at, self.uplink.heartbeat_due_at, self.cell.wakes_at)
+        links = min(self.north.wakes_at, self.uplink.heartbeat_due_at, self.cell.wakes_at)
         links = min(links, self._following.wakes_at)
         if self._reporting.has_changed or self.store.is_busy:
             links = min(links, self._reporting.due_at)
-        if self._stores.failure:
-            return min(links, self._stores.retry_at)
+        if self.stores.failure:
+            return min(links, self.stores.retry_at)
         local_due_at = self._versions.local_due_at(self.machine, self._down_since)
         forwards_at = self.private.due_at if self._may_forward_reports else inf
         return min(links, self._machine_wakes_at, local_due_at, forwards_at)
@@ -309,22 +283,26 @@ class GatewayDriver:
 
     def tick(self, now: float) -> None:
         """Do what is due."""
-        if self._stores.failure:
-            if now >= self._stores.retry_at:
+        if self.stores.failure:
+            if now >= self.stores.retry_at:
                 self._retry(now)
         else:
             self._work(now)
         if now >= self.cell.wakes_at:
             self.cell.tick(now)
         self._follow_versions(now)
-        self._commit(now)
+        try:
+            self.store.commit(now)
+        except StoreError as error:
+            self._fail(error, now)
         self._reporting.has_changed = True
-        if now >= min(self._north.wakes_at, self.uplink.heartbeat_due_at, self._reporting.due_at):
+        if now >= min(self.north.wakes_at, self.uplink.heartbeat_due_at, self._reporting.due_at):
             self._reporting.counted_at, self._reporting.has_changed = now, False
             self._report(now)
-            self._north.apply(self.uplink.tick(now), now)
-        if self._reporting.has_beaten(self.uplink.beat_at):
-            self._north.link.publish(self._reporting.status_news(self.status(now), now))
+            self.north.apply(self.uplink.tick(now), now)
+        if self._reporting.beat_at != self.uplink.beat_at:
+            self._reporting.beat_at = self.uplink.beat_at
+            self.north.link.publish(self._reporting.status_news(self.status(now), now))
 
     def _follow_versions(self, now: float) -> None:
         has_backlog, is_running = self.backlog[0] > 0, self._is_wanted
@@ -339,9 +317,7 @@ class GatewayDriver:
             self._versions.make_local(self.machine, now)
         if self._may_forward_reports:
             self.private.tick(now)
-        self._stores.newest.tick(now)
-        if self._works_offline:
-            self._evaluation.save(self.store, now)
+        self.stores.newest.tick(now)
         self._explain_offline_work()
 
     def _explain_offline_work(self) -> None:
@@ -354,15 +330,9 @@ class GatewayDriver:
         (why_before, was_cut_off), self._explained = self._explained, (why, self.turns.is_cut_off)
         if why and why != why_before:
             effect = "offline, vehicles cannot build on each other's work"
-            self._log.warning("no_local_versions", reason=why, effect=effect)
+            self.log.warning("no_local_versions", reason=why, effect=effect)
         if self.turns.is_cut_off and not was_cut_off and self.turns.steps:
-            self._log.info("offline_turns_began")
-
-    def _commit(self, now: float) -> None:
-        try:
-            self.store.commit(now)
-        except StoreError as error:
-            self._fail(error, now)
+            self.log.info("offline_turns_began")
 
     def written(self, done: Done, now: float) -> None:
         """Learn from the writer how a job for the disk ended, and do what waited for it."""
@@ -375,8 +345,7 @@ class GatewayDriver:
             self._limit()
 
     def _fail(self, error: StoreError, now: float) -> None:
-        self._stores.fail(error, now)
-        self._evaluation.interrupt()
+        self.stores.fail(error, now)
         self.private.let_go(now)
         self.cell.limit(0)
 
@@ -390,15 +359,13 @@ class GatewayDriver:
         match side, event:
             case "south", _:
                 self.cell.take(event, now)
-                if isinstance(event, mqtt.Connected):
-                    self._relay_order()
                 self._follow_versions(now)
                 return
             case _, mqtt.Connected():
                 self._down_since, self._machine_wakes_at = None, now  # A chain may be waiting.
                 self.turns.on_uplink(now, is_up=True)
                 self.cell.tick(now)
-                self._reporting.connected()
+                self._reporting.said = None  # A new connection gets the status again.
                 self._following.connected(now)
                 self._report(now)
             case _, mqtt.Disconnected() if self._down_since is None:
@@ -406,7 +373,7 @@ class GatewayDriver:
                 self._following.lost(now)
                 self.turns.on_uplink(now, is_up=False)
                 self.cell.tick(now)
-        self._north.take(event, now)
+        self.north.take(event, now)
         self._follow_versions(now)
         if isinstance(event, mqtt.Disconnected):
             self.keep(now)
@@ -433,27 +400,25 @@ class GatewayDriver:
             case Model():
                 self._take_model(event, now)
             case JobOrder():
-                self._log.info("job_state_changed", state=event.state)
-                self._order = event
-                self._relay_order()
+                self.log.info("job_state_changed", state=event.state)
+                self._is_wanted = event.trains
             case Tier(name):
-                self._log.info("tier_changed", tier=name)
+                self.log.info("tier_changed", tier=name)
             case Call():
                 self.private.on_call(event, now)
                 self._report(now)
-                self._north.apply(self.uplink.beat(now), now)
+                self.north.apply(self.uplink.beat(now), now)
             case Verdict() | Receipt():
                 self._on_answer(event, now)
             case Fetched():
-                self._relay_pooled(self.uplink.moments, self.cell.downlink.moments)
-                self._relay_pooled(self.uplink.classes, self.cell.downlink.classes)
-                self._relay_plan(now)
+                self._take_description()
             case Invitation():
                 self._take_invitation(event, now)
             case Assignment():
                 pass  # A gateway's settings name its job.
             case _:
                 self._step(event, now)
+        self.on_heard(event, now)
 
     def _on_answer(self, answer: Verdict | Receipt, now: float) -> None:
         if isinstance(answer, Receipt):
@@ -462,52 +427,32 @@ class GatewayDriver:
         elif not self.private.settle(answer, now):
             self._settle(answer, now)
 
-    def _relay_plan(self, now: float) -> None:
+    def _take_description(self) -> None:
         fetched, downlink = self.uplink.evaluation, self.cell.downlink
         downlink.codec, downlink.broadcaster.tensors = self.uplink.codec, fetched.tensors
-        if fetched.description is not None and not self._stores.failure:
+        if fetched.description is not None and not self.stores.failure:
             self._versions.on_layout(fetched.description.layout)
-        self._offer_plan(now)
-
-    def _offer_plan(self, now: float) -> None:
-        fetched = self.uplink.evaluation
-        if fetched.plan is not None and fetched.lacks is None:
-            self.cell.evaluation.offer(fetched.plan, fetched.blobs)
-            self._evaluation.offered(fetched.plan, fetched.blobs)
-            self.cell.tick(now)
-
-    def _relay_pooled(self, pooled: P | None, server: PooledServer[P]) -> None:
-        if pooled is not None and pooled != server.message:
-            server.offer(pooled)
-            if not self._stores.failure:
-                save_pooled(self.store, self.uplink.state, pooled)
 
     def _take_invitation(self, invitation: Invitation, now: float) -> None:
         """Schedule the cell by it, also after a restart without the cloud."""
         self._follow(invitation, now)
         self.cell.tick(now)
-        if not self._stores.failure:
+        if not self.stores.failure:
             timeless = replace(invitation, sent_at=0)
             self.store.note(INVITATION_NOTE, json.dumps(asdict(timeless)), can_wait=True)
 
     def _follow(self, invitation: Invitation, now: float) -> None:
         self.turns.follow(invitation, now)
         self.cell.downlink.classes.is_in_use = invitation.offsets_classes
-        form = self._stores.forwarding.form
+        form = self.stores.forwarding.form
         self._local.are_chained = invitation.merges_chains and form is not Form.BUNDLE
         self.cell.downlink.leave_out(Exclusions(excluded=frozenset(invitation.left_out)), now)
-
-    def _relay_order(self) -> None:
-        """Pass the newest order on; a cell's broker that started again has forgotten it."""
-        if self._relays_orders and self._order is not None:
-            topic = topics.order(self.uplink.state.job)
-            self.cell.link.publish((Outgoing(topic, pack(self._order), retain=True),))
 
     def _take_model(self, model: Model, now: float) -> None:
         """Pass a version on to the cell, and learn it."""
         self.private.be(now, is_private=model.config.policy.name == PRIVATE)
         self._versions.on_model(model, now)
-        if not self._stores.failure:
+        if not self.stores.failure:
             self._learn(model, now)
 
     def _learn(self, model: Model, now: float) -> None:
@@ -519,7 +464,7 @@ class GatewayDriver:
             return
         # Updates that wait may have started from versions that the model no longer names.
         earlier = machine.statistics if machine is not None and goes_on else {}
-        head = self._stores.config.on_model(model, earlier)
+        head = self.stores.config.on_model(model, earlier)
 
         def begin(now: float) -> None:
             if self.machine is None:
@@ -530,7 +475,7 @@ class GatewayDriver:
         self.store.soon(begin, now) if machine is None else self._step(model, now)
 
     def _step(self, event: Event, now: float) -> None:
-        if self.machine is None or self._stores.failure:
+        if self.machine is None or self.stores.failure:
             self._machine_wakes_at = inf
             return  # There is no version yet to work on, or nothing to write it down.
         self.machine.left_out = self.turns.left_out
@@ -547,8 +492,8 @@ class GatewayDriver:
         self._machine_wakes_at = inf if ready.wake_at is None else ready.wake_at
         if ready.persist is not None:
             update = ready.persist
-            self._stores.config.cover({update.base_version}, machine.statistics)
-            self._stores.backlog.accept(update, machine.step)
+            self.stores.config.cover({update.base_version}, machine.statistics)
+            self.stores.backlog.accept(update, machine.step)
             self._versions.accepted(update, machine.step, now)
             self.turns.worked((update.node,), now)
             self._updates_by_lag[machine.version - update.base_version] += 1
@@ -557,22 +502,25 @@ class GatewayDriver:
             self.store.then(lambda now: self.cell.answer(verdict, now), now)
         self.cell.send_receipts(ready.receipts, now)
         if ready.done:
-            self._stores.backlog.forget(ready.done)
+            self.stores.backlog.forget(ready.done)
         if ready.forward is not None:
             self._forward(ready.forward, machine, now)
         if ready.sync is not None:
             self.cell.begin_sync(ready.sync, now)
         if ready.flushed is not None:
-            self._north.apply(self.uplink.flushed(ready.flushed, now), now)
+            self.north.apply(self.uplink.flushed(ready.flushed, now), now)
         self.cell.pull(ready.pulls, now)
-        self._show_orphans(machine)
+        lost, machine.num_orphaned = machine.num_orphaned, 0
+        if lost:  # Their run of versions has ended before the cloud had them.
+            self.cell.refused["orphaned"] += lost
+            self.log.error("updates_orphaned", updates=lost)
         self._limit()
 
     def _limit(self) -> None:
         """Take in no more than there is room for."""
         assert self.machine is not None, "there is a version to work on"
-        is_well = not (self._stores.failure or self._is_draining or self.private.is_full)
-        self.cell.limit(self._stores.backlog.room_bytes(self.machine) if is_well else 0)
+        is_well = not (self.stores.failure or self._is_draining or self.private.is_full)
+        self.cell.limit(self.stores.backlog.room_bytes(self.machine) if is_well else 0)
 
     def _forward(self, batch: Batch, machine: Gateway, now: float) -> None:
         """Put a batch together, and offer it."""
@@ -580,8 +528,8 @@ class GatewayDriver:
         if counted != self._counted:  # The cloud's step depends on who trains here.
             self._counted = counted
             self._report(now)
-            self._north.apply(self.uplink.beat(now), now)
-        forwarding = self._stores.forwarding
+            self.north.apply(self.uplink.beat(now), now)
+        forwarding = self.stores.forwarding
         chain = self._versions.begin_chain(batch, machine) if batch.is_chain else None
         passage = forwarding.begin(batch, machine, chain)
 
@@ -595,7 +543,7 @@ class GatewayDriver:
                 self._write_partial(passage, machine, now)
             return True
 
-        self._stores.backlog.load(batch.keys, take, now, machine.gate.size * batch.is_chain)
+        self.stores.backlog.load(batch.keys, take, now, machine.gate.size * batch.is_chain)
 
     def _write_partial(self, passage: Passage, machine: Gateway, now: float) -> None:
         if passage.is_empty:  # All of it was damaged on the disk.
@@ -605,8 +553,8 @@ class GatewayDriver:
         budget = policy.budget_bytes(tier, size, now - self._written_at, recipe=self._recipe)
         self._written_at = now
         self.num_partials += 1
-        store, outbox = self._stores.store, self._stores.backlog.outbox
-        seq, forwarding = outbox.next_seq, self._stores.forwarding
+        store, outbox = self.stores.store, self.stores.backlog.outbox
+        seq, forwarding = outbox.next_seq, self.stores.forwarding
         content = forwarding.write(passage, seq, machine.statistics, budget, self.uplink.tensors)
         outbox.put(seq, content)
         # After a power cut an exact partial is put together again, without what the cloud has by
@@ -622,39 +570,32 @@ class GatewayDriver:
         """Send what is in the outbox, unless it is on its way already."""
         if seq != self.offered:
             self.offered = seq
-            self._north.apply(self.uplink.offer(seq, content, now), now)
+            self.north.apply(self.uplink.offer(seq, content, now), now)
 
     def _settle(self, verdict: Verdict, now: float) -> None:
         """End the duty for a partial's updates, or keep those that the cloud has not got."""
         self.offered = None
-        if self.machine is None or self._stores.failure:
+        if self.machine is None or self.stores.failure:
             return  # It is offered once more when the disk is well again, and is a duplicate.
         if verdict.is_refusal:
             self.cell.refused["partial"] += 1
             is_lost = verdict.outcome is Outcome.QUARANTINED
-            self._log.log(
+            self.log.log(
                 ERROR if is_lost else WARNING,
                 "partial_quarantined" if is_lost else "partial_refused",
                 seq=verdict.seq,
                 reason=verdict.reason,
                 detail=verdict.detail,
             )
-        self._stores.forwarding.settled(verdict.seq, verdict.outcome)
-        self._stores.backlog.outbox.settle()
+        self.stores.forwarding.settled(verdict.seq, verdict.outcome)
+        self.stores.backlog.outbox.settle()
         self._step(verdict, now)
         if verdict.reason == Reason.LEFT_OUT:
             self._versions.drop_discarded(self.machine, now)
 
-    def _show_orphans(self, machine: Gateway) -> None:
-        """Count and log accepted updates whose run of versions ended before the cloud had them."""
-        lost, machine.num_orphaned = machine.num_orphaned, 0
-        if lost:
-            self.cell.refused["orphaned"] += lost
-            self._log.error("updates_orphaned", updates=lost)
-
     def _waiting_for(self, now: float) -> Waiting:
         """Return what holds the gateway up: its own affairs before its machine's."""
-        if failure := self._stores.failure or self.store.silence(now):
+        if failure := self.stores.failure or self.store.silence(now):
             return Waiting("store", failure)
         if self._is_draining:
             return Waiting("drain", "its shard to drain: it accepts no more updates")
@@ -666,7 +607,7 @@ class GatewayDriver:
         away = "" if since is None else f"the cloud, unreachable for {now - since:.0f} s"
         rests = "" if self._is_wanted else "the job's start"
         if self.cell.is_full:
-            mib = self._stores.backlog.num_bytes >> 20
+            mib = self.stores.backlog.num_bytes >> 20
             why = away or rests or "the cloud has yet to acknowledge its contents"
             text = f"the inbox is full ({mib} MiB), nodes keep their updates: {why}"
             return Waiting("inbox", Coded.of(Code.INBOX_FULL, text))
@@ -705,8 +646,8 @@ class GatewayDriver:
                 waiting_for=waiting_for[:500],
                 reasons=reasons_in(waiting_for, self.own_work),
                 updates=self.num_partials,
-                bytes_up=self._north.link.bytes_up,
-                bytes_down=self._north.link.bytes_down,
+                bytes_up=self.north.link.bytes_up,
+                bytes_down=self.north.link.bytes_down,
             )
         )
 
@@ -718,7 +659,7 @@ class GatewayDriver:
         waiting = self._waiting_for(now)
         return AggregatorStatus(
             job=self.cell.downlink.job,
-            cell=self._node,
+            cell=self.uplink.state.node,
             version=machine.version,
             elapsed_seconds=now - self._started_at,
             sync=machine.members.sync or 0,
@@ -738,11 +679,9 @@ class GatewayDriver:
 
     def keep(self, now: float) -> None:
         """Have the newest version on disk: the cloud, or we, may not be there for a while."""
-        self._stores.config.write()
+        self.stores.config.write()
         self._versions.save(now)
 
     def close(self, now: float) -> None:
         """Write what is left, and close the store."""
-        if self._works_offline:
-            self._evaluation.save(self.store, now, is_last=True)
-        self._stores.close(now)
+        self.stores.close(now)

@@ -23,8 +23,9 @@ class Reporting:
     has_changed: bool = True
     """Whether anything has happened since the figures were counted."""
     counted_at: float = -inf
-    _beat_at: float = -inf
-    _said: AggregatorStatus | None = None
+    beat_at: float = -inf
+    """The time of the last heartbeat that a status has followed."""
+    said: AggregatorStatus | None = None
     _repeat_at: float = -inf
 
     @property
@@ -32,21 +33,12 @@ class Reporting:
         """The earliest time at which to count again."""
         return self.counted_at + FIGURES_SECONDS
 
-    def connected(self) -> None:
-        """Start a new connection, on which the status is sent again."""
-        self._said = None
-
-    def has_beaten(self, beat_at: float) -> bool:
-        """Tell whether the heartbeat of this time is new since the last call."""
-        before, self._beat_at = self._beat_at, beat_at
-        return beat_at != before
-
     def status_news(self, status: AggregatorStatus | None, now: float) -> tuple[Outgoing, ...]:
         """Return the status to send with a heartbeat, unless the cloud knows it."""
         if status is None:
             return ()
         said = replace(status, elapsed_seconds=0.0)
-        if said == self._said and now < self._repeat_at:
+        if said == self.said and now < self._repeat_at:
             return ()
-        self._said, self._repeat_at = said, now + REPEAT_SECONDS
+        self.said, self._repeat_at = said, now + REPEAT_SECONDS
         return (Outgoing(topics.status(status.job, status.cell), pack(status)),)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -38,24 +37,18 @@ from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.upgrade import prepare_gateway
 from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.log_share import LogShare
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain_edge.assembly import Relays, Site
 from hetertrain_edge.driver import GatewayDriver, Side
 from hetertrain_edge.local_trainer import LocalTrainer
-from hetertrain_edge.relay import cell_questions
-from hetertrain_edge.relay.cell_files import CellFiles
 from hetertrain_edge.relay.cell_inboxes import CellInboxes
-from hetertrain_edge.relay.cell_orders import CellOrders
-from hetertrain_edge.relay.cell_report import CellReport
-from hetertrain_edge.relay.saved_statuses import SavedStatuses
+from hetertrain_edge.relay.cell_presence import Shard, announcement
 from hetertrain_edge.traffic import MonthTraffic
 from hetertrain_edge.updates.backlog import PAGE_BYTES
 from hetertrain_edge.updates.forwarding import Form
 from hetertrain_edge.updates.local_versions import AFTER_SECONDS
-
-STATUS_SECONDS = 1.0
 
 
 class EdgeSettings(BrokerSettings):
@@ -244,10 +237,8 @@ class EdgeSettings(BrokerSettings):
     def has_own_broker(self) -> bool:
         """Whether the cell has another broker than the cloud."""
         north = (self.broker_host, self.broker_port)
-        return (
-            self.south_embedded
-            or (self.south_host or north[0], self.south_port or north[1]) != north
-        )
+        south = (self.south_host or north[0], self.south_port or north[1])
+        return self.south_embedded or south != north
 
 
 Input = tuple[Side, mqtt.Event] | Done
@@ -261,11 +252,11 @@ class EdgeService:
         settings: EdgeSettings,
         log_flags: Sequence[str] = (),
         *,
-        south_will: Outgoing | None = None,
+        shard: Shard | None = None,
         host: Host = REAL_HOST,
     ) -> None:
-        """``log_flags``: how this process logs, for the one that trains beside it. ``south_will``
-        is for its connection to the cell's broker. ``host`` provides its clock and its links.
+        """``log_flags``: how this process logs, for the one that trains beside it. ``host``
+        provides its clock and its links.
 
         Raises:
             SettingsError: the settings do not go together.
@@ -273,8 +264,9 @@ class EdgeService:
         """
         settings.check()
         state = settings.state()
-        self._owner = own_directory(settings.state_directory / settings.node)
-        prepare_gateway(settings.state_directory / settings.node, PAGE_BYTES)
+        directory = settings.state_directory / settings.node
+        self._owner = own_directory(directory)
+        prepare_gateway(directory, PAGE_BYTES)
         self._settings, self._host = settings, host
         self._mailbox: Mailbox[Input] = host.new_mailbox()
         self._log = get_logger(node=settings.node)
@@ -292,13 +284,10 @@ class EdgeService:
         )
         downlink = Downlink(settings.job, settings.node, sign=sign, check=check)
         north = settings.endpoint(settings.node)
-        directory = settings.state_directory / settings.node
         self._broker: EmbeddedBroker | None = None
         if settings.south_embedded:
-            port = settings.south_port or 0
-            self._broker = EmbeddedBroker(
-                directory / "broker", port, bind=settings.south_bind, log=self._log
-            )
+            port, bind = settings.south_port or 0, settings.south_bind
+            self._broker = EmbeddedBroker(directory / "broker", port, bind=bind, log=self._log)
         south = settings.south(north, self._broker)
         own = settings.own_work(south)
         self._local_trainer = LocalTrainer((*log_flags, *own), self._log) if own else None
@@ -310,32 +299,23 @@ class EdgeService:
             claim=node_claim(uplink),
         )
         self._north.search = settings.broker_search(settings.node)
-        files = topics.files(topics.ANY, settings.node)
-        # On the cloud's broker, the job's aggregator reports outdated nodes of every cell.
-        outdated = (topics.first_state(topics.ANY),) if settings.has_own_broker else ()
-        relayed: tuple[str, ...] = ()
-        if settings.has_own_broker:
-            relayed = cell_questions.subscriptions(settings.node, settings.job)
         self._south = host.new_connection(
             south,
-            (*downlink.subscriptions, files, *outdated, *relayed),
+            (),
             lambda event: self._mailbox.put(("south", event)),
-            will=south_will,
+            will=None if shard is None else announcement(settings.job, settings.node),
         )
-        self._inboxes: CellInboxes | None = None
-        if not settings.has_own_broker:
-            self._inboxes = CellInboxes(self._south, settings.node, downlink.nodes)
-        to_cell = self._inboxes or self._south
-        self._files = CellFiles(directory / "files", uplink, self._north, to_cell, self._log)
+        self._inboxes = CellInboxes(self._south, settings.node, downlink.nodes)
+        self._watch = CertificateWatch(south)
+        self._has_secured_broker = settings.has_own_broker and south.ca_file is not None
         self._driver = GatewayDriver(
             uplink=uplink,
             downlink=downlink,
             directory=directory,
-            first_seq=self._host.first_number(),
+            first_seq=host.first_number(),
             north=self._north,
-            south=to_cell,
+            south=self._south if settings.has_own_broker else self._inboxes,
             log=self._log,
-            relays_orders=settings.has_own_broker,
             forward=settings.forward,
             batch_policy=settings.batch_policy,
             inbox_bytes_max=settings.inbox_mib_max << 20,
@@ -343,30 +323,8 @@ class EdgeService:
             local_after_seconds=settings.local_after_seconds if settings.local_versions else None,
             local_bytes_max=settings.local_bytes_max,
         )
-        self._files.sync_beside(self._driver.store)
-        self._report: CellReport | None = None
-        self._statuses: SavedStatuses | None = None
-        self._orders: CellOrders | None = None
-        self._questions: cell_questions.CellQuestions | None = None
-        self._orders_writer = ThreadPoolExecutor(1, "orders")
-        if settings.has_own_broker:
-            self._orders = self._open_orders(directory)
-            self._questions = cell_questions.CellQuestions(
-                settings.node, settings.job, self._north, self._south
-            )
-            self._report = CellReport(downlink, first_number=self._host.first_number())
-            self._statuses = SavedStatuses(
-                self._report,
-                directory,
-                time.time,
-                self._orders_writer.submit,
-                self._log,
-            )
-            self._statuses.load(host.monotonic())
-        self._watch = CertificateWatch(south)
-        self._has_secured_broker = settings.has_own_broker and south.ca_file is not None
+        self._relays = Relays(Site(time.time, shard, lambda: self._watch.presented), self._driver)
         self._traffic = MonthTraffic(directory, self._log)
-        self._status_at = 0.0
 
     def _hear_north(self, event: mqtt.Event) -> None:
         """Queue an event. A cell that uses the cloud's broker follows it when it moves."""
@@ -377,16 +335,6 @@ class EdgeService:
             self._south.move_to(self._settings.south(self._north.endpoint, None))
         self._mailbox.put(("north", event))
 
-    def _open_orders(self, directory: Path) -> CellOrders:
-        return CellOrders(
-            directory / "orders",
-            self._south,
-            self._log,
-            check=self._driver.uplink.check,
-            refuse_older=self._driver.refuse_older,
-            writer=self._orders_writer.submit,
-        )
-
     def run(self) -> int:
         """Work until stopped; return the exit code."""
         self._mailbox.stop_on_signals()
@@ -394,7 +342,7 @@ class EdgeService:
             if self._broker is not None:
                 bind, port = self._broker.bind, self._broker.port
                 self._log.info("south_broker_started", bind=bind, port=port)
-            self._driver.recover(self._host.monotonic(), self._host.new_writer(self._mailbox.put))
+            self._relays.recover(self._host.monotonic(), self._host.new_writer(self._mailbox.put))
             self._stop_renewer = self._settings.start_renewer()
             if self._has_secured_broker:
                 self._watch.start()
@@ -408,51 +356,23 @@ class EdgeService:
         return 0
 
     def _serve(self) -> None:
+        driver, relays = self._driver, self._relays
         while True:
-            wakes_at = min(self._driver.wakes_at, self._status_at, self._files.wakes_at)
-            event = self._mailbox.take(wakes_at)
+            event = self._mailbox.take(min(driver.wakes_at, relays.wakes_at, relays.looks_at))
             if isinstance(event, Stop):
                 return
             now = self._host.monotonic()
             match event:
                 case Done():
-                    self._driver.written(event, now)
-                case (side, link_event) if not self._pass_on(side, link_event, now):
-                    self._driver.take(side, link_event, now)
-            if self._mailbox.is_empty or now >= self._driver.wakes_at:
-                self._driver.tick(now)
-            self._files.tick(now)
-            if now >= self._status_at:
-                self._status_at = now + STATUS_SECONDS
+                    driver.written(event, now)
+                case (side, link_event):
+                    relays.take(side, link_event, now)
+            if self._mailbox.is_empty or now >= driver.wakes_at:
+                driver.tick(now)
+            if now >= relays.looks_at:
                 self._look_after_children(now)
                 self._count(now)
-                self._tell(now)
-
-    def _pass_on(self, side: Side, event: mqtt.Event, now: float) -> bool:
-        """Pass on what is no business of the job's; False: it is."""
-        orders, questions, report = self._orders, self._questions, self._report
-        if questions is not None and (
-            questions.handle_north(event) if side == "north" else questions.handle_south(event, now)
-        ):
-            return True
-        if side == "north":
-            is_relay = any(each and each.handle_north(event) for each in (orders, report))
-            return is_relay or self._files.handle_north(event, now)
-        if orders is not None:
-            orders.handle_south(event)
-        if self._inboxes is not None:
-            self._inboxes.handle_south(event)
-        if report is not None:
-            report.handle_south(event, now)
-        return self._files.handle_south(event)
-
-    def _tell(self, now: float) -> None:
-        """Report a cell that has a broker of its own, as far as that is due."""
-        if self._report is not None:
-            self._report.presented = self._watch.presented
-            self._north.publish(self._report.tick(self._driver.uplink, now))
-        if self._statuses is not None:
-            self._statuses.save(now)
+            relays.tick(now)
 
     def _count(self, now: float) -> None:
         """Have the next heartbeat say what this process uses."""
@@ -464,7 +384,7 @@ class EdgeService:
                 uplink.state,
                 month_bytes=self._traffic.num_bytes,
                 rss_mib=resident_mib(),
-                cell_inbox=self._inboxes is not None and self._inboxes.is_allowed,
+                cell_inbox=not self._settings.has_own_broker and self._inboxes.is_allowed,
             )
         )
 
@@ -482,15 +402,11 @@ class EdgeService:
             self._local_trainer.stop()
         self._stop_renewer()
         self._watch.stop()
+        self._relays.close(self._host.monotonic())
         self._north.publish((self._driver.uplink.will,))
         self._north.stop()
         self._south.stop()
         self._traffic.save(math.inf)
         self._driver.keep(self._host.monotonic())
         self._driver.close(self._host.monotonic())
-        if self._orders is not None:
-            self._orders.close()
-        if self._statuses is not None:
-            self._statuses.save(self._host.monotonic(), is_last=True)
-        self._orders_writer.shutdown()
         self._log.info("gateway_stopped", partials=self._driver.num_partials)

@@ -70,7 +70,7 @@ class LongOutage:
         status = driver.status(fleet.clock.now)
         assert status is not None
         self.waiting.append(status.waiting_for)
-        self.inbox_bytes.append(driver._stores.backlog.num_bytes)
+        self.inbox_bytes.append(driver.stores.backlog.num_bytes)
 
     @property
     def accuracies(self) -> list[float]:

@@ -156,7 +156,7 @@ def test_a_large_models_chain_is_repeated_a_part_at_a_time(depot, monkeypatch):
     counted = len(fleet.ledger.counted)
     drive_all(fleet)
     monkeypatch.setattr("hetertrain_edge.updates.backlog.STEPPED_VALUES", 2 * fleet.layout.size)
-    forwarding, parts = fleet.gateways[0].driver._stores.forwarding, []
+    forwarding, parts = fleet.gateways[0].driver.stores.forwarding, []
     add = forwarding.add
     monkeypatch.setattr(forwarding, "add", lambda *a: (parts.append(len(a[1])), add(*a)))
 

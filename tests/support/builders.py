@@ -233,3 +233,8 @@ class SlowDisk:
     def finish(self) -> list[Done]:
         jobs, self.jobs = self.jobs, []
         return [job.perform() for job in jobs]
+
+
+def write_now(do, _now):
+    """Stand for ``Stores.write_file``."""
+    do()

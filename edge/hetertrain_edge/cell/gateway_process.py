@@ -16,6 +16,8 @@ from hetertrain.wire.cells import CellPresence
 
 HUNG_SECONDS, START_SECONDS = 60.0, 600.0
 """A gateway that is silent for so long is killed. At its start it reads its whole backlog."""
+EMPTY_FILE = "empty"
+"""In the folder of a gateway that ended without a backlog."""
 Run = Callable[[dict[str, Any], Connection], None]
 DRAINING, OWES_NEWS, CHECK_IN = 1, 2, 4
 """The bits of the byte before a gateway's figures: it takes no more updates, it must run until the

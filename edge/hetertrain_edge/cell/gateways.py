@@ -16,8 +16,7 @@ from hetertrain.identity.known_brokers import brokers_file
 from hetertrain.logging import Logger
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellPresence, gateway_name
-from hetertrain_edge.cell.gateway import EMPTY_FILE
-from hetertrain_edge.cell.gateway_process import GatewayProcess, Run
+from hetertrain_edge.cell.gateway_process import EMPTY_FILE, GatewayProcess, Run
 from hetertrain_edge.cell.settings import CellSettings
 
 STARTING_SECONDS = 30.0

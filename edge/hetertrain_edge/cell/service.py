@@ -50,8 +50,7 @@ from hetertrain.wire.cells import CellList, CellPresence, gateway_name
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import check_signature
 from hetertrain_edge.cell.check_ins import CheckIns, Instructed, Refused, saved_instructions
-from hetertrain_edge.cell.depot import DepotGateway
-from hetertrain_edge.cell.gateway import CellGateway, GatewaySettings, run_gateway
+from hetertrain_edge.cell.gateway import GatewaySettings, run_gateway
 from hetertrain_edge.cell.gateways import Gateways
 from hetertrain_edge.cell.revocations import disconnect
 from hetertrain_edge.cell.settings import CellSettings
@@ -93,8 +92,7 @@ class CellService:
         self._host = host
         self._mailbox: Mailbox[Input] = host.new_mailbox()
         self._check_ins = CheckIns(settings, self._mailbox.put, self._log, host.monotonic)
-        kind = DepotGateway if settings.depot else CellGateway
-        run = partial(run_gateway, level=log_level, is_json=logs_json, kind=kind)
+        run = partial(run_gateway, level=log_level, is_json=logs_json)
         self._gateways = Gateways(settings, self._gateway_settings, run, self._log)
         self._told: Instructions | None = None
         self._links: dict[str, mqtt.Connection] = {}
@@ -190,6 +188,7 @@ class CellService:
             "broker_host": settings.broker_host or told.broker_host,
             "broker_port": settings.broker_port or told.broker_port,
             "broker_websocket_path": told.broker_websocket_path if is_as_told else None,
+            "is_depot": settings.depot,
             "is_as_told": is_as_told,
             "num_jobs": sum(each.is_running for each in told.jobs if each.name != topics.NO_JOB),
             "south_host": local_host(settings.listen_host),

@@ -11,16 +11,16 @@ from contextlib import suppress
 from pathlib import Path
 
 from hetertrain.errors import FrameError
-from hetertrain.link.upstream import Link
+from hetertrain.link.upstream import Channel
 from hetertrain.logging import Logger
 from hetertrain.ota.downloads import PART, Downloads, is_file_name
 from hetertrain.ota.file_server import FileServer
-from hetertrain.storage.store import Store
 from hetertrain.storage.stored_files import DAMAGED
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.files import FILE_BYTES_MAX
 from hetertrain.wire.node.uplink import Uplink
+from hetertrain_edge.relay.interface import Relay
 
 KEPT = 32
 """Files that were asked for last."""
@@ -30,14 +30,15 @@ LOST_SECONDS = 3600.0
 """A depot whose missing files all go unanswered waits this long, or until it has news."""
 
 
-class CellFiles:
+class CellFiles(Relay):
     """One gateway's files, between its cell's link (south) and the cloud's (north)."""
 
-    def __init__(self, folder: Path, uplink: Uplink, north: Link, south: Link, log: Logger) -> None:
-        self._uplink = uplink
-        self._north = north
-        self._log = log
-        self._downloads = Downloads(folder, log, FILE_BYTES_MAX)
+    def __init__(
+        self, folder: Path, uplink: Uplink, north: Channel, south: Channel, log: Logger
+    ) -> None:
+        self.subscriptions = (topics.files(topics.ANY, uplink.state.node),)
+        self._uplink, self._north, self._log = uplink, north, log
+        self.downloads = Downloads(folder, log, FILE_BYTES_MAX)
         self._server = FileServer(folder, south.publish, log)
         kept = sorted(folder.glob("*"), key=lambda path: path.stat().st_mtime)
         self._asked = [path.name for path in kept if is_file_name(path.name)][-KEPT:]
@@ -53,37 +54,30 @@ class CellFiles:
     def prefetch(self, files: Sequence[str]) -> None:
         """Fetch and keep these files, in this order, instead of those that were named before."""
         self._foreseen = list(filter(is_file_name, files))
-        self._asked = [name for name in self._asked if self._downloads.find(name) is None]
+        self._asked = [name for name in self._asked if self.downloads.find(name) is None]
         self._want()
         with suppress(OSError):  # The download reports a disk that fails.
-            self._downloads.folder.mkdir(parents=True, exist_ok=True)
+            self.downloads.folder.mkdir(parents=True, exist_ok=True)
             for name in self._missing():
-                (self._downloads.folder / f"{name}{PART}").touch()
+                (self.downloads.folder / f"{name}{PART}").touch()
 
     def _want(self) -> None:
-        self._num_passed_over, self._rests_until = 0, 0.0
-        self._downloads.want([*self._asked, *self._foreseen])
+        self._num_passed_over, self._rests_until, self.wakes_at = 0, 0.0, 0.0
+        self.downloads.want([*self._asked, *self._foreseen])
 
     def _missing(self) -> list[str]:
-        return [name for name in (*self._asked, *self._foreseen) if not self._downloads.find(name)]
-
-    def sync_beside(self, store: Store) -> None:
-        """Have fetched files synced by this store's thread for files, and no more by the caller."""
-        self._downloads.store = store
-
-    @property
-    def wakes_at(self) -> float:
-        """When to call ``tick``, if nothing happens before."""
-        return max(self._downloads.wakes_at(self._uplink), self._rests_until)
+        return [name for name in (*self._asked, *self._foreseen) if not self.downloads.find(name)]
 
     def tick(self, now: float) -> None:
         """Ask the cloud for what is missing."""
-        if self._unanswered >= UNANSWERED_MAX and now >= self.wakes_at:
+        asks_at = max(self.downloads.wakes_at(self._uplink), self._rests_until)
+        if self._unanswered >= UNANSWERED_MAX and now >= asks_at:
             self._unanswered = 0
             self._pass_over(now)
-        requests = self._downloads.tick(self._uplink, now) if now >= self._rests_until else ()
+        requests = self.downloads.tick(self._uplink, now) if now >= self._rests_until else ()
         self._unanswered += len(requests)
         self._north.publish(requests)
+        self.wakes_at = max(self.downloads.wakes_at(self._uplink), self._rests_until)
 
     def _pass_over(self, now: float) -> None:
         missing = self._missing()
@@ -93,18 +87,19 @@ class CellFiles:
             self._asked = [name for name in self._asked if name not in missing[:1]]
             self._num_passed_over = (self._num_passed_over + 1) % max(1, len(set(missing)))
             self._rests_until = 0.0 if self._num_passed_over else now + LOST_SECONDS
-        self._downloads.want([*self._asked, *self._foreseen])
+        self.downloads.want([*self._asked, *self._foreseen])
 
     def handle_north(self, event: mqtt.Event, now: float) -> bool:
         """Take what comes from the cloud; False: it is about something else."""
-        is_piece = isinstance(event, mqtt.Received) and self._downloads.take(event.frame, now)
+        is_piece = isinstance(event, mqtt.Received) and self.downloads.take(event.frame, now)
         if is_piece or isinstance(event, mqtt.Connected):
-            self._unanswered, self._num_passed_over, self._rests_until = 0, 0, 0.0
+            self._unanswered = self._num_passed_over = 0
+            self._rests_until = self.wakes_at = 0.0
         return is_piece
 
     take_north = handle_north  # Its name up to 0.3.0.
 
-    def handle_south(self, event: mqtt.Event) -> bool:
+    def handle_south(self, event: mqtt.Event, now: float) -> bool:
         """Take what the cell's nodes ask; False: it is about something else."""
         match event:
             case mqtt.Received(topic, frame) if topics.is_files(topic):
@@ -131,7 +126,7 @@ class CellFiles:
         if not missing or (stock is not None and (stock / f"{missing}{PART}").exists()):
             return
         with suppress(OSError):  # Mostly there is none. The new copy needs its room.
-            (self._downloads.folder / f"{missing}{DAMAGED}").unlink()
+            (self.downloads.folder / f"{missing}{DAMAGED}").unlink()
         if missing not in self._asked:
             self._asked = [*self._asked, missing][-KEPT:]
         self._want()

@@ -9,36 +9,27 @@ from dataclasses import replace
 from hetertrain.core.frames import unpack_as
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import FrameError
-from hetertrain.link.upstream import Link
+from hetertrain.link.upstream import Channel
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.files import FileRequest
+from hetertrain_edge.relay.interface import Relay
 
 
-class CellInboxes:
-    """A ``Link`` that redirects frames from a vehicle's general inbox to that of this cell.
+class CellInboxes(Relay):
+    """A ``Channel`` that redirects frames from a vehicle's general inbox to that of this cell.
 
     An older agent keeps the general inbox, which the control plane then lends to the gateway.
     """
 
-    def __init__(self, link: Link, cell: str, nodes: Mapping[str, NodeState]) -> None:
+    def __init__(self, link: Channel, cell: str, nodes: Mapping[str, NodeState]) -> None:
         """``nodes`` has the heartbeats of the cell's vehicles, and the caller updates it."""
         self._link, self._cell, self._nodes = link, cell, nodes
         self._older: set[str] = set()
         """Older agents that have asked for a file. One without a job is not in ``nodes``."""
         self.is_allowed = True
         """False while the broker refuses the cell's inboxes, since its rights predate them."""
-
-    @property
-    def bytes_up(self) -> int:
-        """The bytes that the connection has sent."""
-        return self._link.bytes_up
-
-    @property
-    def bytes_down(self) -> int:
-        """The bytes that the connection has received."""
-        return self._link.bytes_down
 
     def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
         """Subscribe to these topics and no others."""
@@ -55,7 +46,7 @@ class CellInboxes:
             replace(outgoing, topic=topics.inbox(node, self._cell)) if node and hears else outgoing
         )
 
-    def handle_south(self, event: mqtt.Event) -> None:
+    def handle_south(self, event: mqtt.Event, now: float) -> bool:
         """Learn from the connection's events which inboxes work."""
         match event:
             case mqtt.Received(topic, frame) if topics.is_files(topic):
@@ -65,3 +56,4 @@ class CellInboxes:
             case mqtt.Denied(what, is_fault=False) if what.startswith("publish on "):
                 if node := topics.recipient_of(topic := what.removeprefix("publish on ")):
                     self.is_allowed = topic == topics.inbox(node)
+        return False

@@ -1,62 +1,83 @@
-"""What a depot's vehicles will need, by the assignments that it keeps. This module does no IO."""
+"""Fetches what a depot's vehicles will need, since they and its uplink may never meet."""
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import islice
+from pathlib import Path
 
-from hetertrain.core.frames import carries, unpack_as
+from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.errors import FrameError
+from hetertrain.identity.check_in import Instructions
+from hetertrain.link.upstream import Channel
 from hetertrain.ota.messages import Release, Shadows
-from hetertrain.wire.cell_status import DEPOT_VEHICLES_MAX
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.cell_status import DEPOT_VEHICLES_MAX, HeldAssignments, ReportWanted
+from hetertrain.wire.events import Outgoing
+from hetertrain_edge.cell.settings import INSTRUCTIONS_FILE
+from hetertrain_edge.relay.cell_files import CellFiles
+from hetertrain_edge.relay.cell_orders import CellOrders
+from hetertrain_edge.relay.interface import Relay
 
 
-@dataclass(frozen=True, slots=True)
-class _Needs:
-    number: int
-    jobs: tuple[WantedJob, ...]
-    release_files: tuple[str, ...]
+class Prefetching(Relay):
+    """Lists a depot's assignments for the control plane, and fetches the files that they name."""
 
+    def __init__(
+        self, depot: str, folder: Path, orders: CellOrders, files: CellFiles, north: Channel
+    ) -> None:
+        self._depot, self._orders, self._files, self._north = depot, orders, files, north
+        self._needs: dict[str, tuple[int, tuple[WantedJob, ...], tuple[str, ...]]] = {}
+        """By vehicle, parked or not: its assignment's number, jobs and files of releases."""
+        self._instructions, self._is_called = folder / INSTRUCTIONS_FILE, False
+        self._followed_at: int | None = None
+        """The time of the instructions that it has followed; None: the needs have changed since."""
+        orders.on_order = self._add
 
-class CellNeeds:
-    """The needs of one depot's vehicles, parked ones included."""
+    def _add(self, order: Assignment) -> None:
+        self._needs[order.node] = order.number, order.jobs, tuple(_files(order.releases))
+        self._followed_at = None
 
-    def __init__(self) -> None:
-        self._vehicles: dict[str, _Needs] = {}
-        self.has_changed = True
-        """Whether ``files`` may differ; the owner resets this."""
+    def recover(self, now: float) -> None:
+        for order in self._orders.stored():
+            self._add(order)
+        self.tick(now)
 
-    def add(self, order: Assignment) -> None:
-        """Take a vehicle's newest assignment."""
-        self._vehicles[order.node] = _Needs(order.number, order.jobs, tuple(_files(order.releases)))
-        self.has_changed = True
+    def handle_north(self, event: mqtt.Event, now: float) -> bool:
+        self._is_called |= isinstance(event, mqtt.Connected)
+        if isinstance(event, mqtt.Received) and carries(event.frame, ReportWanted):
+            self._is_called = True
+            with suppress(FrameError):
+                for node in unpack_as(ReportWanted, event.frame).gone:
+                    self._orders.forget(node)
+                    if self._needs.pop(node, None) is not None:
+                        self._followed_at = None
+        return False
 
-    def forget(self, node: str) -> None:
-        """Drop a vehicle that has left the fleet."""
-        self.has_changed |= self._vehicles.pop(node, None) is not None
+    def tick(self, now: float) -> None:
+        with suppress(OSError, ValueError):  # The depot reports that it cannot write the file.
+            if (changed_at := self._instructions.stat().st_mtime_ns) != self._followed_at:
+                jobs = Instructions.model_validate_json(self._instructions.read_bytes()).jobs
+                self._followed_at = changed_at
+                self._files.prefetch(self._wanted({job.name for job in jobs if job.is_running}))
+        if self._is_called:
+            self._is_called, listed = False, islice(self._needs.items(), DEPOT_VEHICLES_MAX)
+            held = HeldAssignments(cell=self._depot, numbers={node: n[0] for node, n in listed})
+            self._north.publish((Outgoing(topics.members(topics.NO_JOB, held.cell), pack(held)),))
 
-    def numbers(self) -> dict[str, int]:
-        """Return the numbers of the assignments, as many as the control plane takes."""
-        listed = islice(self._vehicles.items(), DEPOT_VEHICLES_MAX)
-        return {node: each.number for node, each in listed}
-
-    def files(self, running: Container[str]) -> list[str]:
+    def _wanted(self, running: Container[str]) -> list[str]:
         """Return the files to keep, the releases' first because they are usually smaller.
 
         An assignment lists all of a vehicle's jobs. The vehicle installs the code of the first,
         and of a later one if it refuses that, which matters only if the later one runs.
         """
-        needs = self._vehicles.values()
-        packages = (
-            job.package
-            for each in needs
-            for place, job in enumerate(each.jobs)
-            if job.package and (not place or job.job in running)
-        )
-        return list(dict.fromkeys((*(f for each in needs for f in each.release_files), *packages)))
+        files = [file for _, _, own in self._needs.values() for file in own]
+        for _, jobs, _ in self._needs.values():
+            files += (job.package for at, job in enumerate(jobs) if not at or job.job in running)
+        return list(dict.fromkeys(filter(None, files)))
 
 
 def _files(frames: Iterable[bytes]) -> Iterator[str]:

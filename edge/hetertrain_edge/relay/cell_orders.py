@@ -4,60 +4,67 @@ them through their gateway, which keeps it for a broker that starts again.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import islice
+from math import inf
 from pathlib import Path
 
 from hetertrain.core.frames import carries, unpack_as
 from hetertrain.core.messages import Assignment
 from hetertrain.errors import FrameError, StoreError
 from hetertrain.link.held_orders import is_authentic
-from hetertrain.link.upstream import Link
+from hetertrain.link.upstream import Channel
 from hetertrain.logging import Logger
 from hetertrain.storage.files import write_whole
+from hetertrain.storage.model_cache import WriteFile
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import CELL_NODES_MAX
 from hetertrain.wire.signing import Check, check_signature
+from hetertrain_edge.relay.interface import Relay
 
 REPLAYED_AT_ONCE, REPLAY_PAUSE_SECONDS = 256, 0.1
 """Faster than that, a large cell's orders would overflow the connection's queue."""
-Writer = Callable[[Callable[[], None]], object]
+WRITTEN_AT_ONCE, RETRY_SECONDS = 16, 30.0
+"""The gateway's other files wait for no more orders than these."""
+SHARD_ORDERS_MAX = 1 << 16
+"""Vehicles that call a shard home, parked ones included."""
 
 
-class CellOrders:
+class CellOrders(Relay):
     """The newest order for each vehicle, verified: a forged number would hide all later ones."""
 
     def __init__(
         self,
         folder: Path,
-        south: Link,
+        south: Channel,
         log: Logger,
-        *,
+        writer: WriteFile,
         check: Check | None = None,
         refuse_older: Callable[[Assignment], None] = lambda _held: None,
-        writer: Writer = lambda do: do(),
-        name: str = "order",
-        orders_max: int | None = None,
-        replays: bool = True,
     ) -> None:
-        """``writer`` does the work on the disk, in its order. Gateways with different ``name``
-        may share the folder; one of them ``replays`` it. ``refuse_older`` is called with the stored
-        order when an older one arrives.
-        """
+        """``refuse_older`` is called with the stored order when an older one arrives."""
         self.on_order: Callable[[Assignment], None] = lambda _order: None
         """Called with each order that is passed on from the cloud."""
         self._check, self._refuse_older = check, refuse_older
-        self._folder, self._south, self._log, self._writer = folder, south, log, writer
-        self._temporary = folder / f".{name}.tmp"
-        self._orders_max, self._replays = orders_max or CELL_NODES_MAX, replays
-        self._lock, self._is_closed = threading.Lock(), threading.Event()
+        self._south, self._log, self._writer = south, log, writer
+        self.share(folder, "order", CELL_NODES_MAX, replays=True)
         self._unwritten: dict[str, bytes] = {}
+        """By vehicle, the order that the disk may lack. An empty one is to be deleted."""
+        self._written: list[tuple[str, bytes]] = []
+        self._unsaid: list[str] = []
+        """The vehicles whose orders a broker that has started again still lacks."""
+        self._write_at = self._replay_at = 0.0
 
-    def handle_north(self, event: mqtt.Event) -> bool:
+    def share(self, folder: Path, name: str, orders_max: int, *, replays: bool) -> None:
+        """Use a folder with gateways that have another ``name``; one of them ``replays`` it."""
+        self._folder, self._temporary = folder, folder / f".{name}.tmp"
+        self._orders_max, self._replays = orders_max, replays
+
+    def handle_north(self, event: mqtt.Event, now: float) -> bool:
         """Take what comes from the cloud; False: it is about something else."""
         if not (isinstance(event, mqtt.Received) and carries(event.frame, Assignment)):
             return False
@@ -67,69 +74,89 @@ class CellOrders:
         except FrameError as error:
             self._log.warning("assignment_not_saved", error=str(error))
             return True
-        with self._lock:
-            held = self._held(order.node)
-            if held and order.number < held.number and is_authentic(held, self._check):
-                self._refuse_older(held)
-                return True
-            self._pass_on(order.node, event.frame)
-            is_first = not self._unwritten
-            if order.node in self._unwritten or len(self._unwritten) < self._orders_max:
-                self._unwritten[order.node] = event.frame
-        if is_first:
-            self._writer(self._write)
+        held = self._held(order.node)
+        if held and order.number < held.number and is_authentic(held, self._check):
+            self._refuse_older(held)
+            return True
+        self._pass_on(order.node, event.frame)
+        if order.node in self._unwritten or len(self._unwritten) < self._orders_max:
+            self._unwritten[order.node] = event.frame
+        self.tick(now)
         self.on_order(order)
         return True
 
     take_north = handle_north  # Its name up to 0.3.0.
 
-    def handle_south(self, event: mqtt.Event) -> None:
+    def handle_south(self, event: mqtt.Event, now: float) -> bool:
         """Tell a broker that may have started again."""
         if isinstance(event, mqtt.Connected) and self._replays:
-            self._writer(self._replay)
+            self._unsaid, self._replay_at = sorted({*self._nodes(), *self._unwritten}), now
+            self.tick(now)
+        return False
 
     take_south = handle_south  # Its name up to 0.3.0.
 
-    def close(self) -> None:
-        """End a replay; what is unwritten is still written."""
-        self._is_closed.set()
+    def tick(self, now: float) -> None:
+        """Go on with a replay, and with the writing."""
+        if self._unsaid and now >= self._replay_at:
+            for node in self._unsaid[:REPLAYED_AT_ONCE]:
+                if carries(frame := self._newest(node), Assignment):
+                    self._pass_on(node, frame)
+            del self._unsaid[:REPLAYED_AT_ONCE]
+            self._replay_at = now + REPLAY_PAUSE_SECONDS
+        self._save(now)
+        writes_at = self._write_at if self._unwritten else inf
+        self.wakes_at = min(writes_at, self._replay_at if self._unsaid else inf)
+
+    def close(self, now: float) -> None:
+        self._writer(partial(self._write, list(self._unwritten.items()), now, is_last=True), now)
 
     def stored(self) -> Iterator[Assignment]:
         """Yield the orders on the disk that can be read."""
-        return filter(None, map(self._held, self._nodes()))
+        return filter(None, map(self._held, sorted(self._nodes())))
 
     def forget(self, node: str) -> None:
-        """Delete a vehicle's order from the disk."""
-
-        def delete() -> None:
-            with suppress(OSError):
-                (self._folder / node).unlink()
-
-        self._writer(delete)
+        """Delete a vehicle's order."""
+        self._unwritten[node] = b""
 
     def _newest(self, node: str) -> bytes:
-        return self._unwritten.get(node) or (self._folder / node).read_bytes()
+        with suppress(OSError):
+            unwritten = self._unwritten.get(node)
+            return (self._folder / node).read_bytes() if unwritten is None else unwritten
+        return b""
 
     def _held(self, node: str) -> Assignment | None:
         try:
             return unpack_as(Assignment, self._newest(node))
-        except (OSError, FrameError):
+        except FrameError:
             return None
 
-    def _write(self) -> None:
-        while True:
-            with self._lock:
-                node, frame = next(iter(self._unwritten.items()))
+    def _save(self, now: float) -> None:
+        if now < self._write_at:  # It is infinite while the store's thread writes.
+            return
+        while self._written:
+            node, frame = self._written.pop()
+            if self._unwritten.get(node) is frame:
+                del self._unwritten[node]
+        if orders := list(islice(self._unwritten.items(), WRITTEN_AT_ONCE)):
+            self._write_at, is_last = inf, len(orders) == len(self._unwritten)
+            self._writer(partial(self._write, orders, now, is_last=is_last), now)
+
+    def _write(self, orders: list[tuple[str, bytes]], now: float, *, is_last: bool) -> None:
+        pause_seconds = 0.0
+        for node, frame in orders:
             try:
-                write_whole(self._folder / node, (frame,), self._temporary)
-            except StoreError as error:
+                if frame:
+                    write_whole(self._folder / node, (frame,), self._temporary)
+                else:
+                    (self._folder / node).unlink(missing_ok=True)
+                self._written.append((node, frame))
+            except (StoreError, OSError) as error:
                 self._log.warning("assignment_not_saved", error=str(error))
-            with self._lock:
-                if self._unwritten[node] is frame:
-                    del self._unwritten[node]
-                if not self._unwritten:
-                    break
-        self._make_room()
+                pause_seconds = RETRY_SECONDS
+        if is_last:
+            self._make_room()
+        self._write_at = self.wakes_at = now + pause_seconds
 
     def _nodes(self) -> list[str]:
         return [path.name for path in self._folder.glob("*") if topics.is_name(path.name)]
@@ -140,20 +167,9 @@ class CellOrders:
             if (excess := len(nodes := self._nodes()) - self._orders_max) > 0:
                 paths = [self._folder / node for node in nodes]
                 paths.sort(key=lambda path: path.stat().st_mtime)
-                for path in islice(filter(_is_order, paths), excess + self._orders_max // 100):
+                orders = (p for p in paths if p.is_file() and carries(p.read_bytes(), Assignment))
+                for path in islice(orders, excess + self._orders_max // 100):
                     path.unlink()
-
-    def _replay(self) -> None:
-        for number, node in enumerate({*self._nodes(), *list(self._unwritten)}, 1):
-            with self._lock, suppress(OSError):
-                if carries(frame := self._newest(node), Assignment):
-                    self._pass_on(node, frame)
-            if not number % REPLAYED_AT_ONCE and self._is_closed.wait(REPLAY_PAUSE_SECONDS):
-                return
 
     def _pass_on(self, node: str, frame: bytes) -> None:
         self._south.publish((Outgoing(topics.jobs(node), frame, retain=True),))
-
-
-def _is_order(path: Path) -> bool:
-    return path.is_file() and carries(path.read_bytes(), Assignment)

@@ -1,6 +1,6 @@
-"""Relays fleet statistics and inventories between the control plane and a cell's own broker.
+"""Relays the control plane's questions to a cell's own broker: statistics, inventories and logs.
 
-Questions and replies are signed end to end, and the control plane repeats its questions, so the
+Vehicles verify the questions themselves, and the control plane repeats its questions, so the
 gateway stores nothing. It also passes on heartbeats of vehicles without a job, which its report on
 the cell leaves out: else nobody would know where to ask them.
 """
@@ -12,46 +12,45 @@ from typing import get_args
 from hetertrain.core.frames import carries, unpack
 from hetertrain.errors import FrameError
 from hetertrain.link.held_orders import Numbered
-from hetertrain.link.upstream import Link
+from hetertrain.link.upstream import Channel
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.inventory import Inventory, InventoryRequest
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
-from hetertrain.wire.reports import CELL_NODES_MAX
+from hetertrain.wire.reports import CELL_NODES_MAX, LogLines, LogRequest
+from hetertrain_edge.relay.interface import Relay
 
+REQUESTS = (Question, ReplyTaken, InventoryRequest, LogRequest)
 FRAME_BYTES_MAX, ORDER_BYTES_MAX = 16 << 10, 128 << 10
+ANSWER_BYTES_MAX = {Reply: FRAME_BYTES_MAX, Inventory: FRAME_BYTES_MAX, LogLines: 64 << 10}
 JOBLESS_SECONDS = 60.0
 """Such a vehicle's heartbeat is passed on so often at most."""
 
 
-def subscriptions(gateway: str, job: str) -> tuple[str, ...]:
-    """Return what a gateway listens to at its cell's broker for this."""
-    jobless = () if job == topics.NO_JOB else (topics.state(topics.ANY, topics.NO_JOB, gateway),)
-    return (topics.log(topics.ANY), *jobless)
-
-
-class CellQuestions:
+class CellQuestions(Relay):
     """One gateway's relay, between its cell's link (south) and the cloud's (north)."""
 
-    def __init__(self, gateway: str, job: str, north: Link, south: Link) -> None:
+    def __init__(self, gateway: str, job: str, north: Channel, south: Channel) -> None:
         self._gateway, self._job, self._north, self._south = gateway, job, north, south
+        self.subscriptions = (topics.log(topics.ANY),)
+        if job != topics.NO_JOB:
+            self.subscriptions += (topics.state(topics.ANY, topics.NO_JOB, gateway),)
         self._asked: dict[str, None] = {}
         """Vehicles that owe a reply. Several gateways may share a broker, and hear all replies."""
         self._told: set[str] = set()
         self._told_until = 0.0
 
-    def handle_north(self, event: mqtt.Event) -> bool:
+    def handle_north(self, event: mqtt.Event, now: float) -> bool:
         """Take what comes from the cloud; False: it is about something else."""
         if not isinstance(event, mqtt.Received):
             return False
-        if not any(carries(event.frame, kind) for kind in (Question, ReplyTaken, InventoryRequest)):
-            return False
         try:
-            message = unpack(event.frame)
+            message = any(carries(event.frame, kind) for kind in REQUESTS) and unpack(event.frame)
         except FrameError:
             return False
-        assert isinstance(message, Question | ReplyTaken | InventoryRequest), "its head said so"
+        if not isinstance(message, REQUESTS) or message.node == self._gateway:
+            return False
         if not isinstance(message, ReplyTaken):
             self._asked.pop(message.node, None)
             self._asked[message.node] = None
@@ -68,8 +67,9 @@ class CellQuestions:
             return False
         match event.topic.removeprefix(f"{topics.ROOT}/").split("/"):
             case ["node", node, "log"]:
-                if node in self._asked and any(carries(event.frame, k) for k in (Reply, Inventory)):
-                    self._relay(event.frame)
+                for answer, bytes_max in ANSWER_BYTES_MAX.items():
+                    if node in self._asked and carries(event.frame, answer):
+                        self._relay(event.frame, bytes_max)
                 for kind in get_args(Numbered):  # The vehicle returns an order that it holds.
                     if carries(event.frame, kind) and self._is_due(f"{node} {kind.__name__}", now):
                         self._relay(event.frame, ORDER_BYTES_MAX)

@@ -5,13 +5,12 @@ It is repeated every ``REPEAT_SECONDS`` while a vehicle trains, and otherwise ev
 
 A heartbeat is kept until the control plane has acknowledged a report with it, so the cloud also
 learns what a vehicle said before it parked during an outage.
-
-This module does no IO: its caller brings the time, publishes, and saves what is unacknowledged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from math import inf
 
@@ -20,6 +19,7 @@ from hetertrain.core.messages import NodeState
 from hetertrain.core.status import MILESTONES_MAX, gist, milestone
 from hetertrain.errors import FrameError
 from hetertrain.identity.certificate_watch import Presented
+from hetertrain.link.upstream import Channel
 from hetertrain.transport import mqtt
 from hetertrain.upgrade import old_members
 from hetertrain.wire import topics
@@ -38,6 +38,7 @@ from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.reports import CellMembers
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain_edge.relay.interface import Relay
 
 CHANGED_SECONDS = 5.0
 """News is reported at most this often."""
@@ -66,18 +67,19 @@ class _Held:
     is_online: bool
 
 
-class CellReport:
+class CellReport(Relay):
     """One gateway's reports; the thread that owns the downlink owns it too."""
 
-    def __init__(self, downlink: Downlink, first_number: int) -> None:
+    def __init__(self, uplink: Uplink, downlink: Downlink, north: Channel, first_number: int):
         """Count from ``first_number``, which must differ between starts."""
-        self.presented = Presented()
-        """The certificate of the cell's broker; the owner keeps it current."""
+        # On the cloud's broker, the job's aggregator reports outdated nodes of every cell.
+        self.subscriptions = (topics.first_state(topics.ANY),)
+        self.watch: Callable[[], Presented] = Presented
         self.must_save = False
         """Whether ``unacknowledged`` has changed in more than figures; the owner resets this."""
         self.may_be_quiet = True
         """False: the uplink costs nothing, so the vehicles' figures stay current."""
-        self._downlink = downlink
+        self._uplink, self._downlink, self._north = uplink, downlink, north
         self._held: dict[str, list[_Held]] = {}
         """By vehicle, the newest heartbeat of each milestone, the oldest first."""
         self._omitted: dict[str, int] = {}
@@ -92,24 +94,25 @@ class CellReport:
         """The pause that the last report has announced; 0: the usual one."""
         self._reported = self._connected_after = 0
         """The numbers of the last report, and of the last one on an earlier connection."""
-        self._presented = self.presented
+        self._presented = Presented()
         self._told: set[str] | None = None
         """The vehicles that were present in the last report on this connection, if any."""
         self._news_at = self._repeat_at = self._quiet_until = 0.0
         self._old_cloud_at = inf
         """A cloud that has acknowledged nothing by this time may be too old for ``CellStatus``."""
 
-    def handle_south(self, event: mqtt.Event, now: float) -> None:
-        """Keep a heartbeat of the cell. The downlink must get the event too."""
-        if not isinstance(event, mqtt.Received):
-            return
+    def handle_south(self, event: mqtt.Event, now: float) -> bool:
+        """Keep a heartbeat of the cell, which the driver gets too."""
+        if isinstance(event, mqtt.Received):
+            with suppress(FrameError):  # The downlink reports the frame.
+                self._hear(event, now)
+        return False
+
+    def _hear(self, event: mqtt.Received, now: float) -> None:
         sender = topics.sender_of(event.topic), self._downlink.job, self._downlink.cell
         if event.topic != topics.state(*sender):
             return
-        try:
-            state = unpack_as(NodeState, event.frame)
-        except FrameError:
-            return  # The downlink reports the frame.
+        state = unpack_as(NodeState, event.frame)
         if (state.node, state.job, state.cell) != sender:
             return
         if state.is_online or not event.is_retained:
@@ -139,23 +142,21 @@ class CellReport:
         taken = 0 if node in self._postponed else self._taken
         return [each for each in self._held.get(node, ()) if each.number > taken]
 
-    def handle_north(self, event: mqtt.Event) -> bool:
+    def handle_north(self, event: mqtt.Event, now: float) -> bool:
         """Handle the control plane's request or acknowledgement, and return whether it is one."""
         if not isinstance(event, mqtt.Received):
             return False
         if carries(event.frame, ReportWanted):
             self._has_news = True
             return True
-        if not carries(event.frame, StatusTaken):
-            return False
-        try:
-            taken = unpack_as(StatusTaken, event.frame)
-        except FrameError:
-            return False
-        if max(self._taken, self._first_number) < taken.number <= self._number:
-            self._allows_quiet = taken.allows_quiet
-            self._forget_before(taken.number)
-        return True
+        if carries(event.frame, StatusTaken):
+            with suppress(FrameError):  # The uplink reports the frame.
+                taken = unpack_as(StatusTaken, event.frame)
+                if max(self._taken, self._first_number) < taken.number <= self._number:
+                    self._allows_quiet = taken.allows_quiet
+                    self._forget_before(taken.number)
+                return True
+        return False
 
     @property
     def owes_news(self) -> bool:
@@ -194,22 +195,23 @@ class CellReport:
         is_present = held.is_online and node in self._downlink.nodes
         return Relayed(node, held.number, age, is_present, held.frame)
 
-    def tick(self, uplink: Uplink, now: float) -> tuple[Outgoing, ...]:
-        """Return the parts of a report if one is due."""
-        present = self._downlink.nodes.keys()
+    def tick(self, now: float) -> None:
+        """Send the parts of a report if one is due."""
+        uplink, present, self.wakes_at = self._uplink, self._downlink.nodes.keys(), inf
         if not uplink.is_connected:
             self._told, self._old_cloud_at, self._connected_after = None, inf, self._number
-            return ()
-        has_news = self._has_news or self._told != present or self._presented != self.presented
+            return
+        has_news = self._has_news or self._told != present or self._presented != self.watch()
         works = any(each.active for each in self._downlink.nodes.values())
         is_quiet = self._allows_quiet and self._taken >= self._reported and not works
         repeat_at = max(self._repeat_at, self._quiet_until if is_quiet else 0.0)
-        if self._told is not None and now < (self._news_at if has_news else repeat_at):
-            return ()
+        self.wakes_at = self._news_at if has_news else repeat_at
+        if self._told is not None and now < self.wakes_at:
+            return
         longer = QUIET_FACTOR * int(REPEAT_SECONDS if has_news else self._quiet_seconds)
         self._quiet_seconds = min(longer, QUIET_SECONDS_MAX) * self.may_be_quiet
         self._quiet_until = now + self._quiet_seconds
-        self._told, self._has_news, self._presented = set(present), False, self.presented
+        self._told, self._has_news, self._presented = set(present), False, self.watch()
         self._old_cloud_at = min(self._old_cloud_at, now + REPEAT_SECONDS)
         self._number = self._reported = self._number + 1
         frames = list(map(pack, self._parts(now)))
@@ -217,10 +219,12 @@ class CellReport:
         pause = max(
             CHANGED_SECONDS, airtime_seconds / LINK_SHARE, len(present) / MEMBERS_PER_SECOND
         )
-        self._repeat_at = now + max(REPEAT_SECONDS, airtime_seconds / LINK_SHARE_MAX)
+        self._repeat_at = self.wakes_at = now + max(
+            REPEAT_SECONDS, airtime_seconds / LINK_SHARE_MAX
+        )
         self._news_at = min(now + pause, self._repeat_at)
         topic = topics.members(self._downlink.job, self._downlink.cell)
-        return tuple(Outgoing(topic, frame) for frame in frames)
+        self._north.publish(tuple(Outgoing(topic, frame) for frame in frames))
 
     def _entries(self, now: float) -> Iterator[Relayed]:
         room_bytes = PAST_BYTES_MAX
@@ -234,7 +238,7 @@ class CellReport:
                 self._postponed[node] = self._number
 
     def _parts(self, now: float) -> Iterator[CellStatus | CellMembers]:
-        downlink, ends = self._downlink, self.presented.expires_at
+        downlink, ends = self._downlink, self._presented.expires_at
         payloads = list(compressed(self._entries(now)))
         head = CellStatus(
             job=downlink.job,
@@ -244,7 +248,7 @@ class CellReport:
             parts=len(payloads),
             omitted=len(self._omitted),
             certificate_ends=0 if ends is None else max(1, int(ends.timestamp())),
-            certificate_error=self.presented.error[:320],
+            certificate_error=self._presented.error[:320],
             quiet_seconds=self._quiet_seconds,
             is_back=self.may_be_quiet and self._taken <= self._connected_after,
         )

@@ -1,4 +1,4 @@
-"""A cell's evaluation on its gateway's disk: the plan, its models, and the undelivered results.
+"""Relays the job's evaluation plan and its models, and keeps them with the undelivered results.
 
 A gateway that restarts without the cloud can then still ask its vehicles, and loses no answer of
 one that has left. Nothing waits for these files: if they are lost, the cell is asked again.
@@ -7,6 +7,7 @@ one that has left. Nothing waits for these files: if they are lost, the cell is 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 
 import msgpack
@@ -15,89 +16,115 @@ from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.metrics import statistics_of
 from hetertrain.errors import HetertrainError, StoreError
-from hetertrain.logging import Logger
-from hetertrain.storage.files import write_whole
-from hetertrain.storage.store import Store
-from hetertrain.wire.evaluation import Blob, EvaluationPlan, PooledReport
-from hetertrain.wire.node.evaluation_client import EvaluationClient
+from hetertrain.storage.files import sync, write_whole
+from hetertrain.wire.evaluation import Blob, EvaluationPlan, PooledReport, ResultKey
+from hetertrain.wire.node.evaluation_client import Fetched
+from hetertrain.wire.node.uplink import Heard
+from hetertrain_edge.driver import GatewayDriver
+from hetertrain_edge.relay.interface import Relay
 
 FILE, BLOB_SUFFIX = "round", ".blob"
-PART_BYTES = 1 << 20
+"""The file has a msgpack array of the plan and the reports. Further reports may follow it."""
+PART_BYTES, RETRY_SECONDS = 1 << 20, 30.0
 
 
-class SavedEvaluation:
-    """Saves and restores one gateway's evaluation; the thread that owns the driver owns it."""
+class CellEvaluation(Relay):
+    """One gateway's evaluation. Only a cell that can work offline has a ``folder`` for it."""
 
-    def __init__(self, folder: Path, client: EvaluationClient, log: Logger) -> None:
-        self._folder, self._client, self._log = folder, client, log
+    def __init__(self, driver: GatewayDriver, folder: Path | None = None) -> None:
+        self._driver, self._client = driver, driver.uplink.evaluation
+        self._folder, self._log = folder, driver.log
         self._plan: EvaluationPlan | None = None
         self._blobs: Mapping[str, Blob] = {}
-        self._saved = self._gist()
-        self._is_writing = False
+        self._saved: tuple[EvaluationPlan | None, set[ResultKey]] | None = (None, set())
+        """The plan and the results that the file has; None: it may end in a torn report."""
+        self._is_writing, self._retry_at = False, 0.0
         self._intact: set[str] = set()
-        """The blobs on the disk. After ``load``, only the writer's thread uses this."""
+        """The blobs on the disk. After ``recover``, only the store's thread uses this."""
 
-    def _gist(self) -> object:
-        unsent = self._client.unsent
-        return self._plan, len(unsent), next(reversed(unsent), None)
-
-    def load(self) -> None:
-        """Give the client what was saved, as far as that is intact."""
-        if not (path := self._folder / FILE).exists():
+    def recover(self, now: float) -> None:
+        """Offer the cell what was saved, as far as that is intact."""
+        if (folder := self._folder) is None or not (folder / FILE).exists():
             return
         try:
-            plan, *reports = msgpack.unpackb(path.read_bytes())
-            for report in reports:
+            (entries := msgpack.Unpacker(max_buffer_size=0)).feed((folder / FILE).read_bytes())
+            plan, *reports = next(entries, [])
+            for report in chain(reports, entries):
                 for result in unpack_as(PooledReport, report).joined().results:
                     self._client.deliver(result)
             if plan:
                 self._client.restore(
-                    unpack_as(EvaluationPlan, plan), lambda name: self._path(name).read_bytes()
+                    unpack_as(EvaluationPlan, plan),
+                    lambda name: (folder / f"{name}{BLOB_SUFFIX}").read_bytes(),
                 )
         except (OSError, ValueError, TypeError, HetertrainError) as error:
             self._log.error("saved_evaluation_unusable", error=str(error))
         self._intact = set(self._client.blobs)
+        self.handle_heard(Fetched(), now)
+        self._driver.cell.evaluation.note(self._client.unsent.values())
+        if self._plan is not None or self._client.unsent:
+            self._saved = None
 
-    def offered(self, plan: EvaluationPlan, blobs: Mapping[str, Blob]) -> None:
-        """Note the plan that the cell is now served, with all its blobs."""
-        self._plan, self._blobs = (plan, dict(blobs)) if plan.candidates else (None, {})
+    def handle_heard(self, event: Heard, now: float) -> None:
+        """Offer the cell the newest plan, once all its blobs are here."""
+        plan, blobs = self._client.plan, self._client.blobs
+        if isinstance(event, Fetched) and plan is not None and self._client.lacks is None:
+            self._driver.cell.evaluation.offer(plan, blobs)
+            self._plan, self._blobs = (plan, dict(blobs)) if plan.candidates else (None, {})
+            self._driver.cell.tick(now)
 
-    def save(self, store: Store, now: float, *, is_last: bool = False) -> None:
-        """Write what has changed. Unless this ``is_last``, a write that is under way ends first."""
-        if self._saved == self._gist() or (self._is_writing and not is_last):
+    def tick(self, now: float) -> None:
+        """Append new results. The file is rewritten once half of its results are delivered."""
+        if self._is_writing or now < self._retry_at:
             return
-        self._saved, self._is_writing = self._gist(), True
-        plan, blobs, results = self._plan, self._blobs, tuple(self._client.unsent.values())
+        unsent, saved = self._client.unsent, self._saved
+        if saved is None or saved[0] != self._plan or len(saved[1]) > 2 * len(unsent):
+            self._save(None, now)
+        elif new := [key for key in unsent if key not in saved[1]]:
+            self._save(new if saved[1] else None, now)  # Without results, there may be no file.
+            saved[1].update(new)
 
-        def end(now: float) -> None:
+    def close(self, now: float) -> None:
+        """Leave a file without further reports, which earlier releases can read too."""
+        if self._saved != (self._plan, set()) or self._client.unsent:
+            self._save(None, now)
+
+    def _save(self, new: Sequence[ResultKey] | None, now: float) -> None:
+        """Append some results to the file, or rewrite it whole."""
+        if (folder := self._folder) is None:
+            return
+        plan, blobs, unsent = self._plan, self._blobs, self._client.unsent
+        results, self._is_writing = [unsent[key] for key in new or unsent], True
+        self._saved = self._saved if new else (plan, set(unsent))
+
+        def write() -> None:
+            reports = list(map(_packed, results))
+            try:
+                if new:
+                    with (folder / FILE).open("ab") as file:
+                        file.writelines(map(msgpack.packb, reports))
+                    sync(folder / FILE)
+                else:
+                    self._rewrite(folder, [pack(plan) if plan else b"", *reports], blobs)
+            except (OSError, StoreError) as error:
+                self._log.error("evaluation_not_saved", error=str(error))
+                self._saved, self._retry_at = None, now + RETRY_SECONDS
             self._is_writing = False
-            self.save(store, now)
 
-        store.write_file(lambda: self._write(plan, blobs, results), now, end)
+        self._driver.stores.write_file(write, now)
 
-    def interrupt(self) -> None:
-        """Note that the store has failed, and so may never end a write."""
-        self._saved, self._is_writing = None, False
+    def _rewrite(self, folder: Path, frames: list[bytes], blobs: Mapping[str, Blob]) -> None:
+        for name in blobs.keys() - self._intact:
+            starts = range(0, blobs[name].size_bytes, PART_BYTES)
+            parts = (blobs[name].read(at, PART_BYTES) for at in starts)
+            write_whole(folder / f"{name}{BLOB_SUFFIX}", parts)
+        self._intact = set(blobs)
+        write_whole(folder / FILE, (msgpack.packb(frames),))
+        for path in folder.glob(f"*{BLOB_SUFFIX}"):
+            if path.stem not in blobs:
+                path.unlink()
 
-    def _path(self, name: str) -> Path:
-        return self._folder / f"{name}{BLOB_SUFFIX}"
 
-    def _write(
-        self, plan: EvaluationPlan | None, blobs: Mapping[str, Blob], results: Sequence[Result]
-    ) -> None:
-        reports = (
-            PooledReport(node=each.node, results=(each,), statistics=(statistics_of(each.metrics),))
-            for each in results
-        )
-        try:
-            for name in blobs.keys() - self._intact:
-                starts = range(0, blobs[name].size_bytes, PART_BYTES)
-                write_whole(self._path(name), (blobs[name].read(at, PART_BYTES) for at in starts))
-            self._intact = set(blobs)
-            frames = [b"" if plan is None else pack(plan), *map(pack, reports)]
-            write_whole(self._folder / FILE, (msgpack.packb(frames),))
-            for path in self._folder.glob(f"*{BLOB_SUFFIX}"):
-                if path.stem not in blobs:
-                    path.unlink()
-        except (OSError, StoreError) as error:
-            self._log.error("evaluation_not_saved", error=str(error))
+def _packed(result: Result) -> bytes:
+    statistics = (statistics_of(result.metrics),)
+    return pack(PooledReport(node=result.node, results=(result,), statistics=statistics))

@@ -11,9 +11,10 @@ import msgpack
 from hetertrain.errors import FrameError, StoreError
 from hetertrain.logging import Logger
 from hetertrain.storage.files import write_whole
+from hetertrain.storage.model_cache import WriteFile
 from hetertrain.wire.cell_status import Relayed, compressed, expanded
-from hetertrain_edge.relay.cell_orders import Writer
 from hetertrain_edge.relay.cell_report import CellReport
+from hetertrain_edge.relay.interface import Relay
 
 FILE = "statuses"
 """It holds a msgpack array: the time of writing, and then the payloads of a report."""
@@ -22,7 +23,7 @@ ENTRIES_PER_SECOND = 200
 RETRY_SECONDS = 30.0
 
 
-class SavedStatuses:
+class SavedStatuses(Relay):
     """One report's file; the thread that owns the report owns it too."""
 
     def __init__(
@@ -30,16 +31,16 @@ class SavedStatuses:
         report: CellReport,
         directory: Path,
         wall_seconds: Callable[[], float],
-        writer: Writer,
+        writer: WriteFile,
         log: Logger,
     ) -> None:
-        """``wall_seconds`` returns the seconds since 1970, and ``writer`` runs the disk's work."""
+        """``wall_seconds`` returns the seconds since 1970."""
         self._report, self._path = report, directory / FILE
         self._wall_seconds, self._writer, self._log = wall_seconds, writer, log
         self._due_at = -inf
         self._is_empty = not self._path.exists()
 
-    def load(self, now: float) -> None:
+    def recover(self, now: float) -> None:
         """Give the report what was saved. Damage is logged, and vehicles repeat their verdicts."""
         try:
             saved_at, *payloads = msgpack.unpackb(self._path.read_bytes())
@@ -52,15 +53,19 @@ class SavedStatuses:
         except (OSError, FrameError, ValueError, TypeError) as error:
             self._log.error("statuses_not_read", file=str(self._path), error=str(error))
 
-    def save(self, now: float, *, is_last: bool = False) -> None:
-        """Rewrite the file if that is due, or if the gateway is stopping."""
-        if not is_last and (not self._report.must_save or now < self._due_at):
-            return
+    def tick(self, now: float) -> None:
+        """Rewrite the file if that is due."""
+        if self._report.must_save and now >= self._due_at:
+            self.close(now)
+        self.wakes_at = self._due_at if self._report.must_save else inf
+
+    def close(self, now: float) -> None:
+        """Rewrite the file."""
         self._report.must_save = False
         entries, saved_at = self._report.unacknowledged(now), self._wall_seconds()
         if entries or not self._is_empty:
             self._due_at, self._is_empty = inf, False
-            self._writer(lambda: self._write(entries, saved_at, now))
+            self._writer(lambda: self._write(entries, saved_at, now), now)
 
     def _write(self, entries: Sequence[Relayed], saved_at: float, now: float) -> None:
         try:
@@ -69,4 +74,7 @@ class SavedStatuses:
             self._log.error("statuses_not_saved", error=str(error))
             self._report.must_save, self._due_at = True, now + RETRY_SECONDS
         else:
-            self._is_empty, self._due_at = not entries, now + len(entries) / ENTRIES_PER_SECOND
+            self._is_empty, self._due_at = (
+                not entries,
+                now + len(entries) / ENTRIES_PER_SECOND,
+            )

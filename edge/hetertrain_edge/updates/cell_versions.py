@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from base64 import b64decode, b64encode
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 
@@ -25,8 +24,9 @@ from hetertrain.core.recipe import continued
 from hetertrain.link.cell import Cell
 from hetertrain.logging import Logger
 from hetertrain.storage.model_cache import ModelCache
-from hetertrain_edge.updates.backlog import Backlog, Loaded
+from hetertrain_edge.updates.backlog import Loaded
 from hetertrain_edge.updates.local_versions import LocalVersions
+from hetertrain_edge.updates.stores import Stores
 
 LOCAL_NOTED = 16
 """Of this many local versions the first is noted on the disk."""
@@ -36,14 +36,10 @@ LAYOUT_NOTE = "layout"
 class CellVersions:
     """What one gateway's cell is served; the thread that owns the driver owns it."""
 
-    def __init__(
-        self, cell: Cell, backlog: Backlog, directory: Path, log: Logger, local: LocalVersions
-    ) -> None:
+    def __init__(self, cell: Cell, stores: Stores, log: Logger, local: LocalVersions) -> None:
         """``local`` says whether and when the cell has versions of its own."""
-        self._cell = cell
-        self._backlog = backlog
-        self._log = log
-        self._kept = ModelCache(directory / "model.frame", backlog.store.write_file, log)
+        self._cell, self._stores, self._log = cell, stores, log
+        self._kept = ModelCache(stores.directory / "model.frame", stores.write_file, log)
         self._local = local
         self._merge: LocalMerge | None = None
         """It outlasts an outage, until the cloud's next version holds its work."""
@@ -54,18 +50,16 @@ class CellVersions:
         self.newest: Model | None = None
         """The newest version of the cloud."""
 
-    def use(self, backlog: Backlog) -> None:
-        """Go on with a store that was opened again."""
-        self._backlog = backlog
-        self._kept.write_file = backlog.store.write_file
-        self._merge = None  # It may have updates that the disk has lost.
+    def forget_merge(self) -> None:
+        """Go on with a store that was opened again, which may have lost updates."""
+        self._merge = None
 
     def on_layout(self, layout: ParameterLayout) -> None:
         """Keep the model's layout, which momentum needs, for a restart without the cloud."""
         if self._layout is None or layout.places != self._layout.places:
             self._layout = layout
             text = b64encode(ModelDescription(layout).to_bytes()).decode()
-            self._backlog.store.note(LAYOUT_NOTE, text)
+            self._stores.store.note(LAYOUT_NOTE, text)
 
     @property
     def local_number(self) -> int:
@@ -76,22 +70,22 @@ class CellVersions:
         """Serve the version that was kept, or the cell's own on it where there was one; return the
         kept one. None: there is none of this run.
         """
-        if (text := self._backlog.store.noted(LAYOUT_NOTE)) is not None:
+        if (text := self._stores.store.noted(LAYOUT_NOTE)) is not None:
             self._layout = ModelDescription.from_bytes(b64decode(text)).layout
         model = self._kept.load()
         if model is None or model.config.run_id != machine.gate.run_id:
             return None
         self.newest = model
         machine.serve(model.version, model.config.statistics)
-        noted = int(self._backlog.store.noted("local") or 0)
+        noted = int(self._stores.store.noted("local") or 0)
         # At least as many as there were.
         self._local.number = noted + LOCAL_NOTED if noted else 0
         if noted:
-            self._backlog.store.note("local", str(self._local.number))
+            self._stores.store.note("local", str(self._local.number))
         self._local.worked(machine.nodes(), now)
         if self._local.number and not self._local.obstacle(machine.gate.size):
             self.make_local(machine, now)
-            self._backlog.store.commit(now)
+            self._stores.store.commit(now)
         if not self._serves_local:
             self._serve(model, now)
         return model
@@ -103,7 +97,7 @@ class CellVersions:
         had_local, self._local.number = self._local.number > 0, 0
         self._serve(model, now)
         if had_local:
-            self._backlog.store.note("local", "0")
+            self._stores.store.note("local", "0")
 
     take = on_model  # Its name up to 0.3.0.
 
@@ -172,7 +166,7 @@ class CellVersions:
                 self._serve_local(merge, number, now)
             return True
 
-        self._backlog.load(steps, on_loaded, now, machine.gate.size)
+        self._stores.backlog.load(steps, on_loaded, now, machine.gate.size)
 
     def drop_discarded(self, machine: Gateway, now: float) -> None:
         """Replace the local version by one without the updates that the cloud has discarded. If it
@@ -190,7 +184,7 @@ class CellVersions:
         model, made = self.newest, merge.checkpoint
         assert model is not None, "it was received or kept"
         if number % LOCAL_NOTED == 1:
-            self._backlog.store.note("local", str(number))
+            self._stores.store.note("local", str(number))
         if not np.isfinite(made.vector).all():
             self._log.error("local_version_not_finite", version=made.version, local=number)
             return

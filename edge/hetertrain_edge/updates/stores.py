@@ -8,6 +8,7 @@ gateway goes on from there as after a restart.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from pathlib import Path
 
 from hetertrain.core.retry import RetryDelay
@@ -17,6 +18,7 @@ from hetertrain.service import report_damage
 from hetertrain.storage.files import takes_writes
 from hetertrain.storage.store import FILE, Store
 from hetertrain.storage.version_floor import SavedVersionFloor
+from hetertrain.storage.writer import Then, nothing
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain_edge.updates.backlog import PAGE_BYTES, Backlog
 from hetertrain_edge.updates.forwarding import Form, Forwarding
@@ -43,12 +45,9 @@ class Stores:
         Raises:
             StoreError: the directory is not usable.
         """
-        self._directory = directory
-        self._first_seq = first_seq
-        self._form = form
-        self._inbox_bytes_max = inbox_bytes_max
-        self._uplink = uplink
-        self._log = log
+        self.directory, self.first_seq = directory, first_seq
+        self._form, self._inbox_bytes_max = form, inbox_bytes_max
+        self._uplink, self._log = uplink, log
         self.failure = ""
         """Why nothing can be made durable; empty: all is well."""
         self.retry_at = math.inf
@@ -58,14 +57,22 @@ class Stores:
         self._open()
 
     def _open(self) -> None:
-        directory, log = self._directory, self._log
+        directory, log = self.directory, self._log
         self.store = Store(directory / FILE, page_bytes=PAGE_BYTES)
         report_damage(self.store, log)
         node = self._uplink.state.node
         self.forwarding = Forwarding(self._form, node, directory, self.store.write, log)
-        self.backlog = Backlog(self.store, self._first_seq, log, self._inbox_bytes_max)
+        self.backlog = Backlog(self.store, self.first_seq, log, self._inbox_bytes_max)
         self.config = SavedConfig(self.store)
         self.newest = SavedVersionFloor(self.store, self._uplink)
+
+    def write_file(self, do: Callable[[], object], now: float, then: Then = nothing) -> None:
+        """Do as ``Store.write_file`` in the store that is open, or at once while none is."""
+        if self.failure:
+            do()
+            then(now)
+        else:
+            self.store.write_file(do, now, then)
 
     def fail(self, error: StoreError, now: float) -> None:
         """Write nothing more until they are open again."""
@@ -81,7 +88,7 @@ class Stores:
             StoreError: they cannot be opened yet.
         """
         self.retry_at = now + self._delay.seconds
-        if not takes_writes(self._directory):
+        if not takes_writes(self.directory):
             return False
         self._reopened_at = now
         self._open()

@@ -16,7 +16,7 @@ from hetertrain.core.events import NodeGone
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import Content, Flushed, NodeState, Receipt, Sync, Verdict
 from hetertrain.errors import TransportError
-from hetertrain.link.upstream import Link
+from hetertrain.link.upstream import Channel
 from hetertrain.logging import Logger
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
@@ -36,7 +36,7 @@ class Cell:
     def __init__(
         self,
         downlink: Downlink,
-        link: Link,
+        link: Channel,
         on_event: Callable[[Event, float], None],
         log: Logger,
         on_refused: Callable[[Refusal], None] = lambda _refusal: None,

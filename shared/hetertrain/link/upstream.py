@@ -20,8 +20,18 @@ from hetertrain.wire.events import FrameRefused, Outgoing
 from hetertrain.wire.node.uplink import Heard, Uplink, UplinkReady
 
 
-class Link(Protocol):
-    """What the parts need of a connection; ``transport.mqtt`` has the real one, the simulator
+class Channel(Protocol):
+    """What an aggregator or a relay needs of a connection."""
+
+    def publish(self, outgoing: tuple[Outgoing, ...]) -> None:
+        """Queue frames; never blocks."""
+
+    def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
+        """Subscribe to these topics and no others, before anything that is published next."""
+
+
+class Link(Channel, Protocol):
+    """What a node needs of a connection; ``transport.mqtt`` has the real one, the simulator
     another.
     """
 
@@ -32,12 +42,6 @@ class Link(Protocol):
     @property
     def bytes_down(self) -> int:
         """Bytes that reached this end."""
-
-    def publish(self, outgoing: tuple[Outgoing, ...]) -> None:
-        """Queue frames; never blocks."""
-
-    def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
-        """Subscribe to these topics and no others, before anything that is published next."""
 
 
 class Upstream:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import filterfalse
 from pathlib import Path
+from typing import Protocol
 
 from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.errors import FrameError
@@ -17,8 +18,8 @@ from hetertrain.logging import Logger
 from hetertrain.ota.compression import decompress
 from hetertrain.ota.package_reuse import PackageReuse
 from hetertrain.storage.files import sha256_of, sync
-from hetertrain.storage.store import Store
 from hetertrain.storage.stored_files import DAMAGED
+from hetertrain.storage.writer import Then
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.files import FILE_BYTES_MAX, PIECE_BYTES_MAX, Download, FileChunk
@@ -41,6 +42,13 @@ def is_file_name(name: str) -> bool:
     would then be deleted as damaged.
     """
     return _FILE_NAME.fullmatch(name) is not None
+
+
+class FileThread(Protocol):
+    """Works on files beside the thread that owns the downloads, as a ``Store`` does."""
+
+    def write_file(self, do: Callable[[], object], now: float, then: Then) -> None:
+        """Have ``do`` called in that thread, and ``then`` in the owner's."""
 
 
 class Downloads:
@@ -66,7 +74,7 @@ class Downloads:
         self._download: Download | None = None
         self._damaged_seconds = 0.0
         """How long to wait if the next file arrives damaged."""
-        self.store: Store | None = None
+        self.store: FileThread | None = None
         """Whose thread for files syncs a file that has come; None: the caller's does."""
         self._syncing: set[str] = set()
         self.failure = ""

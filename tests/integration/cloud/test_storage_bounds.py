@@ -27,7 +27,7 @@ from hetertrain_cloud.store.checkpoints import checkpoint_path, kept_versions
 from hetertrain_cloud.store.history import LADDER, add_metrics, add_row
 from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_vehicle.ota.assignment import JOBS_KEPT
-from tests.support.builders import SilentLink
+from tests.support.builders import SilentLink, write_now
 from tests.support.cloud.job_driver import make_versions, start
 from tests.support.nodes.assignments import choice, order
 from tests.support.paths import ROOT
@@ -192,10 +192,10 @@ def test_a_store_that_is_damaged_again_and_again_keeps_its_first_and_newest_copi
 
 def test_a_gateway_at_its_bound_still_keeps_the_newest_orders(tmp_path, monkeypatch):
     monkeypatch.setattr("hetertrain_edge.relay.cell_orders.CELL_NODES_MAX", 2)
-    orders, frames = CellOrders(tmp_path, SilentLink(), silent_logger()), {}
+    orders, frames = CellOrders(tmp_path, SilentLink(), silent_logger(), write_now), {}
     for number, node in enumerate("abac"):
         frames[node] = pack(replace(order(number), node=node))
-        orders.handle_north(mqtt.Received("inbox", frames[node]))
+        orders.handle_north(mqtt.Received("inbox", frames[node]), 0.0)
         os.utime(tmp_path / node, (0, number))
     assert {p.name: p.read_bytes() for p in tmp_path.iterdir()} == {n: frames[n] for n in "ac"}
 

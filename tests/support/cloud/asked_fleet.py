@@ -77,7 +77,7 @@ class Fleet:
 
     def down(self, topic, frame):
         if topic == topics.inbox("edge-1"):
-            assert self.gateway.handle_north(mqtt.Received(topic, frame))
+            assert self.gateway.handle_north(mqtt.Received(topic, frame), 0.0)
         elif topic.split("/")[3] not in self.behind:
             self.deliver(topic, frame)
 

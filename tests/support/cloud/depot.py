@@ -16,7 +16,7 @@ from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.control.nodes import reported_cell
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_edge.relay.cell_report import CellReport
-from tests.support.builders import make_state
+from tests.support.builders import SilentLink, make_state
 
 
 class Depot:
@@ -26,7 +26,8 @@ class Depot:
         self.name, self.downlink = name, Downlink(job, name)
         self.uplink = Uplink(make_state(name, role="edge", job=job), TIERS[tier])
         self.uplink.is_connected = True
-        self.report = CellReport(self.downlink, first_number)
+        self.north = SilentLink()
+        self.report = CellReport(self.uplink, self.downlink, self.north, first_number)
 
     def hear(self, state, now, *, frame=None, is_retained=False):
         state = replace(state, cell=self.name, job=self.downlink.job)
@@ -36,7 +37,9 @@ class Depot:
 
     def told(self, now):
         """Return the parts of the report that is due, if any."""
-        return [unpack(each.frame) for each in self.report.tick(self.uplink, now)]
+        self.north.sent.clear()
+        self.report.tick(now)
+        return [unpack(each.frame) for each in self.north.sent]
 
     def reconnect(self, now):
         """Return the parts of the report that a new connection brings."""
@@ -47,7 +50,7 @@ class Depot:
 
     def acknowledge(self, number, **more):
         frame = pack(StatusTaken(number=number, **more))
-        assert self.report.handle_north(mqtt.Received(topics.inbox(self.name), frame))
+        assert self.report.handle_north(mqtt.Received(topics.inbox(self.name), frame), 0.0)
 
     def deliver(self, live, *, is_acknowledged=True):
         """Connect, and give a report to the control plane."""

@@ -1,6 +1,5 @@
 """A gateway with its own broker relays whole heartbeats, and keeps those that the cloud lacks."""
 
-import operator
 import random
 from dataclasses import fields, replace
 
@@ -28,7 +27,7 @@ from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_edge.relay import cell_report
 from hetertrain_edge.relay.cell_report import CHANGED_SECONDS, REPEAT_SECONDS
 from hetertrain_edge.relay.saved_statuses import FILE, SavedStatuses
-from tests.support.builders import make_state
+from tests.support.builders import make_state, write_now
 from tests.support.cloud.depot import Depot
 
 ON_TRIAL = ReleaseState(release="a" * 64, state="in_use")
@@ -162,14 +161,14 @@ def fails_and_loses_power(depot):
 
 
 def saved(depot, folder, wall_seconds):
-    return SavedStatuses(depot.report, folder, lambda: wall_seconds, operator.call, silent_logger())
+    return SavedStatuses(depot.report, folder, lambda: wall_seconds, write_now, silent_logger())
 
 
 def test_a_parked_cars_status_outlasts_an_outage_a_restart_and_a_lost_report(tmp_path):
     fails_and_loses_power(depot := Depot())
-    saved(depot, tmp_path, 1000).save(60.0)
+    saved(depot, tmp_path, 1000).close(60.0)
     depot, cloud = Depot(first_number=5), Cloud()
-    (file := saved(depot, tmp_path, 1000 + 3600)).load(0.0)
+    (file := saved(depot, tmp_path, 1000 + 3600)).recover(0.0)
     assert depot.told(0.0)
 
     cloud.fetch(depot, 10)
@@ -178,20 +177,20 @@ def test_a_parked_cars_status_outlasts_an_outage_a_restart_and_a_lost_report(tmp
     seen = cloud.node("car")
     assert (seen.state.steps, seen.at, cloud.is_online("car")) == (49, -3600, False)
 
-    file.save(10.0)
-    saved(later := Depot(), tmp_path, 9000).load(0.0)
+    file.tick(10.0)
+    saved(later := Depot(), tmp_path, 9000).recover(0.0)
     assert not entries(depot.reconnect(11.0) + later.told(0.0))
 
 
 def test_a_damaged_file_stops_no_gateway_and_changes_no_status(tmp_path):
     fails_and_loses_power(depot := Depot())
-    saved(depot, tmp_path, 1000.0).save(60.0)
+    saved(depot, tmp_path, 1000.0).close(60.0)
     data, sent = (tmp_path / FILE).read_bytes(), {e.frame for e in entries(depot.told(60.0))}
     for index in range(len(data)):
         (tmp_path / FILE).write_bytes(
             data[:index] + bytes([data[index] ^ 0xBF]) + data[index + 1 :]
         )
-        saved(depot := Depot(), tmp_path, 1000.0).load(0.0)
+        saved(depot := Depot(), tmp_path, 1000.0).recover(0.0)
         assert {each.frame for each in entries(depot.told(0.0))} <= sent
 
 

@@ -107,8 +107,8 @@ def test_a_partial_that_is_on_its_way_when_the_disk_fills_is_settled_once(tmp_pa
     driver.tick(70.0)
     assert driver.offered == seq, "after a restart of the stores it goes up once more"
     gateway.settle("duplicate", 71.0)
-    assert len(driver._stores.backlog) == 0
-    assert driver._stores.backlog.outbox.pending() is None
+    assert len(driver.stores.backlog) == 0
+    assert driver.stores.backlog.outbox.pending() is None
 
 
 def test_an_update_keeps_its_weight_through_two_power_cuts_without_the_cloud(

@@ -11,9 +11,11 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain_edge.assembly import Relays, Site
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_edge.relay.cell_questions import CellQuestions
+from tests.support.builders import write_now
 
 
 def link():
@@ -22,7 +24,9 @@ def link():
         numbers.extend(each.number for each in messages if isinstance(each, Assignment | JobOrder))
 
     numbers = []
-    return SimpleNamespace(publish=publish, numbers=numbers, bytes_up=0, bytes_down=0)
+    return SimpleNamespace(
+        publish=publish, resubscribe=list, numbers=numbers, bytes_up=0, bytes_down=0
+    )
 
 
 def trusting(key):
@@ -34,10 +38,10 @@ def test_neither_a_forged_assignment_nor_another_fleets_hides_later_ones(tmp_pat
     story = [(b"a", b"", 99), (b"a", b"a", 5), (b"a", b"a", 4), (b"b", b"b", 1)]
     for trusted, signature, number in story:
         orders = CellOrders(
-            tmp_path, south, silent_logger(), check=trusting(trusted), refuse_older=held.append
+            tmp_path, south, silent_logger(), write_now, trusting(trusted), held.append
         )
         order = Assignment(node="car", number=number, signature=signature)
-        orders.handle_north(mqtt.Received("inbox", pack(order)))
+        orders.handle_north(mqtt.Received("inbox", pack(order)), 0.0)
     assert (south.numbers, [each.number for each in held]) == ([5, 1], [5])
 
 
@@ -53,10 +57,10 @@ def live(directory, check, side, event):
         north=north,
         south=south,
         log=silent_logger(),
-        relays_orders=True,
     )
-    driver.recover(0.0)
-    driver.take(side, event, 0.0)
+    relays = Relays(Site(lambda: 0.0), driver)
+    relays.recover(0.0, None)
+    relays.take(side, event, 0.0)
     driver.close(0.0)
     return set(south.numbers), north.numbers
 

@@ -31,7 +31,7 @@ def test_an_idle_cell_is_reported_ever_less_often_and_at_once_on_news_or_request
     assert report_times(depot, 0, 10_000) == [0, 120, 600, 2520, 6120, 9720]
     depot.hear(make_state("car", active=0, doing="holding"), 10_000)
     assert report_times(depot, 10_000, 10_100) == [10_000]
-    assert depot.report.handle_north(mqtt.Received("", pack(ReportWanted())))
+    assert depot.report.handle_north(mqtt.Received("", pack(ReportWanted())), 0.0)
     assert report_times(depot, 10_100, 10_200) == [10_100]
 
 

@@ -15,6 +15,7 @@ from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from sqlalchemy import func, insert, select
@@ -31,6 +32,7 @@ from hetertrain.transport import mqtt
 from hetertrain.upgrade import old_members
 from hetertrain.wire import topics
 from hetertrain.wire.cell_status import CellStatus, StatusTaken
+from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.reports import CellMembers
 from hetertrain.wire.server.downlink import Downlink
@@ -90,8 +92,10 @@ class Shard:
         unused: Any = None
         self._listener = Listener(self.plane, unused, unused, unused, unused)
         self._rollouts, self._downlink = Rollouts(self.plane), Downlink(JOB, SHARD)
-        self._report = CellReport(self._downlink, first_number=1 << 50)
-        self._uplink = Uplink(_GATEWAY, TIERS["t4"], is_connected=True)
+        self._sent: list[Outgoing] = []
+        uplink = Uplink(_GATEWAY, TIERS["t4"], is_connected=True)
+        north: Any = SimpleNamespace(publish=self._sent.extend)
+        self._report = CellReport(uplink, self._downlink, north, first_number=1 << 50)
 
     def step(self, period: int) -> tuple[float, float]:
         """Deliver a report, and return its bytes and the CPU seconds for each reported vehicle."""
@@ -104,7 +108,8 @@ class Shard:
         self._rollouts.hear()
         seconds, num = time.process_time() - began, self.num_reported()
         for number in live.pop_reports().values():
-            self._report.handle_north(mqtt.Received("", pack(StatusTaken(number=number))))
+            taken = mqtt.Received("", pack(StatusTaken(number=number)))
+            self._report.handle_north(taken, self._seconds)
         return sum(map(len, frames)) / num, seconds / num
 
     def frames(self, period: int) -> Iterator[bytes]:
@@ -120,7 +125,9 @@ class Shard:
             heard = ((state, 1.0) for state in self._downlink.nodes.values())
             yield from map(pack, old_members.parts_of(head, heard))
         else:
-            yield from (each.frame for each in self._report.tick(self._uplink, now))
+            self._sent.clear()
+            self._report.tick(now)
+            yield from (each.frame for each in self._sent)
 
     def num_reported(self) -> int:
         """Count the vehicles that are online, as far as their releases' states are stored."""

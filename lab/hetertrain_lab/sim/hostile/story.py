@@ -184,7 +184,6 @@ class _Story:
         settings = EdgeSettings(job=JOB, south_host="cell.invalid", **self._credentials())
         self._watch.place_among(("files", "orders"))
         self._patch("hetertrain_edge.relay.cell_orders.CELL_NODES_MAX", 4)
-        self._patch("concurrent.futures.ThreadPoolExecutor.submit", lambda _pool, do: do())
         script = self._converse(cases)
         with self._watch.watching():
             for first in script:  # Each start reads what the one before has kept.

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 
+from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import GATEWAY_ROLE, Reason, Verdict
 from hetertrain.transport import mqtt
 from hetertrain.transport.endpoint import QUIET_KEEPALIVE_SECONDS
 from hetertrain.wire import topics
+from hetertrain.wire.cell_status import CellStatus, StatusTaken
+from hetertrain.wire.events import Outgoing
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain_edge.assembly import Relays, Site
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.processes.base import (
@@ -39,15 +44,43 @@ class WatchedGatewayDriver(GatewayDriver):
         self.world.updates_discarded(before - {each.key for each in machine.unsettled()})
 
 
+class _WithoutControlPlane:
+    """An uplink that acknowledges a cell's reports itself, in no time and without traffic."""
+
+    def __init__(self, link: VirtualLink, answer: Callable[[mqtt.Event], None]) -> None:
+        self._link, self._answer = link, answer
+
+    @property
+    def bytes_up(self) -> int:
+        return self._link.bytes_up
+
+    @property
+    def bytes_down(self) -> int:
+        return self._link.bytes_down
+
+    def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
+        self._link.resubscribe(subscriptions)
+
+    def publish(self, outgoing: tuple[Outgoing, ...]) -> None:
+        for each in outgoing:
+            if not each.topic.endswith("/members"):
+                self._link.publish((each,))
+            elif isinstance(report := unpack(each.frame), CellStatus):
+                taken = StatusTaken(number=report.number, allows_quiet=True)
+                self._answer(mqtt.Received(topics.inbox(report.cell), pack(taken)))
+
+
 class GatewayProcess(Process):
-    """An edge gateway."""
+    """An edge gateway that has a broker of its own, and so works without its uplink."""
 
     driver: WatchedGatewayDriver
+    relays: Relays
 
     def __init__(self, fleet: World, plan: NodePlan) -> None:
         super().__init__(fleet, plan.name, plan.shape, plan.troubles)
         self._tier = first_tier(fleet, plan)
         self._uplink_outages = 0
+        self._relays_wake_at = inf
 
     def reachable(self) -> list[VirtualLink]:
         """Return the links that can be connected: without the cloud just the cell's."""
@@ -108,7 +141,7 @@ class GatewayProcess(Process):
             downlink=downlink,
             directory=self.directory,
             first_seq=fleet.wall_milliseconds(),
-            north=north,
+            north=_WithoutControlPlane(north, lambda event: self.handle(self.name, event)),
             south=south,
             log=fleet.log,
             forward=gateways.forward,
@@ -118,11 +151,37 @@ class GatewayProcess(Process):
             recipe=fleet.recipe,
         )
         self.driver.world = fleet
-        self.driver.recover(fleet.clock.now, self.writer)
+        site = Site(lambda: fleet.wall_milliseconds() / 1000)
+        self.relays, self._relays_wake_at = Relays(site, self.driver), inf
+        self.relays.recover(fleet.clock.now, self.writer)
+
+    def act(self, action: Callable[[], None]) -> None:
+        """Let the gateway do something, and its relays look at the result."""
+        super().act(action)
+        if self.is_up:
+            self._wake_relays(min(self.relays.wakes_at, self.relays.looks_at))
+
+    def _wake_relays(self, at: float) -> None:
+        """Unlike a process, it sleeps through the seconds in which nothing happens."""
+        clock, life = self.fleet.clock, self.life
+        at = max(at, clock.now + 1e-6)
+
+        def wake() -> None:
+            if life != self.life or at != self._relays_wake_at:
+                return
+            self._relays_wake_at, has_looked = inf, clock.now >= self.relays.looks_at
+            Process.act(self, lambda: self.relays.tick(clock.now))
+            if self.is_up:
+                looks_at = inf if has_looked else self.relays.looks_at
+                self._wake_relays(min(self.relays.wakes_at, looks_at))
+
+        if at < self._relays_wake_at:
+            self._relays_wake_at = at
+            clock.at(at, wake)
 
     def handle(self, client_id: str, event: mqtt.Event) -> None:
         """Hand on what happened on the link to the cloud, or to the cell."""
         now, is_south = self.fleet.clock.now, client_id.endswith(SOUTH)
-        self.driver.take("south" if is_south else "north", event, now)
+        self.relays.take("south" if is_south else "north", event, now)
 
     take = handle  # Its name up to 0.3.0.

@@ -88,13 +88,13 @@ def test_a_gateway_uses_the_general_inbox_only_for_older_agents_or_older_rights(
     asked = FileRequest(node="car", file="a" * 64, start=0, num_bytes=1, chunk_bytes=256)
     for is_new, expected in ((False, GENERAL), (True, OF_DEPOT)):
         frame = pack(replace(asked, cell_inbox=is_new))
-        inboxes.handle_south(mqtt.Received(topics.files("car", "depot"), frame))
+        inboxes.handle_south(mqtt.Received(topics.files("car", "depot"), frame), 0.0)
         assert topic() == expected
     for is_new, expected in ((False, GENERAL), (True, OF_DEPOT)):
         nodes["car"] = make_state("car", cell_inbox=is_new)
         assert topic() == expected
     for refused, expected in ((OF_DEPOT, GENERAL), (GENERAL, OF_DEPOT)):
-        inboxes.handle_south(mqtt.Denied(f"publish on {refused}", "Not authorized"))
+        inboxes.handle_south(mqtt.Denied(f"publish on {refused}", "Not authorized"), 0.0)
         assert topic() == expected
 
 

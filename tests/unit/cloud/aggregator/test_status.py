@@ -48,7 +48,7 @@ def test_a_gateway_whose_cloud_is_away_leaves_no_statuses_to_be_sent(tmp_path: P
     driver._take_model(model, 0.0)
     for second in range(HOUR):
         driver.tick(float(second))
-        service._tell(float(second))
+        service._relays.tick(float(second))
     assert len(waiting) == 0
     driver.take("north", mqtt.Connected(), HOUR)
     before = len(waiting)

@@ -14,8 +14,7 @@ from hetertrain.identity.check_in import CellJob, GatewayFigures, Instructions
 from hetertrain.logging import silent_logger
 from hetertrain.transport import mqtt
 from hetertrain.wire.cells import CellPresence
-from hetertrain_edge.cell.gateway import EMPTY_FILE
-from hetertrain_edge.cell.gateway_process import OWES_NEWS, GatewayProcess
+from hetertrain_edge.cell.gateway_process import EMPTY_FILE, OWES_NEWS, GatewayProcess
 from hetertrain_edge.cell.gateways import IDLE_SECONDS, STARTING_SECONDS, Gateways
 from hetertrain_edge.cell.settings import CellSettings
 from hetertrain_edge.relay.cell_orders import CellOrders
@@ -109,16 +108,15 @@ def test_orders_are_passed_on_before_the_disk_has_them_and_never_go_back(tmp_pat
     writes: list[Callable[[], None]] = []
     south = SimpleNamespace(publish=lambda frames: sent.extend(each.frame for each in frames))
     one, other = (
-        CellOrders(tmp_path, south, silent_logger(), writer=writes.append, name=name)
-        for name in "ab"
+        CellOrders(tmp_path, south, silent_logger(), lambda do, _now: writes.append(do))
+        for _ in "ab"
     )
     old, new = (pack(Assignment(node="car.1", number=number)) for number in (1, 2))
-    one.handle_north(mqtt.Received("inbox", new))
+    one.handle_north(mqtt.Received("inbox", new), 0.0)
     assert (sent, list(tmp_path.iterdir())) == ([new], [])
     writes.pop()()
-    other.handle_north(mqtt.Received("inbox", old))
-    other.handle_south(mqtt.Connected())
-    writes.pop()()
+    other.handle_north(mqtt.Received("inbox", old), 0.0)
+    other.handle_south(mqtt.Connected(), 0.0)
     assert (sent, writes) == ([new, new], [])
 
 

@@ -11,21 +11,28 @@ from types import SimpleNamespace
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.core.tiers import TIERS
-from hetertrain.identity.check_in import DEPOT_CHECK_IN_SECONDS, GatewayFigures
+from hetertrain.identity.check_in import (
+    DEPOT_CHECK_IN_SECONDS,
+    CellJob,
+    GatewayFigures,
+    Instructions,
+)
 from hetertrain.logging import silent_logger
 from hetertrain.ota.file_server import FileServer
 from hetertrain.ota.messages import Release, Shadows
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
+from hetertrain.wire.cell_status import ReportWanted
 from hetertrain.wire.files import FileRequest
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain_edge.cell import check_ins
 from hetertrain_edge.cell.check_ins import CheckIns
-from hetertrain_edge.cell.depot import DepotGatewaySettings
+from hetertrain_edge.cell.gateway import GatewaySettings
 from hetertrain_edge.cell.settings import CellSettings
 from hetertrain_edge.relay.cell_files import CellFiles
-from hetertrain_edge.relay.cell_needs import CellNeeds
-from tests.support.builders import make_state
+from hetertrain_edge.relay.cell_needs import Prefetching
+from hetertrain_edge.relay.cell_orders import CellOrders
+from tests.support.builders import SilentLink, make_state, write_now
 
 A, B, C, D, E, F = (letter * 64 for letter in "abcdef")
 CONTENT = b"a package"
@@ -37,14 +44,28 @@ def release(*packed: str) -> bytes:
     return pack(Release(manifest=b"", publisher="anna", publishers=b"", packed=ways))
 
 
-def test_a_depot_needs_offers_shadows_and_the_code_of_first_and_running_jobs() -> None:
+def test_a_depot_needs_offers_shadows_and_the_code_of_first_and_running_jobs(tmp_path) -> None:
     jobs = (WantedJob(job=job, package=file) for job, file in (("a", A), ("b", B), ("c", C)))
     frames = (release(D, E), release(A)[:-1], pack(Shadows(releases=(release(F),))))
-    needs = CellNeeds()
-    needs.add(Assignment(node="car", number=4, jobs=tuple(jobs), releases=frames))
-    assert (needs.files({"c"}), needs.numbers()) == ([D, E, F, A, C], {"car": 4})
-    needs.forget("car")
-    assert (needs.files({"c"}), needs.numbers()) == ([], {})
+    running = [CellJob(name="c", is_running=True, certificate=None)]
+    broker = {"broker_host": "a", "broker_port": 1, "broker_websocket_path": None}
+    told = Instructions(is_to_drain=False, jobs=running, certificate="", rights=None, **broker)
+    (tmp_path / "instructions.json").write_text(told.model_dump_json())
+    orders = CellOrders(tmp_path / "orders", SilentLink(), silent_logger(), write_now)
+    north, wanted = SilentLink(), []
+    relay = Prefetching("depot", tmp_path, orders, SimpleNamespace(prefetch=wanted.append), north)
+
+    def listed(*gone):
+        relay.handle_north(mqtt.Received("", pack(ReportWanted(gone=gone))), 0.0)
+        relay.tick(0.0)
+        return wanted[-1], unpack(north.sent[-1].frame).numbers
+
+    order = Assignment(node="car", number=4, jobs=tuple(jobs), releases=frames)
+    orders.handle_north(mqtt.Received("", pack(order)), 0.0)
+    assert listed() == ([D, E, F, A, C], {"car": 4})
+    assert listed("car") == ([], {})
+    orders.tick(0.0)
+    assert not list(orders.stored())
 
 
 class Gateway:
@@ -73,7 +94,7 @@ class Gateway:
 
     def ask(self) -> list[bytes]:
         asked = FileRequest(node="car", file=FILE, start=0, num_bytes=99, chunk_bytes=256)
-        self.files.handle_south(mqtt.Received(topics.files("car", "x"), pack(asked)))
+        self.files.handle_south(mqtt.Received(topics.files("car", "x"), pack(asked)), 0.0)
         return [bytes(unpack(each.frame).payload) for each in self.south]
 
 
@@ -138,7 +159,9 @@ def test_a_depot_retries_ever_less_often_and_paces_a_flood_of_news(tmp_path: Pat
 def test_the_broker_that_an_enrolled_gateway_finds_is_pinged_rarely(tmp_path: Path) -> None:
     (file := tmp_path / "pem").touch()
     files = dict.fromkeys(("tls_ca_file", "tls_certificate_file", "tls_key_file"), str(file))
-    settings = DepotGatewaySettings(node="c", job="none", control_url="https://a", **files)
+    settings = GatewaySettings(
+        is_depot=True, node="c", job="none", control_url="https://a", **files
+    )
     endpoint = settings.broker_search("c").choose()
     assert (endpoint.is_quiet, endpoint.is_prompt) == (True, False)
 

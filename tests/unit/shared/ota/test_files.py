@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -77,7 +78,8 @@ def test_files_are_still_served_after_a_broker_has_refused_many_answers(
         monkeypatch.setattr(mqtt, "Connection", lambda *_: wire)
         handle = FileService(CloudSettings(state_directory=tmp_path), store)._take
     else:
-        handle = CellFiles(store, uplink(cell), South(), wire, silent_logger()).handle_south
+        files = CellFiles(store, uplink(cell), South(), wire, silent_logger())
+        handle = partial(files.handle_south, now=0.0)
     request = pack(FileRequest(node="car", file=NAME, start=0, num_bytes=256, chunk_bytes=256))
 
     for _ in range(ANSWERS_MAX + 1):
@@ -153,7 +155,7 @@ def test_a_gateway_fetches_a_file_once_for_its_whole_cell(tmp_path: Path, store:
         assert now < 1000
         for made, node in cars.values():
             for asked in made.tick(node, now):
-                assert gateway.handle_south(mqtt.Received(asked.topic, asked.frame))
+                assert gateway.handle_south(mqtt.Received(asked.topic, asked.frame), 0.0)
         gateway.tick(now)
         for asked in north.take():
             cloud.receive(asked.topic, asked.frame)
@@ -165,5 +167,5 @@ def test_a_gateway_fetches_a_file_once_for_its_whole_cell(tmp_path: Path, store:
             made, _ = cars[chunk.topic.split("/")[3]]
             made.take(chunk.frame, now)
             if chunk.token is not None:
-                gateway.handle_south(mqtt.Delivered(chunk.token))
+                gateway.handle_south(mqtt.Delivered(chunk.token), 0.0)
     assert cloud_wire.num_bytes < 1.01 * len(CONTENT)

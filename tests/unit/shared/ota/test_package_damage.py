@@ -132,7 +132,7 @@ def test_a_gateway_replaces_its_damaged_copy_though_the_cloud_has_lost_another_f
     gateway = CellFiles(tmp_path / "edge", uplink("edge-1"), north, south, silent_logger())
 
     def served() -> bytes:
-        gateway.handle_south(mqtt.Received(topics.files("car", "edge-1"), ASKED))
+        gateway.handle_south(mqtt.Received(topics.files("car", "edge-1"), ASKED), 0.0)
         return b"".join(unpack_as(FileChunk, each.frame).payload for each in south.take())
 
     lost.unlink()

@@ -199,6 +199,6 @@ def test_a_gateway_fetches_a_damaged_file_again(tmp_path):
     gateway = CellFiles(tmp_path, uplink("depot"), north, south, silent_logger())
     made.want([NAME])
     (asked,) = made.tick(uplink(cell="depot"), 0.0)
-    gateway.handle_south(mqtt.Received(asked.topic, asked.frame))
+    gateway.handle_south(mqtt.Received(asked.topic, asked.frame), 0.0)
     gateway.tick(0.0)
     assert (len(north.frames), south.frames) == (1, [])

@@ -61,7 +61,7 @@ def test_an_inventory_crosses_a_gateway_once_and_only_from_its_vehicle(bench):
     bench.plane.live.on_members(report, {"car"})
 
     (request,), (answer,) = inventories.review([]), own.answer(0)
-    relay.handle_north(mqtt.Received(request.topic, request.frame))
+    relay.handle_north(mqtt.Received(request.topic, request.frame), 0.0)
     relay.handle_south(mqtt.Received(answer.topic, answer.frame), 0)
     assert [each.topic for each in sent] == [topics.inbox("car"), topics.log("edge")]
     listener._take(sent[1].topic, sent[1].frame)

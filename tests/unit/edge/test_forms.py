@@ -1,0 +1,85 @@
+"""Each form of gateway relays what it should, and its relays outlast a failure of the disk."""
+
+import json
+
+import pytest
+
+from hetertrain.core.frames import pack
+from hetertrain.core.messages import Assignment
+from hetertrain.core.results.evaluation import Result
+from hetertrain.errors import StoreError
+from hetertrain.ota.packages import digest_of
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.files import FileChunk, FileRequest
+from hetertrain_edge.assembly import Relays, Site
+from hetertrain_edge.relay import cell_orders, saved_evaluation
+from tests.support.nodes import gateway_forms
+from tests.support.nodes.gateway import Gateway
+
+
+@pytest.mark.parametrize("form", gateway_forms.FORMS)
+def test_a_form_sends_and_stores_what_was_recorded(form):
+    assert gateway_forms.record(form) == json.loads(gateway_forms.FILE.read_text())[form]
+
+
+def start(directory):
+    driver = Gateway(directory).driver
+    relays = Relays(Site(lambda: 0.0), driver)
+    relays.recover(0.0, None)
+    return driver, relays
+
+
+def answer(driver, relays, cars):
+    for car in cars:
+        driver.uplink.evaluation.deliver(Result(node=f"car-{car}", metrics={"error": 0.5}))
+        relays.tick(relays.looks_at)
+
+
+def test_a_saved_result_is_written_once_and_outlasts_a_kill(tmp_path, monkeypatch):
+    write, rewrites = saved_evaluation.write_whole, []
+    monkeypatch.setattr(saved_evaluation, "write_whole", lambda *a: rewrites.append(write(*a)))
+    driver, relays = start(tmp_path)
+    answer(driver, relays, range(60))
+    driver.store.abandon()
+    assert len(rewrites) == 1
+    assert len(start(tmp_path)[0].uplink.evaluation.unsent) == 60
+
+
+def test_a_torn_result_costs_no_other(tmp_path):
+    driver, relays = start(tmp_path)
+    answer(driver, relays, range(3))
+    driver.store.abandon()
+    file = tmp_path / "evaluation" / saved_evaluation.FILE
+    file.write_bytes(file.read_bytes()[:-5])
+    driver, relays = start(tmp_path)
+    answer(driver, relays, (3, 4))
+    driver.store.abandon()
+    kept = start(tmp_path)[0].uplink.evaluation.unsent.values()
+    assert [each.node[4:] for each in kept] == list("0134")
+
+
+def test_a_file_is_fetched_after_the_store_has_failed_and_recovered(tmp_path):
+    driver, relays = start(tmp_path)
+    driver._fail(StoreError("the disk is full"), 1.0)
+    driver.tick(100.0)
+    assert not driver.stores.failure
+    asked = FileRequest(node="car", file=digest_of(b"new"), start=0, num_bytes=9, chunk_bytes=256)
+    relays.take("south", mqtt.Received(topics.files("car", "edge"), pack(asked)), 101.0)
+    relays.tick(101.0)
+    chunk = FileChunk(file=asked.file, start=0, size_bytes=3, payload=b"new")
+    relays.take("north", mqtt.Received(topics.inbox("edge"), pack(chunk)), 101.0)
+    assert (tmp_path / "files" / asked.file).read_bytes() == b"new"
+
+
+def test_an_order_that_a_full_disk_has_refused_is_saved_later(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise StoreError("the disk is full")
+
+    _, relays = start(tmp_path)
+    order = pack(Assignment(node="car", number=1))
+    with monkeypatch.context() as full:
+        full.setattr(cell_orders, "write_whole", refuse)
+        relays.take("north", mqtt.Received(topics.inbox("edge"), order), 0.0)
+    relays.tick(cell_orders.RETRY_SECONDS)
+    assert (tmp_path / "orders" / "car").read_bytes() == order
