@@ -17,6 +17,7 @@ from hetertrain_edge.relay.cell_needs import Prefetching
 from hetertrain_edge.relay.cell_orders import SHARD_ORDERS_MAX, CellOrders
 from hetertrain_edge.relay.cell_presence import Presence, Shard
 from hetertrain_edge.relay.cell_questions import CellQuestions
+from hetertrain_edge.relay.cell_renewals import Renewals
 from hetertrain_edge.relay.cell_report import CellReport
 from hetertrain_edge.relay.interface import Relay
 from hetertrain_edge.relay.job_notices import JobOrders, PooledValues
@@ -53,6 +54,7 @@ def choose_relays(site: Site, driver: GatewayDriver) -> list[Relay]:
     orders = CellOrders(directory / "orders", south, log, write, uplink.check, refuse)
     report = CellReport(uplink, driver.cell.downlink, north, stores.first_seq)
     report.watch = site.presented
+    relays += [Renewals.of(driver)] if site.shard is None or state.job == topics.NO_JOB else []
     relays += [CellQuestions(state.node, state.job, north, south), orders, JobOrders(driver)]
     relays.append(CellEvaluation(driver, directory / "evaluation"))
     if (shard := site.shard) is not None:

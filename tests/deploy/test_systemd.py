@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from tests.deploy.machine import Machine
 from tests.support.processes.production import TASK, Production
+from tests.support.servers.ports import reserve_port
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.broker
@@ -103,6 +104,30 @@ def test_the_units_train_go_on_after_kills_and_end_in_good_order(
         machine.run("systemctl", "stop", unit)
         assert machine.property(unit, "Result") == "success"
         machine.run("systemd-analyze", "security", "--threshold=15", "--no-pager", unit)
+
+
+def test_the_depots_unit_serves_after_a_kill_and_ends_in_good_order(
+    machine: Machine, fleet: Production
+) -> None:
+    unit, home, host = "hetertrain-depot", "/var/lib/hetertrain-depot", "127.0.0.2"
+    (folder := machine.root / home.lstrip("/")).mkdir(mode=0o700)
+    token = fleet.run("enrolment-token", "create", "--role", "gateway", "--shard-host", host)
+    (folder / "token").write_text(token)
+    (folder / "hetertrain.toml").write_text(
+        f'[cell]\nnode = "depot-1"\ncontrol_url = "{fleet.url}"\nclaim_file = "token"\n'
+        f'advertised_host = "{host}"\nlisten_host = "{host}"\nlisten_port = {reserve_port()}\n'
+    )
+    machine.run("chown", "-R", "hetertrain:hetertrain", home)
+    shutil.copy(REPOSITORY / f"edge/systemd/{unit}.service", machine.root / "etc/systemd/system")
+    machine.run("systemctl", "daemon-reload")
+    machine.run("systemctl", "enable", "--now", unit)
+    wait_until(lambda: "cell_serving" in journal(machine, unit), "the depot")
+
+    machine.run("systemctl", "kill", "--kill-whom=main", "--signal=KILL", unit)
+    wait_until(lambda: journal(machine, unit).count("cell_serving") == 2, "the depot's restart")
+    machine.run("systemctl", "stop", unit)
+    assert machine.property(unit, "Result") == "success"
+    machine.run("systemd-analyze", "security", "--threshold=15", "--no-pager", unit)
 
 
 def journal(machine: Machine, unit: str) -> str:

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from math import inf
 
 from hetertrain import config
@@ -36,7 +37,9 @@ from hetertrain.identity.enrolment import (
     CERTIFICATE_FILE,
     KEY_FILE,
     enrol,
+    is_renewal_due,
     note_advertised,
+    renew,
 )
 from hetertrain.identity.known_brokers import BrokerAddress, brokers_file
 from hetertrain.identity.security import Signer, rewrite
@@ -227,6 +230,25 @@ class CheckIns(threading.Thread):
                 raise
             said = str(error).removeprefix(f"{error.problem}: ")
             raise ControlError(error.problem, f"{said}. {advice}") from error
+        if self._settings.depot:
+            self._renew_enrolment()
+
+    def _renew_enrolment(self) -> None:
+        """Renew the enrolment's certificate when due, because only a renewal brings an extended
+        fleet CA. A depot's gateways never renew: its check-ins replace their certificates earlier.
+        """
+        directory = self._settings.directory
+        try:
+            now = datetime.fromtimestamp(time.time(), UTC)
+            if is_renewal_due(directory / CERTIFICATE_FILE, now):
+                renew(
+                    url=self._settings.control_url,
+                    key_file=directory / KEY_FILE,
+                    certificate_file=directory / CERTIFICATE_FILE,
+                    authority_file=directory / AUTHORITY_FILE,
+                )
+        except (HetertrainError, OSError, ValueError) as error:  # The next check-in tries again.
+            self._log.warning("certificate_not_renewed", error=str(error))
 
     def _enrol_as_needed(self) -> None:
         """Check in. Enrol first without a certificate, and again if a token may end a refusal."""

@@ -328,7 +328,8 @@ CATALOGUE = {
         "Node certificates expire within 7 days, although nodes renew with 10 days left. Info if "
         "all belong to vehicles that have been parked for 3 days.",
         "Nodes renew their certificates at the control plane: check that running nodes can reach "
-        "it. A parked node renews when it starts, even after the expiry.",
+        "it. A parked node renews when it starts, even after the expiry. A depot carries its "
+        "vehicles' renewals, but only before the expiry.",
         page="/claims",
     ),
     "key_shared": Entry(
