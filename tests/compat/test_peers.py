@@ -26,7 +26,7 @@ GAINED = {
     "0.4.0": {"gets_receipts", "gives_reasons"},
     "0.5.0": {"reads_scales", "rebuilds_models"},
 }
-NEVER = {"vehicle": {"schedules_cell"}, GATEWAY_ROLE: {"takes_turns"}}
+NEVER = {"vehicle": {"schedules_cell", "relays_logs"}, GATEWAY_ROLE: {"takes_turns"}}
 
 
 def abilities(state: NodeState) -> set[str]:

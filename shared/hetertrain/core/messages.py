@@ -352,6 +352,7 @@ class NodeState(_KeepsPeer):
                 reads_scales=self.codec is not None,
                 rebuilds_models=self.codec is not None,
                 takes_moments=self.moments is not None,
+                relays_logs=self.role == GATEWAY_ROLE and self.classes is not None,
             )
             object.__setattr__(self, "_peer", peer)
         return peer

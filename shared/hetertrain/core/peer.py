@@ -34,3 +34,6 @@ class Peer:
     """From 0.5.0 on, a node can rebuild a large model from bit planes, in place of a download."""
     takes_moments: bool = False
     """From 0.7.0 on, a node reads ``FleetMoments``."""
+    relays_logs: bool = False
+    """From 0.9.0 on, each gateway with its own broker relays requests for its vehicles' logs.
+    Earlier ones do so only in a shard or depot."""

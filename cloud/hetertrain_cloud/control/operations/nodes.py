@@ -158,8 +158,10 @@ def _logs_of(plane: ControlPlane, transaction: Transaction, name: str) -> NodeLo
     """
     seen = plane.live.node(name)
     if seen is not None and seen.via and not is_cell_gateway(transaction, seen.via):
-        text = f"{name} is behind gateway {seen.via}, whose own broker cannot be reached from here"
-        raise conflict("node_behind_gateway", text)
+        gateway = plane.live.node(seen.via)
+        if gateway is None or not gateway.state.peer.relays_logs:
+            text = f"{name} is behind gateway {seen.via}, which relays logs only from 0.9.0 on"
+            raise conflict("node_behind_gateway", text)
     if plane.logs is None or plane.live.broker_error:
         text = f"the broker cannot be reached: {plane.live.broker_error or 'there is none'}"
         raise ProblemError(503, "broker_unreachable", text, 5)

@@ -121,6 +121,9 @@ def test_each_reason_why_there_is_no_log_has_its_own_code(bench: Bench, asked: l
     assert {entry[1] for entry in actions(client, "node_log_requested")} == {"quiet", "silent"}
     assert actions(client) == []
 
+    say(bench, "rsu-1", role="edge", classes=0)  # It has been upgraded.
+    assert client.get("/api/v1/nodes/behind/log").status_code == 200
+
 
 def test_without_a_broker_nobody_is_asked(bench: Bench, asked: list[str]) -> None:
     bench.enrol(bench.client(), "car-1")
