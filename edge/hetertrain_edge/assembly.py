@@ -54,9 +54,8 @@ def choose_relays(site: Site, driver: GatewayDriver) -> list[Relay]:
     orders = CellOrders(directory / "orders", south, log, write, uplink.check, refuse)
     report = CellReport(uplink, driver.cell.downlink, north, stores.first_seq)
     report.watch = site.presented
+    relays += [orders, JobOrders(driver), CellEvaluation(driver, directory / "evaluation")]
     relays += [Renewals.of(driver)] if site.shard is None or state.job == topics.NO_JOB else []
-    relays += [CellQuestions(state.node, state.job, north, south), orders, JobOrders(driver)]
-    relays.append(CellEvaluation(driver, directory / "evaluation"))
     if (shard := site.shard) is not None:
         # Vehicles change jobs, so all gateways share the orders. The one without a job always runs.
         root, has_job = directory.parent.parent, state.job != topics.NO_JOB
@@ -67,7 +66,9 @@ def choose_relays(site: Site, driver: GatewayDriver) -> list[Relay]:
         elif shard.is_depot:
             relays.append(Prefetching(state.node, root, orders, files, north))
         relays.append(Presence(driver, shard, report))
-    return [*relays, report, SavedStatuses(report, directory, site.wall_seconds, write, log)]
+    relays += [report, SavedStatuses(report, directory, site.wall_seconds, write, log)]
+    # It comes last, because it keeps all that is left on the vehicles' log topics.
+    return [*relays, CellQuestions(state.node, state.job, north, south)]
 
 
 class Relays:
@@ -76,7 +77,7 @@ class Relays:
     def __init__(self, site: Site, driver: GatewayDriver) -> None:
         self._driver, self._relays = driver, choose_relays(site, driver)
         driver.on_heard = self._hear
-        own = (topic for relay in self._relays for topic in relay.subscriptions)
+        own = dict.fromkeys(topic for relay in self._relays for topic in relay.subscriptions)
         driver.cell.link.resubscribe((*driver.cell.downlink.subscriptions, *own))
         self.looks_at = 0.0
         """From then on, ``tick`` calls all relays. It must do so after the gateway's last event."""

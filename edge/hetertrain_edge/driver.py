@@ -29,6 +29,7 @@ from hetertrain.core.aggregation.gate import Gate, quarantine
 from hetertrain.core.aggregation.update import Model, Partial
 from hetertrain.core.events import NodeGone, Tick, Waiting
 from hetertrain.core.exclusions import Exclusions
+from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.gateway import Batch, BatchPolicy, Event, Gateway, Ready
 from hetertrain.core.messages import (
     NO_UPDATE,
@@ -75,7 +76,8 @@ from hetertrain_edge.updates.forwarding import Form, Passage
 from hetertrain_edge.updates.local_versions import LocalVersions
 from hetertrain_edge.updates.stores import Stores
 
-INVITATION_NOTE = "invitation"
+INVITATION_NOTE, OLD_INVITATION_NOTE = "invitation frame", "invitation"
+"""Version 0.8.0 wrote the old note as JSON, and fails to start if that has a later field."""
 Side = Literal["north", "south"]
 
 
@@ -163,6 +165,8 @@ class GatewayDriver:
         self.turns.on_uplink(now, is_up=False)
         self._writer = writer
         if (noted := self.store.noted(INVITATION_NOTE)) is not None:
+            self._follow(unpack_as(Invitation, bytes.fromhex(noted)), now)
+        elif (noted := self.store.noted(OLD_INVITATION_NOTE)) is not None:
             self._follow(Invitation(**json.loads(noted)), now)
         machine = self._recollect(now)
         model = None if machine is None else self._versions.recover(machine, now)
@@ -439,7 +443,7 @@ class GatewayDriver:
         self.cell.tick(now)
         if not self.stores.failure:
             timeless = replace(invitation, sent_at=0)
-            self.store.note(INVITATION_NOTE, json.dumps(asdict(timeless)), can_wait=True)
+            self.store.note(INVITATION_NOTE, pack(timeless).hex(), can_wait=True)
 
     def _follow(self, invitation: Invitation, now: float) -> None:
         self.turns.follow(invitation, now)

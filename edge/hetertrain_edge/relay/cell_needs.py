@@ -65,7 +65,9 @@ class Prefetching(Relay):
                 self._files.prefetch(self._wanted({job.name for job in jobs if job.is_running}))
         if self._is_called:
             self._is_called, listed = False, islice(self._needs.items(), DEPOT_VEHICLES_MAX)
-            held = HeldAssignments(cell=self._depot, numbers={node: n[0] for node, n in listed})
+            # The cloud takes a number as a confirmation, so it must outlast a power cut.
+            numbers = {node: own[0] if self._orders.is_saved(node) else 0 for node, own in listed}
+            held = HeldAssignments(cell=self._depot, numbers=numbers)
             self._north.publish((Outgoing(topics.members(topics.NO_JOB, held.cell), pack(held)),))
 
     def _wanted(self, running: Container[str]) -> list[str]:

@@ -115,6 +115,10 @@ class CellOrders(Relay):
         """Yield the orders on the disk that can be read."""
         return filter(None, map(self._held, sorted(self._nodes())))
 
+    def is_saved(self, node: str) -> bool:
+        """Tell whether a vehicle's newest order is on the disk."""
+        return node not in self._unwritten
+
     def forget(self, node: str) -> None:
         """Delete a vehicle's order."""
         self._unwritten[node] = b""

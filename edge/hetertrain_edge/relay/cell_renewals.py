@@ -58,11 +58,9 @@ class _Renewal:
 
 
 class Renewals(Relay):
-    """Of the gateways that share a broker, only one has this relay.
+    """Of the gateways that share a broker, only one has this relay."""
 
-    It comes before ``CellQuestions``, which subscribes to the vehicles' log topics and keeps all
-    that arrives there.
-    """
+    subscriptions = (topics.log(topics.ANY),)
 
     def __init__(
         self,

@@ -168,7 +168,7 @@ class Fleet(World, Generic[C, V]):
         self._on_progress = on_progress
         self._timeline: list[Totals] = []
         self.cloud = self._make_cloud()
-        self.gateways = [GatewayProcess(self, plan) for plan in plan_gateways(scenario)]
+        self.gateways = self._make_gateways(plan_gateways(scenario))
         self.vehicles = self._make_vehicles(plans)
 
     @abstractmethod
@@ -186,6 +186,9 @@ class Fleet(World, Generic[C, V]):
     @abstractmethod
     def _check_settled(self, calm_at: float) -> None:
         """Check what must hold once the fleet has had no troubles since ``calm_at``."""
+
+    def _make_gateways(self, plans: list[NodePlan]) -> list[GatewayProcess]:
+        return [GatewayProcess(self, plan) for plan in plans]
 
     def _make_vehicles(self, plans: list[NodePlan]) -> list[V]:
         scenario = self.scenario
@@ -327,7 +330,9 @@ class Fleet(World, Generic[C, V]):
     def _calm_down(self) -> None:
         """End all troubles; then all that was accepted must be counted, and training go on."""
         calm_at = self.clock.now
-        self.is_calm = self.broker.is_calm = True
+        self.is_calm = True
+        for broker in (self.broker, *self.cell_brokers.values()):
+            broker.is_calm = True
         for gateway in self.gateways:
             gateway.calm_down()
         spare = len(self.vehicles) if self.garage is None else self.garage.vehicles_max

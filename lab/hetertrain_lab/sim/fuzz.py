@@ -2,7 +2,8 @@
 
 A seed alone decides the scenario and all that happens in it, so a seed replays a failure. A failing
 scenario is made smaller by taking away one kind of trouble after the other, as long as it still
-fails. Some seeds also send hostile values to a real node (``hostile``).
+fails. Some seeds also run a fleet behind depots (``depots``), or send hostile values to a real
+node (``hostile``).
 """
 
 from __future__ import annotations
@@ -24,6 +25,9 @@ PRIVATE_SHARE = 0.25
 HOSTILE_EVERY, HOSTILE_SHARE = 25, 0.15
 """The last of so many seeds also sends this share of each field's hostile values to one node."""
 HOSTILE = "hostile values: "
+DEPOTS_EVERY, DEPOTS_AT = 4, 2
+"""The seeds with this remainder also run ``depot_scenario``."""
+DEPOTS = "behind depots: "
 
 
 def random_scenario(seed: int, drops: tuple[str, ...] = ()) -> Scenario:
@@ -54,6 +58,40 @@ def random_scenario(seed: int, drops: tuple[str, ...] = ()) -> Scenario:
     privacy = random.Random(f"fuzz privacy {seed}")  # noqa: S311
     if privacy.random() < PRIVATE_SHARE and "privacy" not in drops:
         _make_private(plain, privacy)
+    for drop in drops:
+        DROPS[drop](plain)
+    return parse_scenario(plain)
+
+
+def depot_scenario(seed: int, drops: tuple[str, ...] = ()) -> Scenario:
+    """Make a seed's scenario with depots. It is slower and longer, as are its outages."""
+    from hetertrain_lab.sim.depots.fleet import SECONDS
+
+    rng = random.Random(f"fuzz depots {seed}")  # noqa: S311  # replayed, not secret
+    cars = _links(rng) | _troubles(rng, 0.5) | {"count": rng.randint(2, 4)}
+    cars |= {"step_seconds": (4.0, rng.choice([4.0, 20.0])), "outage_seconds": (60.0, 900.0)}
+    depots = _links(rng) | _crashes(rng, 0.7) | _autonomy(rng) | {"count": rng.choice([1, 1, 2])}
+    depots |= {
+        "uplink_outage_share": rng.choice([0.5, 0.7, 0.9]),
+        "uplink_outage_seconds": (300.0, rng.choice([600.0, 1800.0])),
+        "forward": rng.choice(["exact", "exact", "encoded", "bundle"]),
+    }
+    cloud, broker = _crashes(rng, 0.4), _crashes(rng, 0.3)
+    for part in (cars, depots, cloud, broker):
+        if "crash_seconds" in part:
+            part["crash_seconds"] *= 40
+    for part in (cars, depots, cloud):
+        part["disk_seconds"] = rng.choice([None, (0.01, 0.1), (1.0, 8.0)])
+    plain: Plain = {
+        "name": f"depots-{seed}",
+        "seconds": SECONDS,
+        "heartbeat_seconds": 30.0,
+        "vehicles": [cars],
+        "gateways": depots,
+        "cloud": cloud,
+        "broker": broker,
+        "learning": {"parameters": rng.choice([7, 300])},
+    }
     for drop in drops:
         DROPS[drop](plain)
     return parse_scenario(plain)
@@ -223,9 +261,11 @@ class Failure:
 
 
 def fuzz_one(seed: int, drops: tuple[str, ...] = ()) -> Failure | None:
-    """Run one random scenario, and the hostile values that some seeds have."""
+    """Run one random scenario, and the depots and hostile values that some seeds have."""
     try:
         failure, (number, rest) = _run_scenario(seed, drops), divmod(seed + 1, HOSTILE_EVERY)
+        if failure is None and seed % DEPOTS_EVERY == DEPOTS_AT:
+            failure = _run_depots(seed, drops)
         return failure if failure or rest else _send_hostile_values(seed, number)
     except Exception as error:
         error.add_note(f"replay: {Failure(seed, drops, '').replay}")
@@ -237,6 +277,17 @@ def _run_scenario(seed: int, drops: tuple[str, ...]) -> Failure | None:
         simulate(random_scenario(seed, drops), seed)
     except ViolationError as violation:
         return Failure(seed, drops, str(violation))
+    return None
+
+
+def _run_depots(seed: int, drops: tuple[str, ...]) -> Failure | None:
+    from hetertrain_lab.sim.depots.fleet import simulate_depots  # It loads the code of releases.
+
+    try:
+        if "gateways" not in drops:
+            simulate_depots(depot_scenario(seed, drops), seed)
+    except ViolationError as violation:
+        return Failure(seed, drops, f"{DEPOTS}{violation}")
     return None
 
 
@@ -254,8 +305,9 @@ def minimise(failure: Failure) -> Failure:
     """Take away what the failure does not need."""
     if failure.message.startswith(HOSTILE):
         return failure  # It names its one value, and needs nothing of the scenario.
+    run = _run_depots if failure.message.startswith(DEPOTS) else _run_scenario
     for name in [each for each in DROPS if each not in failure.drops]:
-        smaller = _run_scenario(failure.seed, (*failure.drops, name))
+        smaller = run(failure.seed, (*failure.drops, name))
         if smaller is not None:
             failure = smaller
     return failure

@@ -246,7 +246,7 @@ class VirtualLink:
         self._on_event(event)
 
     def _connected(self, epoch: int) -> None:
-        if epoch != self._epoch:
+        if epoch != self._epoch or self._broker.is_down or self.client_id in self._broker.refused:
             return
         self.is_connected = True
         self._up.open()
@@ -323,6 +323,9 @@ class VirtualBroker:
         self.clock = clock
         self.is_calm = False
         """Nothing is lost, repeated or reordered any more."""
+        self.is_down = False
+        self.refused: set[str] = set()
+        """The clients that cannot connect."""
         self.num_frames = 0
         self.has_secrets = False
         """Frames carry keys and masks, which no seed decides: the digest takes their lengths."""
@@ -371,7 +374,17 @@ class VirtualBroker:
             if "+" in pattern:  # Only then does it walk over the whole fleet's heartbeats.
                 found.update(topic for topic in self._retained if matches(pattern, topic))
         for topic in sorted(found, key=self._retained.__getitem__):
-            self._deliver(link.client_id, topic, self._retained[topic][1])
+            self._deliver(link.client_id, topic, self._retained[topic][1], is_retained=True)
+
+    def retained(self, topic: str) -> bytes | None:
+        """Return the frame that is retained on a topic, if any."""
+        return self._retained[topic][1] if topic in self._retained else None
+
+    def refuse(self, client_ids: Iterable[str]) -> None:
+        """End these clients' connections, and take no new ones."""
+        self.refused.update(client_ids)
+        for client_id in sorted(self.refused & self._online.keys()):
+            self._online[client_id].disconnect("it is revoked")
 
     def end_session(self, client_id: str) -> None:
         """Keep nothing more for a client that will come back with a clean start."""
@@ -419,12 +432,14 @@ class VirtualBroker:
         for client_id in self._subscribers.of(item.topic):
             self._deliver(client_id, item.topic, item.frame)
 
-    def _deliver(self, client_id: str, topic: str, frame: bytes) -> None:
+    def _deliver(
+        self, client_id: str, topic: str, frame: bytes, *, is_retained: bool = False
+    ) -> None:
         def arrive(is_lost: bool) -> None:
             link = self._online.get(client_id)
             if link is not None and not is_lost:
                 self._note(client_id, topic, frame)
-                link.receive(mqtt.Received(topic, frame))
+                link.receive(mqtt.Received(topic, frame, is_retained=is_retained))
 
         self._sessions[client_id].send(frame, arrive)
 

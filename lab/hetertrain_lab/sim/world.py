@@ -102,12 +102,10 @@ class World(ABC):
         if scenario.message_bytes is not None:
             scale = scenario.message_bytes / (4 * self.layout.size)
         self.tiers = scenario.tiers(scale)
-        self.broker = VirtualBroker(
-            self.clock,
-            self.rng,
-            scale,
-            self._delivered if is_checked or self.watches_frames else None,
-        )
+        self._message_scale = scale
+        self.broker = self.new_broker()
+        self.cell_brokers: dict[str, VirtualBroker] = {}
+        """Those of depots, by cell. All other cells share the cloud's broker here."""
         self.cells = tuple(plan.name for plan in plan_gateways(scenario))
         self.visited: dict[str, set[str]] = {}
         """The cells that each vehicle has been in."""
@@ -118,6 +116,12 @@ class World(ABC):
         before the job."""
         self.unreported: dict[str, set[str]] = {}
         """By gateway without an uplink, the vehicles that have been in its cell meanwhile."""
+
+    def new_broker(self) -> VirtualBroker:
+        """Return a broker whose deliveries the world hears of."""
+        hears = self.is_checked or self.watches_frames
+        on_delivery = self._delivered if hears else None
+        return VirtualBroker(self.clock, self.rng, self._message_scale, on_delivery)
 
     def see(self, vehicle: str, cell: str) -> None:
         """Note that a vehicle is online in a cell. An offline gateway reports that later."""

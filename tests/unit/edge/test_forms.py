@@ -5,7 +5,7 @@ import json
 import pytest
 
 from hetertrain.core.frames import pack
-from hetertrain.core.messages import Assignment
+from hetertrain.core.messages import Assignment, Invitation
 from hetertrain.core.results.evaluation import Result
 from hetertrain.errors import StoreError
 from hetertrain.ota.packages import digest_of
@@ -70,6 +70,21 @@ def test_a_file_is_fetched_after_the_store_has_failed_and_recovered(tmp_path):
     chunk = FileChunk(file=asked.file, start=0, size_bytes=3, payload=b"new")
     relays.take("north", mqtt.Received(topics.inbox("edge"), pack(chunk)), 101.0)
     assert (tmp_path / "files" / asked.file).read_bytes() == b"new"
+
+
+def test_a_gateway_follows_its_saved_invitation_and_leaves_none_that_0_8_cannot_read(tmp_path):
+    driver, _ = start(tmp_path)
+    driver.store.note("invitation", json.dumps({"number": 1, "mode": "turn", "left_out": ["a"]}))
+    driver.close(0.0)
+    driver, relays = start(tmp_path)
+    assert driver.turns.left_out == {"a"}
+
+    newer = Invitation(number=2, mode="turn", left_out=("b",), follows_loss=True)
+    relays.take("north", mqtt.Received(topics.inbox("edge"), pack(newer)), 1.0)
+    driver.close(1.0)
+    driver, _ = start(tmp_path)
+    assert driver.turns.left_out == {"b"}
+    assert "follows_loss" not in driver.store.noted("invitation")
 
 
 def test_an_order_that_a_full_disk_has_refused_is_saved_later(tmp_path, monkeypatch):

@@ -21,13 +21,20 @@ from hetertrain.storage.notes import seal
 from hetertrain.storage.store import FILE
 from hetertrain.storage.writer import SYNCS, Done, Job, Writer
 from hetertrain.transport import mqtt
+from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_lab.sim.invariants import ViolationError, check_queue, check_wait
-from hetertrain_lab.sim.network import KILL_SECONDS, LinkShape, SimulatedCrashError, VirtualLink
+from hetertrain_lab.sim.network import (
+    KILL_SECONDS,
+    LinkShape,
+    SimulatedCrashError,
+    VirtualBroker,
+    VirtualLink,
+)
 from hetertrain_lab.sim.scenario import NodePlan, Range, Troubles
 from hetertrain_lab.sim.world import World
 from hetertrain_vehicle.interface import Driver
@@ -100,6 +107,7 @@ class Process(ABC):
     """One simulated process: alive or not, with a directory that outlives it."""
 
     driver: JobDriver | PrivateJobDriver | GatewayDriver | Driver
+    job = JOB
 
     def __init__(self, fleet: World, name: str, shape: LinkShape, troubles: Troubles):
         self.fleet, self.name, self.shape, self.troubles = fleet, name, shape, troubles
@@ -276,15 +284,19 @@ class Process(ABC):
         subscriptions: tuple[str, ...],
         shape: LinkShape,
         will: Outgoing | None = None,
+        broker: VirtualBroker | None = None,
     ) -> VirtualLink:
-        """Make a link whose events go to ``handle`` for the present life of the process."""
+        """Make a link whose events go to ``handle`` for the present life of the process. It leads
+        to the cloud's broker, unless another ``broker`` is given.
+        """
         life = self.life
 
         def listen(event: mqtt.Event) -> None:
             if life == self.life:
                 self.act(lambda: self.handle(client_id, event))
 
-        return VirtualLink(self.fleet.broker, client_id, subscriptions, listen, shape, will)
+        broker = broker or self.fleet.broker
+        return VirtualLink(broker, client_id, subscriptions, listen, shape, will)
 
     link = new_link  # Its name up to 0.3.0.
 
@@ -313,12 +325,13 @@ def new_uplink(
     fleet, is_training = process.fleet, int(role != GATEWAY_ROLE)
     state = NodeState(
         node=process.name,
-        job=JOB,
+        job=process.job,
         cell=cell,
         tier=tier.name,
         role=role,
         is_online=True,
         active=is_training,
+        follows=process.job != topics.NO_JOB,
         need=Need.NOTHING if is_training else None,
     )
     return kind(

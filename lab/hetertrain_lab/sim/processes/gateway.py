@@ -7,6 +7,7 @@ from math import inf
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import GATEWAY_ROLE, Reason, Verdict
+from hetertrain.link.upstream import Link
 from hetertrain.transport import mqtt
 from hetertrain.transport.endpoint import QUIET_KEEPALIVE_SECONDS
 from hetertrain.wire import topics
@@ -15,10 +16,10 @@ from hetertrain.wire.events import Outgoing
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_edge.assembly import Relays, Site
 from hetertrain_edge.driver import GatewayDriver
+from hetertrain_edge.relay.cell_presence import Shard
 from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.processes.base import (
     CLOUD_SHAPE,
-    JOB,
     SOUTH,
     Process,
     between,
@@ -75,12 +76,14 @@ class GatewayProcess(Process):
 
     driver: WatchedGatewayDriver
     relays: Relays
+    shard: Shard | None = None
 
     def __init__(self, fleet: World, plan: NodePlan) -> None:
         super().__init__(fleet, plan.name, plan.shape, plan.troubles)
         self._tier = first_tier(fleet, plan)
         self._uplink_outages = 0
         self._relays_wake_at = inf
+        self.cell_broker = fleet.broker
 
     def reachable(self) -> list[VirtualLink]:
         """Return the links that can be connected: without the cloud just the cell's."""
@@ -89,6 +92,10 @@ class GatewayProcess(Process):
     def begin_troubles(self) -> None:
         """Plan the first crash and the first outages."""
         super().begin_troubles()
+        self.plan_uplink_outages()
+
+    def plan_uplink_outages(self) -> None:
+        """Plan the first outage of the link to the cloud, which plans the next."""
         gateways, fleet = self.fleet.scenario.gateways, self.fleet
         share, seconds = gateways.uplink_outage_share, gateways.uplink_outage_seconds
         if not share:
@@ -131,9 +138,9 @@ class GatewayProcess(Process):
         uplink = new_uplink(self, self._tier, GATEWAY_ROLE, topics.CLOUD_CELL)
         beat = fleet.scenario.heartbeat_seconds
         keys = fleet.credentials(self.name)
-        downlink = Downlink(JOB, self.name, fleet.tiers, heartbeat_seconds=beat, **keys)
+        downlink = Downlink(self.job, self.name, fleet.tiers, heartbeat_seconds=beat, **keys)
         north = self.new_link(self.name, uplink.subscriptions, self.shape, uplink.will)
-        south = self.new_link(f"{self.name}{SOUTH}", downlink.subscriptions, CLOUD_SHAPE)
+        south = self.new_link(f"{self.name}{SOUTH}", (), CLOUD_SHAPE, broker=self.cell_broker)
         north.will_seconds = 1.5 * QUIET_KEEPALIVE_SECONDS
         self.links = [north, south]
         self.driver = WatchedGatewayDriver(
@@ -141,7 +148,7 @@ class GatewayProcess(Process):
             downlink=downlink,
             directory=self.directory,
             first_seq=fleet.wall_milliseconds(),
-            north=_WithoutControlPlane(north, lambda event: self.handle(self.name, event)),
+            north=self.to_cloud(north),
             south=south,
             log=fleet.log,
             forward=gateways.forward,
@@ -151,9 +158,13 @@ class GatewayProcess(Process):
             recipe=fleet.recipe,
         )
         self.driver.world = fleet
-        site = Site(lambda: fleet.wall_milliseconds() / 1000)
+        site = Site(lambda: fleet.wall_milliseconds() / 1000, self.shard)
         self.relays, self._relays_wake_at = Relays(site, self.driver), inf
         self.relays.recover(fleet.clock.now, self.writer)
+
+    def to_cloud(self, link: VirtualLink) -> Link:
+        """Return the uplink as the gateway uses it."""
+        return _WithoutControlPlane(link, lambda event: self.handle(self.name, event))
 
     def act(self, action: Callable[[], None]) -> None:
         """Let the gateway do something, and its relays look at the result."""

@@ -209,7 +209,8 @@ class VehicleProcess(Vehicle):
             recipe=fleet.recipe,
         )
         uplink = new_uplink(self, self._tier, "vehicle", self.cell, fleet.layout.digest)
-        link = self.new_link(self.name, uplink.subscriptions, self.shape, uplink.will)
+        broker = fleet.cell_brokers.get(self.cell)
+        link = self.new_link(self.name, uplink.subscriptions, self.shape, uplink.will, broker)
         self.links = [link]
         self.trainer = SimulatedTrainer(
             fleet.clock,

@@ -148,13 +148,17 @@ class Car:
             then(now)
         downloads.want(releases.lacks)
         if self.has_link:
-            self._will = self.states if self._will is None else self._will
-            self._cloud.hear(self.name, self.states, now, is_online=True)
-            order = self._cloud.order(self.name, now)
-            if order.releases != self._told:
-                self._told = order.releases
-                releases.take(order)
-            self._fetch(downloads, now)
+            self._exchange(releases, downloads, now)
+
+    def _exchange(self, releases: Releases, downloads: Downloads, now: float) -> None:
+        """Send a heartbeat, and take the assignment and files."""
+        self._will = self.states if self._will is None else self._will
+        self._cloud.hear(self.name, self.states, now, is_online=True)
+        order = self._cloud.order(self.name, now)
+        if order.releases != self._told:
+            self._told = order.releases
+            releases.take(order)
+        self._fetch(downloads, now)
 
     def _fetch(self, downloads: Downloads, now: float) -> None:
         while requests := downloads.tick(self._uplink, now):

@@ -41,8 +41,8 @@ class Story:
     def __init__(self, folder: Path, chance: Random) -> None:
         self._chance, self._now = chance, 0.0
         self.counts: Counter[str] = Counter()
-        self._cloud = Cloud(folder / "cloud", chance)
-        self._backup = deepcopy(self._cloud.stored)
+        self.cloud = Cloud(folder / "cloud", chance)
+        self._backup = deepcopy(self.cloud.stored)
         self._watches: list[CarWatch] = []
         self._rates: dict[str, float] = {}
         for _ in range(chance.randint(1, 4)):
@@ -51,15 +51,19 @@ class Story:
     def trouble(self) -> None:
         """Release models while things go wrong."""
         for _ in range(TROUBLED_TICKS):
-            self._operate()
-            for watch in self._watches:
-                self._travel(watch.car)
-                self._harm(watch)
-            self._tick(TICK_SECONDS)
+            self.troubled_tick()
+
+    def troubled_tick(self) -> None:
+        """Let the operator, the cars and their bad luck act once."""
+        self._operate()
+        for watch in self._watches:
+            self._travel(watch.car)
+            self._harm(watch)
+        self._tick(TICK_SECONDS)
 
     def calm(self) -> None:
         """End all faults, and insist on progress."""
-        cloud = self._cloud
+        cloud = self.cloud
         for shadow in (each for each in cloud.offered() if each.state == Phase.SHADOW):
             cloud.take_back(shadow)
         for car in (watch.car for watch in self._watches):
@@ -104,7 +108,7 @@ class Story:
         require(False, "the fleet comes to rest", "all")
 
     def _tick(self, seconds: float) -> None:
-        self._now += seconds
+        self._now = self._time_after(seconds)
         for watch in self._watches:
             try:
                 if watch.car.is_on:
@@ -112,11 +116,14 @@ class Story:
             except Exception as error:  # whatever it is, the agent would have ended
                 raise AssertionError(f"the agent always starts and runs ({error!r})") from error
             watch.check()
-        steps = self._cloud.advance(self._now)
-        check_cloud(self._cloud, steps)
+        steps = self.cloud.advance(self._now)
+        check_cloud(self.cloud, steps)
         self.counts["automatic take-backs"] += sum(
             s.rollout.state == Phase.TAKEN_BACK for s in steps
         )
+
+    def _time_after(self, seconds: float) -> float:
+        return self._now + seconds
 
     def _happens(self, what: str, rate: float) -> bool:
         """Each story leaves some faults out and has more of others, so that none hides the rest."""
@@ -124,13 +131,16 @@ class Story:
             self._rates[what] = rate * self._chance.choice((0, 1, 1, 3))
         return self._chance.random() < self._rates[what]
 
+    def _new_car(self, name: str) -> Car:
+        return Car(name, self.cloud, self._chance, self.counts)
+
     def _enrol(self) -> None:
-        car = Car(f"car-{len(self._watches)}", self._cloud, self._chance, self.counts)
-        self._cloud.fleet[car.name] = self._chance.choice(REGIONS)
-        self._watches.append(CarWatch(car, self._cloud))
+        car = self._new_car(f"car-{len(self._watches)}")
+        self.cloud.fleet[car.name] = self._chance.choice(REGIONS)
+        self._watches.append(CarWatch(car, self.cloud))
 
     def _operate(self) -> None:
-        cloud, chance, offered = self._cloud, self._chance, self._cloud.offered()
+        cloud, chance, offered = self.cloud, self._chance, self.cloud.offered()
         is_free = all(each.state == Phase.COMPLETE for each in offered)
         if is_free and len(cloud.models) < RELEASES_MAX and chance.random() < 0.3:
             labels, share = chance.choice(({}, {}, {}, {}, *REGIONS)), chance.choice((0.3, 1, 1))
@@ -172,7 +182,7 @@ class Story:
             car.disconnect(self._now)
 
     def _harm(self, watch: CarWatch) -> None:
-        car, chance, cloud = watch.car, self._chance, self._cloud
+        car, chance, cloud = watch.car, self._chance, self.cloud
         if car.disk.cut_in is None and self._happens("cut", 0.06):
             car.disk.cut_in = chance.randrange(60)
         if car.disk.full_in is None and self._happens("full", 0.02):

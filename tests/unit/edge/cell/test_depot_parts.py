@@ -62,6 +62,8 @@ def test_a_depot_needs_offers_shadows_and_the_code_of_first_and_running_jobs(tmp
 
     order = Assignment(node="car", number=4, jobs=tuple(jobs), releases=frames)
     orders.handle_north(mqtt.Received("", pack(order)), 0.0)
+    assert listed()[1] == {"car": 0}, "its write has not been seen to end"
+    orders.tick(0.0)
     assert listed() == ([D, E, F, A, C], {"car": 4})
     assert listed("car") == ([], {})
     orders.tick(0.0)
