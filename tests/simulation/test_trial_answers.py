@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import shlex
 import signal
 import threading
@@ -148,15 +149,16 @@ def test_a_short_run_is_told_so_and_shows_each_vehicle_beside_itself_alone(run):
     assert means == pytest.approx([found["fleet"], found["alone_own"]])
 
     text = run(f"{LONG} --set rate=0.005")
-    assert all(part in text for part in ("--steps 800", "clearly behind", "of 3 vehicles"))
+    assert found["gap_percent"] == pytest.approx(100 * (found["fleet"] / found["pooled"] - 1))
+    assert all(part in text for part in ("--steps 800", "% worse than", "of 3 vehicles"))
 
 
 def test_a_fleet_that_is_not_behind_gets_no_controls(run):
     found = run("--steps 200 --step-seconds 0.1 --set rate=0.2 --equal-hardware --explain --json")
     assert (found["explanation"], found["is_still_improving"]) == (None, False)
-    assert found["advice"] == [
-        "The fleet is not clearly behind the pooled model, so no control has run."
-    ]
+    gap, remark = found["advice"]
+    assert re.fullmatch(r"The fleet's \w+ is .+ % (worse|better) than the pooled model's\.", gap)
+    assert remark == "The fleet is not clearly behind the pooled model, so no control has run."
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from math import isfinite
 from statistics import median
 
 from hetertrain.core.results.evaluation import Headline, perfect_value
+from hetertrain_lab.reports.report import format_number
 
 CLEAR_SHARE = 0.05
 """A model is clearly behind by this share of the better one's remaining error, or of its gain."""
@@ -72,3 +73,41 @@ class Scale:
     def late_gain(self) -> float:
         """What the run's last part has gained, or 0 if that is little."""
         return 0.0 if (late := self.late_values) is None else self.lead(late[1], late[0])
+
+
+def gap_percent(headline: Headline, fleet: float, pooled: float) -> float | None:
+    """Return by how many per cent of the pooled model's value the fleet's is worse.
+
+    The result is negative if the fleet is better. It is None where a percentage means nothing: the
+    pooled value is zero, the values have opposite signs, or one is not finite.
+    """
+    if not pooled or min(fleet, pooled) < 0 < max(fleet, pooled):
+        return None
+    percent = 100 * (headline.score(pooled) - headline.score(fleet)) / abs(pooled)
+    return percent if isfinite(fleet) and isfinite(pooled) and isfinite(percent) else None
+
+
+def gap_text(headline: Headline, fleet: float, pooled: float) -> str:
+    """Return a sentence that compares the fleet's headline metric with the pooled model's."""
+    subject = f"The fleet's {headline.name}"
+    if not (isfinite(fleet) and isfinite(pooled)):
+        return (
+            f"{subject} cannot be compared with the pooled model's: {fleet:g} against {pooled:g}."
+        )
+    if fleet == pooled:
+        return f"{subject} equals the pooled model's."
+    is_worse = headline.score(fleet) < headline.score(pooled)
+    percent = gap_percent(headline, fleet, pooled)
+    amount = format_number(abs(fleet - pooled)) if percent is None else _percent_text(percent)
+    text = f"{subject} is {amount} {'worse' if is_worse else 'better'} than the pooled model's"
+    # An accuracy of 0.98 is only 1 % below one of 0.99, but makes twice the mistakes.
+    perfect = perfect_value(headline.name, pooled)
+    if is_worse and headline.direction == "max" and perfect > max(pooled, 0):
+        further = _percent_text(100 * (pooled - fleet) / (perfect - pooled))
+        text += f", and {further} further from a perfect {perfect:g}"
+    return f"{text}."
+
+
+def _percent_text(percent: float) -> str:
+    size = abs(percent)
+    return "less than 0.1 %" if size < 0.1 else f"{size:,.{int(round(size, 1) < 10)}f} %"

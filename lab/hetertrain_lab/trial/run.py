@@ -250,6 +250,7 @@ def _conclude(
     verdict = Verdict(
         run=run,
         too_short=too_short,
+        pooled=None if too_short else pooled,
         is_behind=None if too_short else is_behind,
         is_interrupted=not found,
         has_short_row=comparison is not None and comparison.has_short_row,
@@ -267,6 +268,7 @@ def _conclude(
         "fleet_vehicles": run.size,
         "sample": sample.figure,
         "is_behind": verdict.is_behind,
+        "gap_percent": verdict.gap_percent,
         "batch_norm": run.batch_norm and asdict(run.batch_norm),
         "is_still_improving": verdict.is_still_improving,
         "is_too_short": bool(too_short),

@@ -13,6 +13,7 @@ from hetertrain.text import duration, many
 from hetertrain_lab.reports.report import format_number
 from hetertrain_lab.trial.explanation import LENGTH_FACTOR
 from hetertrain_lab.trial.fleet import FleetRun
+from hetertrain_lab.trial.gap import gap_percent, gap_text
 from hetertrain_lab.trial.model_file import MODEL_FILE
 from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.turns import STEPS_FACTOR, STEPS_FACTOR_MAX
@@ -25,6 +26,8 @@ class Verdict:
     run: FleetRun
     too_short: str
     """Why the run or its comparison is too short, or empty."""
+    pooled: float | None
+    """The pooled model's headline metric, or None if the fleet cannot be compared with it."""
     is_behind: bool | None
     """Whether the fleet is clearly behind the pooled model, or None if that is not known."""
     is_interrupted: bool
@@ -35,6 +38,13 @@ class Verdict:
     def is_still_improving(self) -> bool | None:
         """Whether the end of the run gained much, or None if it is too short to tell."""
         return self.run.scale.late_values is not None or (None if self.run.too_short else False)
+
+    @property
+    def gap_percent(self) -> float | None:
+        """By how many per cent the fleet is worse than the pooled model, if that is defined."""
+        if self.pooled is None:
+            return None
+        return gap_percent(self.run.headline, self.run.figure, self.pooled)
 
     @property
     def advice(self) -> tuple[str, ...]:
@@ -56,8 +66,8 @@ class Verdict:
             )
         if self.is_interrupted:
             found.append("The baselines were interrupted, so the fleet is compared with nothing.")
-        elif self.is_behind:
-            found.append("The fleet is clearly behind the pooled model.")
+        elif self.pooled is not None:
+            found.append(gap_text(run.headline, run.figure, self.pooled))
         return tuple(found)
 
     def next_trial(self, asked: TrialSettings) -> TrialSettings | None:
