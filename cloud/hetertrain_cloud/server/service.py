@@ -52,6 +52,7 @@ from hetertrain_cloud.control.upkeep.own_certificates import (
 )
 from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.asker import Asker
+from hetertrain_cloud.server.console_address import console_url
 from hetertrain_cloud.server.election import Election
 from hetertrain_cloud.server.leader_link import LeaderLink
 from hetertrain_cloud.server.listener import Listener
@@ -59,6 +60,7 @@ from hetertrain_cloud.server.returned_orders import ReturnedOrders
 from hetertrain_cloud.server.upkeep import Reconciler
 
 SHUTDOWN_SECONDS = 3
+LOOK_SECONDS, BROKER_PATIENCE_SECONDS = 0.2, 10.0
 SOCKET_BYTES_MAX = 1 << 20
 """Of one message from a browser."""
 BOOTSTRAP_FILE = bootstrap.BOOTSTRAP_FILE
@@ -163,7 +165,7 @@ class ControlService:
         """Serve until stopped; return the exit code."""
         self._database.migrate()
         if bootstrap.offer(self._settings, self._database):
-            self._log.warning("no_admin_yet", bootstrap_file=str(self.plane.bootstrap_file))
+            self._log.info("no_admin_yet", bootstrap_file=str(self.plane.bootstrap_file))
         server = self._server()
         # Once it has ended, uvicorn raises the signal again, which must not kill us yet.
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -171,6 +173,7 @@ class ControlService:
         self.plane.leadership.start()
         threads = [
             threading.Thread(target=self._watch, args=(server,), name="watch", daemon=True),
+            threading.Thread(target=self._announce, args=(server,), name="announce", daemon=True),
             threading.Thread(
                 target=self._upkeep.run, args=(server.config.ssl,), name="upkeep", daemon=True
             ),
@@ -215,6 +218,22 @@ class ControlService:
             app.state.limiter = SharedLimiter(self._database, time.time)
         mount_console(app)
         return _Server(configure_server(app, settings, directory / name), self._upkeep.stop)
+
+    def _announce(self, server: uvicorn.Server) -> None:
+        """Log the console's address as the last line of the start."""
+        patient_until = time.monotonic() + BROKER_PATIENCE_SECONDS
+        while not (server.should_exit or self.plane.stopping.wait(LOOK_SECONDS)):
+            # The console also works without a broker, and then shows what is wrong.
+            if server.started and (self._has_broker() or time.monotonic() > patient_until):
+                port = server.servers[0].sockets[0].getsockname()[1]
+                self._log.info("console_ready", url=console_url(self._settings, port))
+                return
+
+    def _has_broker(self) -> bool:
+        """Tell whether the broker is connected, and has any rights that this replica must set."""
+        sets_rights = self._access is not None and self.plane.leadership.term is not None
+        has_rights = self._upkeep.has_reconciled or not sets_rights
+        return self.plane.broker_lost_at is None and has_rights
 
     def _check_leading(self) -> None:
         self.plane.leadership.check()

@@ -75,7 +75,7 @@ class Reconciler:
         self._yielding, self._leases = Yielding(plane), Leases(plane.database, plane.live)
         self._ledger, self._inventories = Ledger(plane), Inventories(plane)
         self._num_losses = 0
-        self._has_reconciled = False
+        self.has_reconciled = False
 
     def stop(self) -> None:
         """End ``run`` and ``export``, and the API's long polls and streams."""
@@ -243,8 +243,8 @@ class Reconciler:
             self._plane.access_failed_at = self._plane.access_failed_at or self._plane.now()
             return
         self._plane.access_error, self._plane.access_failed_at = "", None
-        if changed or not self._has_reconciled:  # Whoever upgrades the cloud waits for this line.
-            self._has_reconciled = True
+        if changed or not self.has_reconciled:  # Whoever upgrades the cloud waits for this line.
+            self.has_reconciled = True
             self._log.info("access_reconciled", changed=changed)
 
 

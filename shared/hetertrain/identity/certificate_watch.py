@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 import threading
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -12,6 +13,7 @@ from hetertrain.transport.dialer import Dialer, Open
 from hetertrain.transport.endpoint import Endpoint
 
 CALM_SECONDS, URGENT_SECONDS = 600.0, 15.0
+CLOSE_SECONDS = 1.0
 URGENT = timedelta(days=14)
 """With less left there is an alert, which is to end soon after its cause."""
 
@@ -72,7 +74,11 @@ def presented_expiry(endpoint: Endpoint) -> datetime:
 
     def read(open_socket: Open) -> bytes:
         with open_socket() as raw, context.wrap_socket(raw, server_hostname=endpoint.host) as tls:
-            return tls.getpeercert(binary_form=True) or b""
+            certificate = tls.getpeercert(binary_form=True) or b""
+            with suppress(OSError):  # A broker logs an OpenSSL error if we leave without a word.
+                tls.settimeout(CLOSE_SECONDS)
+                tls.unwrap()
+            return certificate
 
     der = Dialer().connect(endpoint, read)
     return x509.load_der_x509_certificate(der).not_valid_after_utc

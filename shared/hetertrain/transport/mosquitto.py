@@ -53,9 +53,13 @@ _LOGGING = "log_timestamp false\n" + "".join(
     f"log_type {level}\n" for level in ("error", "warning", "notice", "information")
 )
 _SET_PARENT_DEATH_SIGNAL = 1
-_UNLOGGED = re.compile(r"Warning: ACL pattern|.*\b([Cc]lient|[Cc]onnection from|PUBLISH for) ")
+_UNLOGGED = re.compile(
+    r"Warning: ACL pattern|.*\b([Cc]lient|[Cc]onnection from|PUBLISH for) "
+    r"|OpenSSL Error.*unexpected eof while reading"
+)
 """Each reload warns of the patterns without %u, which are those of the jobs that are open to all.
-Lines about connections are many, and whoever knows a client id can end that client's session."""
+Lines about connections are many, and whoever knows a client id can end that client's session.
+OpenSSL 3 reports an error for each connection that is merely cut, as a vehicle's often is."""
 _CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT)
 _RELOAD_DEFECT = (
     "Mosquitto 2.0 was stopped before it could use freed memory: it reloaded its access rights "

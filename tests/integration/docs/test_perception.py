@@ -90,7 +90,7 @@ def test_a_canary_without_labels_keeps_a_sound_file_and_rolls_back_a_bad_one(tmp
         terminal = Terminal(tmp_path, ends)
         terminal.run(make)
         assert "warning" not in terminal.check(trial)
-        terminal.start(cloud, "cloud", "no_admin_yet")
+        terminal.start(cloud, "cloud", "console_ready")
         terminal.run(login)
         terminal.run(claim)
         terminal.check(create, "--skip-export")  # The trial has checked the export.

@@ -23,7 +23,7 @@ class Fleet(Terminal):
     def follow_quickstart(self):
         new, cloud, login, create, claim, *enrolments, release, predict = COMMANDS
         self.check(new)
-        self.start(cloud, "cloud", "no_admin_yet")
+        self.start(cloud, "cloud", "console_ready")
         for command in (login, create, claim):
             self.check(command)
         self.agents = [
@@ -65,6 +65,11 @@ def test_the_quickstart_has_at_most_ten_single_commands():
 def test_the_quickstart_releases_a_new_task_to_three_secured_vehicles(fleet):
     folder, models = fleet.folder, fleet.models()
     assert not COMMANDS[1].missing(fleet.log("cloud"))
+    start = fleet.log("cloud").partition(f"url=https://localhost:{fleet.port}\n")
+    assert start[1]
+    assert "access_reconciled" in start[0]
+    assert not re.search(r"\[(warning|error)|OpenSSL", start[0])
+    assert (folder / "vehicle-token").stat().st_mode & 0o777 == 0o600
     assert [line for line in fleet.log("cloud").splitlines() if line.startswith("{")] == []
     assert "Production" not in fleet.released  # No vehicle can have reported yet.
     assert len({(model.path / "model.onnx").read_bytes() for model in models}) == 1

@@ -40,7 +40,7 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         # The model needs few steps. Most of the time, the cars wait for trips and canary periods.
         terminal.environment["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.125"
         create += " --skip-export"  # The releases check the export.
-        terminal.start(cloud, "cloud", "no_admin_yet")
+        terminal.start(cloud, "cloud", "console_ready")
         for line in (login, create, claim, *(enrol.replace("car-1", car) for car in CARS)):
             terminal.run(line)
         terminal.start(drive, "drive", "")

@@ -80,7 +80,7 @@ def test_three_empty_vehicles_record_survive_a_kill_train_and_detect_a_fault(tmp
         terminal = Terminal(tmp_path, ends)
         terminal.check(new)
         terminal.check(show)
-        terminal.start(cloud, "cloud", "no_admin_yet")
+        terminal.start(cloud, "cloud", "console_ready")
         terminal.check(login)
         terminal.check(create, "--skip-export")  # The release checks the export.
         terminal.check(claim)

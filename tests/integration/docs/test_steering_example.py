@@ -24,7 +24,7 @@ def test_the_example_is_released_although_a_video_is_truncated(tmp_path):
         terminal.check(show)
         video = max((tmp_path / "drives" / "night").glob("*.mkv"))
         video.write_bytes(video.read_bytes()[: video.stat().st_size * 3 // 4])
-        terminal.start(cloud, "cloud", "no_admin_yet")
+        terminal.start(cloud, "cloud", "console_ready")
         # The release checks the export.
         for line in (login, claim, create.replace("--start", "--skip-export")):
             terminal.run(line)

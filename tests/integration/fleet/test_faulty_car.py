@@ -36,7 +36,7 @@ def test_a_car_that_logs_grams_keeps_no_trained_model_from_release_and_can_be_ex
         # Until somebody excludes it, the faulty car can hold the others just above the usual 0.4.
         options = tmp_path / "fuel" / "job.toml"
         options.write_text(options.read_text().replace("mae <= 0.4", "mae <= 0.5"))
-        terminal.start(cloud, "cloud", "no_admin_yet")
+        terminal.start(cloud, "cloud", "console_ready")
         for line in (login, create.removesuffix(" --start"), claim.replace("3", "4")):
             terminal.run(line)
         for car in ("car-4", *sorted(SOUND)):

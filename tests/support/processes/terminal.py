@@ -3,7 +3,6 @@
 import os
 import re
 import shlex
-import socket
 import subprocess
 import sys
 import time
@@ -115,10 +114,4 @@ class Terminal:
         process.stdin.close()
         wait_until(lambda: process.poll() or ready in log.read_text(), line)
         assert process.poll() is None, log.read_text()
-        if ready == "no_admin_yet":  # The cloud logs that before it opens its port.
-            wait_until(self._is_listening, "the API's port")
         return process
-
-    def _is_listening(self):
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", int(self.port))) == 0
