@@ -22,6 +22,7 @@ from hetertrain_cloud.client.parsing import as_sent, time_as_sent
 from hetertrain_cloud.client.request import Request, Route
 from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.login import URL_VARIABLE, connect
+from hetertrain_cloud.operator.token_output import OUTPUT, check_output, hand_over
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.schemas.pages import CountedPage, Page
 
@@ -89,27 +90,32 @@ def call(
     *arguments: Argument,
     adds: Callable[[Client, M], M] = lambda _client, answer: answer,
     prints: Callable[[argparse.Namespace, M], None] | None = None,
+    token: Callable[[M], tuple[str, datetime]] | None = None,
 ) -> Command:
     """Return the command that calls a route. Arguments that the path does not name are the body.
 
     ``adds`` checks and completes the answer. Without ``--json``, ``prints`` replaces the table of
-    all fields.
+    all fields. For a route that creates a token, ``token`` returns its secret and its expiry.
     """
 
     @reading_answers()
     def run(client: Client, a: argparse.Namespace) -> None:
+        if token is not None:
+            check_output(a)
         names, body = _names(route, a), _given(arguments, route, a)
         if route.method in ("PUT", "PATCH"):
             answer = client.change(route(*names, body=body))
         else:
             answer = client.send(route(*names, body=body or None))
         answer = adds(client, answer)
-        if prints is None or a.json:
+        if token is not None and not a.json:
+            hand_over(a, *token(answer))
+        elif prints is None or a.json:
             show(a, as_sent(answer))
         else:
             prints(a, answer)
 
-    return command(name, text, run, *arguments)
+    return command(name, text, run, *arguments, *([] if token is None else [OUTPUT]))
 
 
 def deletion(name: str, text: str, route: Route[None], subject: Argument) -> Command:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import sys
-from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -176,13 +175,6 @@ def _checked_token(client: Client, made: ClaimMade) -> ClaimMade:
 
 def _print_log(_a: argparse.Namespace, log: LogTail) -> None:
     sys.stdout.writelines(f"{printable(line)}\n" for line in log.lines)
-
-
-def _print_secret(secret: str, expires_at: datetime) -> None:
-    # A token can expire sooner than was asked: with its creator's login.
-    ends = f"it expires on {expires_at:%Y-%m-%d}"
-    sys.stderr.write(f"keep this secret: it is not shown again; {ends}\n")
-    sys.stdout.write(f"{printable(secret)}\n")
 
 
 NAME = argument("name", help="the name")
@@ -372,7 +364,7 @@ COMMANDS = (
             "or a network; may be repeated",
         ),
         adds=_checked_token,
-        prints=lambda _, made: _print_secret(made.secret, made.claim.expires_at),
+        token=lambda made: (made.secret, made.claim.expires_at),
     ),
     deletion(
         "enrolment-token revoke",
@@ -606,7 +598,7 @@ COMMANDS = (
             help=f"a scope; may be repeated: {', '.join(RIGHTS)}",
         ),
         argument("--days", type=int, default=90, help="its validity, at most your login's (90)"),
-        prints=lambda _, made: _print_secret(made.secret, made.token.expires_at),
+        token=lambda made: (made.secret, made.token.expires_at),
     ),
     deletion(
         "token revoke",
