@@ -20,6 +20,9 @@ from hetertrain_cloud.cluster import commands as cluster
 NEEDS = ("torch", "fastapi")
 NOT_CLEAN = 1
 """The exit code where something is not what it should be."""
+AUTHORITY_SETTINGS = ("state_directory", "authority_*")
+STATE_SETTINGS = (*AUTHORITY_SETTINGS, "database_*", "store_*")
+"""These say where the cloud keeps its state."""
 
 
 def run_aggregator(arguments: argparse.Namespace) -> int:
@@ -194,6 +197,7 @@ COMMANDS = (
         run=backup.run_replace,
         add_arguments=backup.add_replace_arguments,
         settings=_cloud_settings,
+        shown_settings=(*STATE_SETTINGS, "key_holders_file"),
     ),
     Command(
         name="broker files",
@@ -201,6 +205,7 @@ COMMANDS = (
         run=run_broker_files,
         add_arguments=add_broker_files_arguments,
         settings=_cloud_settings,
+        shown_settings=(*AUTHORITY_SETTINGS, "hosts", "tls_directory"),
     ),
     BROKER_RENEW,
     Command(
@@ -208,18 +213,21 @@ COMMANDS = (
         help="create the fleet's authority and a token for the first admin, for replicas to share",
         run=run_authority_create,
         settings=_cloud_settings,
+        shown_settings=AUTHORITY_SETTINGS,
     ),
     Command(
         name="authority adopt",
         help="make a PostgreSQL database accept another authority, while no control plane runs",
         run=run_authority_adopt,
         settings=_cloud_settings,
+        shown_settings=(*AUTHORITY_SETTINGS, "database_*"),
     ),
     Command(
         name="authority extend",
         help="extend the fleet's CA certificate by ten years, with the same key",
         run=run_authority_extend,
         settings=_cloud_settings,
+        shown_settings=AUTHORITY_SETTINGS,
     ),
     Command(
         name="backup",
@@ -227,6 +235,7 @@ COMMANDS = (
         run=backup.run_backup,
         add_arguments=backup.add_backup_arguments,
         settings=_cloud_settings,
+        shown_settings=STATE_SETTINGS,
     ),
     Command(
         name="restore",
@@ -234,6 +243,7 @@ COMMANDS = (
         run=backup.run_restore,
         add_arguments=backup.add_restore_arguments,
         settings=_cloud_settings,
+        shown_settings=STATE_SETTINGS,
     ),
     Command(
         name="migrate",
@@ -241,6 +251,7 @@ COMMANDS = (
         run=cluster.run_migrate,
         add_arguments=cluster.add_migrate_arguments,
         settings=_cloud_settings,
+        shown_settings=(*AUTHORITY_SETTINGS, "database_*"),
     ),
     Command(
         name="aggregator",
@@ -254,5 +265,6 @@ COMMANDS = (
         run=run_replay,
         add_arguments=add_replay_arguments,
         settings=_settings,
+        shown_settings=("state_directory", "job", "task", "parameters", "initial_model"),
     ),
 )

@@ -13,9 +13,10 @@ import io
 import logging
 import os
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, ClassVar, Generic, Literal, TypeVar, get_args, get_origin
 
@@ -198,15 +199,22 @@ def choices_of(annotation: Any) -> tuple[str, ...]:
     return choices_of(others[0]) if is_optional else ()
 
 
-def add_flags(parser: argparse._ActionsContainer, settings_class: type[Settings]) -> None:
-    """Add one flag per field; a flag that is not used is absent from the namespace."""
+def add_flags(
+    parser: argparse._ActionsContainer,
+    settings_class: type[Settings],
+    shown: Sequence[str] = ("*",),
+) -> None:
+    """Add one flag per field; a flag that is not used is absent from the namespace. The help lists
+    only the fields that match a pattern in ``shown``.
+    """
     for name, info in settings_class.model_fields.items():
         if is_secret(info):
             continue
         help_text = info.description or ""
         if not info.is_required() and info.default not in (None, {}, ()):
             help_text += f" (default: {info.default})"
-        help_text = help_text.replace("%", "%%")
+        is_shown = any(fnmatchcase(name, pattern) for pattern in shown)
+        help_text = help_text.replace("%", "%%") if is_shown else argparse.SUPPRESS
         options: dict[str, Any] = {"dest": name, "default": argparse.SUPPRESS, "help": help_text}
         if info.annotation is bool:
             options["action"] = argparse.BooleanOptionalAction

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 NEEDS = ()
 """A training loop of the user's own needs no torch."""
 
-
+PLACE_SETTINGS = ("node", "state_directory")
+"""These say where a vehicle keeps its state."""
 CLASSES_SHOWN = 10
 CLASSES_TITLE = "The shares of the classes among its labels, sent with a turn"
 INTEGERS_SHOWN = 16
@@ -472,13 +473,19 @@ COMMANDS = (
         add_arguments=add_vehicle_arguments,
         settings=_settings,
     ),
-    doctor_command("vehicle", _settings, _checks),
+    doctor_command(
+        "vehicle",
+        _settings,
+        _checks,
+        ("depot", "task", "trainer_device", "trainer_memory_mib", "trainer_threads"),
+    ),
     Command(
         name="vehicle inspect",
         help="show everything that would leave this vehicle; send nothing",
         run=run_inspect,
         add_arguments=add_inspect_arguments,
         settings=_settings,
+        shown_settings=(*PLACE_SETTINGS, "job", "task", "labels", "statistics_files"),
     ),
     PREDICT,
     Command(
@@ -487,5 +494,6 @@ COMMANDS = (
         run=_run_erase,
         add_arguments=_add_erase_arguments,
         settings=_settings,
+        shown_settings=PLACE_SETTINGS,
     ),
 )

@@ -145,4 +145,5 @@ BROKER_CHECK = Command(
     run=_run,
     add_arguments=_add_arguments,
     settings=_settings,
+    shown_settings=("broker_*", "tls_*"),
 )

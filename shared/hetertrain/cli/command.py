@@ -22,6 +22,9 @@ class Command:
     """Returns the settings class; it is imported only when the command is used."""
     checks_settings: bool = False
     """It loads its settings itself, and says what is wrong with them."""
+    shown_settings: tuple[str, ...] = ("*",)
+    """The settings that its help lists, as patterns with *. It accepts the others too, so that it
+    can be given the same flags as the part that it concerns."""
 
 
 class KeyValues(argparse.Action):

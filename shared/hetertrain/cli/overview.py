@@ -18,36 +18,40 @@ BUILT_IN = {
 }
 """The commands that belong to no part."""
 SECTIONS = {
-    "Develop a model": {
-        "demo": "watch a fleet train on this machine",
-        "new": "write a working task with sample data",
-        "try": "train your task on a small simulated fleet",
-        "data simulate": "show the signals of logs; simulate a scenario",
-    },
-    "Operate a fleet": {
-        "login": "log in at a control plane",
-        "job version track": "train; inspect, roll back or track model versions",
-        "stats query": "query private statistics; list or show results",
-        "release publisher": "send models to vehicles; manage who may sign them",
-        "node enrolment-token": "manage nodes and their enrolment tokens",
-        "alerts health": "diagnose problems",
-        "user token audit": "manage access, and read the audit trail",
-    },
-    "Set up and run": {
-        "cloud broker": "run the cloud; set up, check or run an MQTT broker",
-        "vehicle gateway": "enrol, run or diagnose a vehicle or a gateway",
-        "backup restore migrate": "save, restore or move the cloud's state",
-        "authority key-holder": "create or extend the fleet's CA; run a key holder",
-        "config completion": "show the settings; complete commands in a shell",
-    },
-    "Internal or rarely needed": {
-        "aggregator replay": "aggregate one job alone; replay its journal",
-        "supervisor shard": "list supervisors; run a shard or a depot",
-        "multi-machine": "plan a node of several machines",
-        "refusal bench": "list refused messages; run a benchmark",
-    },
+    "Develop a model": (
+        {"demo": "watch a fleet train on this machine"},
+        {"new": "write a working task with sample data"},
+        {"try": "train your task on a small simulated fleet"},
+        {"data": "show the signals of logs", "simulate": "simulate a scenario"},
+    ),
+    "Operate a fleet": (
+        {"login": "log in at a control plane"},
+        {"job": "train", "version": "manage model versions", "track": "export metrics"},
+        {"stats": "query private statistics", "query": "list or show queries"},
+        {"release": "send models to vehicles", "publisher": "manage who may sign them"},
+        {"node": "manage nodes", "enrolment-token": "let new nodes enrol"},
+        {"alerts": "list the fleet's problems", "health": "check the cloud"},
+        {"user": "manage users", "token": "manage tokens", "audit": "read the audit trail"},
+    ),
+    "Set up and run": (
+        {"cloud": "run the cloud", "broker": "set up or check an MQTT broker"},
+        {"vehicle": "run or check a vehicle", "gateway": "run or manage a gateway"},
+        {"shard": "run or manage a depot, or a shard of a large fleet"},
+        {"backup": "save the cloud", "restore": "restore it", "migrate": "move it to PostgreSQL"},
+        {"authority": "create or extend the fleet's CA", "key-holder": "run a key holder"},
+        {"config": "show the settings", "completion": "complete commands in a shell"},
+    ),
+    "Rarely needed": (
+        {"aggregator": "aggregate one job alone", "replay": "replay its journal"},
+        {"multi-machine": "plan a node of several machines"},
+        {"supervisor": "list supervisors", "refusal": "list refused messages"},
+        {"bench": "run a benchmark"},
+    ),
 }
-"""The first words of commands by who uses them; related ones share a line."""
+"""The first words of commands by who uses them. Related ones share a line, but each has its own
+text, because an installation may lack the others."""
+SYNONYMS = {"depot": "shard"}
+"""The command for a thing that the manual calls by another word."""
 
 
 def top_help(commands: Mapping[str, Command]) -> str:
@@ -55,9 +59,9 @@ def top_help(commands: Mapping[str, Command]) -> str:
     left = {name.partition(" ")[0]: c.help for name, c in commands.items()} | BUILT_IN
     sections: dict[str, dict[str, str]] = {}
     for title, rows in SECTIONS.items():
-        for words, text in rows.items():
-            if here := [word for word in words.split() if left.pop(word, None) is not None]:
-                sections.setdefault(title, {})[", ".join(here)] = text
+        for row in rows:
+            if here := [word for word in row if left.pop(word, None) is not None]:
+                sections.setdefault(title, {})[", ".join(here)] = "; ".join(row[w] for w in here)
     if left:
         sections["Other"] = left
     width = max(len(words) for rows in sections.values() for words in rows)
@@ -95,7 +99,7 @@ def explain(words: list[str], commands: Mapping[str, Command]) -> str:
             f"The commands of {group} are {', '.join(below)}"
         )
     firsts = {name.partition(" ")[0] for name in (*commands, *BUILT_IN)}
-    hint = suggestion(group, firsts) or _renamed_hint(group, firsts)
+    hint = suggestion(SYNONYMS.get(group, group), firsts) or _renamed_hint(group, firsts)
     raise SettingsError(f"unknown command {printable(group)}{hint} See hetertrain --help")
 
 

@@ -69,10 +69,11 @@ def _add_command(subparsers: Any, command: Command, commands: Mapping[str, Comma
         parser.add_argument("--config", type=Path, metavar="FILE", help="settings file (TOML)")
         # Dozens of settings would push the list of commands off the screen.
         parser.usage = parser.format_usage().removeprefix("usage: ").rstrip() + " [SETTINGS]"
-        settings = parser.add_argument_group(
-            "settings", "Each is also an environment variable and a key of the settings file."
-        )
-        config.add_flags(settings, command.settings())
+        note = "Each is also an environment variable and a key of the settings file."
+        if "*" not in command.shown_settings:
+            note += "\nThe part's other settings are accepted too."
+        settings = parser.add_argument_group("settings", note)
+        config.add_flags(settings, command.settings(), command.shown_settings)
     _add_common(parser)
     parser.set_defaults(run=command.run)
 

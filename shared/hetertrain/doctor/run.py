@@ -142,9 +142,11 @@ def doctor_command(
     role: str,
     settings: Callable[[], type[config.Settings]],
     checks: Callable[[Any], Sequence[Check]],
+    shown_settings: tuple[str, ...] = (),
 ) -> Command:
     """Return the command that examines a node of a role; ``checks`` makes them of its settings, and
-    raises a ``HetertrainError`` where settings do not go together.
+    raises a ``HetertrainError`` where settings do not go together. Its help lists the node's place
+    and broker, and the ``shown_settings``.
     """
 
     def add(parser: argparse.ArgumentParser) -> None:
@@ -170,6 +172,10 @@ def doctor_command(
         add_arguments=add,
         settings=settings,
         checks_settings=True,
+        shown_settings=(
+            *("node", "state_directory", "job", "broker_host", "broker_port", "control_url"),
+            *shown_settings,
+        ),
     )
 
 

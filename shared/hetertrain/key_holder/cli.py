@@ -98,6 +98,7 @@ COMMANDS = (
         run=run_ledger,
         add_arguments=_add_json,
         settings=_settings,
+        shown_settings=("state_directory", "witness_file", "privacy_delta"),
     ),
     Command(
         name="key-holder end",
@@ -105,5 +106,6 @@ COMMANDS = (
         run=run_end,
         add_arguments=_add_plan,
         settings=_settings,
+        shown_settings=("state_directory", "witness_file"),
     ),
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import fnmatch
 import importlib.util
 import json
 import re
@@ -13,6 +14,7 @@ import pytest
 
 from hetertrain import cli
 from hetertrain.cli.parser import build_parser
+from hetertrain.config import is_secret
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain_cloud.control.users import ROLES
 from hetertrain_cloud.operator import calls
@@ -20,6 +22,7 @@ from tests.support.cloud.clients import stub_client
 
 COMMANDS = cli.installed_commands()
 GROUPS = sorted({name.split()[0] for name in COMMANDS if " " in name})
+SERVICES = {"cloud", "aggregator", "vehicle", "gateway", "shard", "broker", "key-holder"}
 
 
 @pytest.fixture
@@ -98,6 +101,42 @@ def test_a_group_that_is_partly_installed_lists_what_is_there(run, monkeypatch) 
     assert "needs the extra cloud" in run("broker files", 2).err
     assert "needs the extra cloud" in run("authority", 2).err
     assert "did you mean renew?" in run("broker renw", 2).err
+
+
+def test_a_shared_line_describes_only_the_commands_that_are_installed(run, monkeypatch) -> None:
+    found = importlib.util.find_spec
+    monkeypatch.setattr(importlib.util, "find_spec", lambda m: None if m == "torch" else found(m))
+    rows = dict(re.findall(r"^  (\S.*?)  +(.+)$", run("--help").out, re.MULTILINE))
+    assert rows["broker"] == "set up or check an MQTT broker"
+    assert rows["data"] == "show the signals of logs"
+    assert not re.search("benchmark|run the cloud|simulate", " ".join(rows.values()))
+
+
+def test_the_depot_is_among_the_parts_to_set_up(run) -> None:
+    assert "depot" in run("--help").out.partition("Set up and run:")[2].partition("\n\n")[0]
+    assert "did you mean shard?" in run("depot", 2).err
+
+
+@pytest.mark.parametrize(
+    "name", [n for n, c in COMMANDS.items() if c.settings is not None and n not in SERVICES]
+)
+def test_only_a_part_itself_lists_all_its_settings_but_its_commands_accept_them(name) -> None:
+    command = COMMANDS[name]
+    fields = {n: info for n, info in command.settings().model_fields.items() if not is_secret(info)}
+    assert [each for each in command.shown_settings if not fnmatch.filter(fields, each)] == []
+    parser = build_parser(COMMANDS, name)._subparsers._group_actions[0].choices[name]
+    accepted = {action.dest: action.help != argparse.SUPPRESS for action in parser._actions}
+    assert 0 < sum(accepted[field] for field in fields) < min(len(fields), 15)
+
+
+def test_the_help_of_erase_fits_a_screen_and_omits_flags_that_still_work(run, tmp_path) -> None:
+    text = run("vehicle erase --help").out
+    assert len(text.splitlines()) <= 30
+    assert "--node" in text
+    assert "--share-log" not in text
+    assert (
+        "Erased 0" in run(f"vehicle erase --node car --state-directory {tmp_path} --share-log").out
+    )
 
 
 def test_choices_are_listed(run) -> None:
