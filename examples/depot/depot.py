@@ -1,4 +1,4 @@
-"""A depot's machines as one node of the job in task.py. Start it with torchrun on each of them.
+"""Several machines as one node of the job in task.py. Start it with torchrun on each of them.
 
 The model is small, so the plan is given: the planner would leave it on one machine.
 """

@@ -14,7 +14,7 @@ from hetertrain_tools.reference.repeats import Repeats
 INTRODUCTION = """# Python API
 
 The names on this page, in the manual's examples, and in a module's `__all__` are
-[public](../how-to/upgrade.md#what-is-public): they keep working in every later version. All other
+[public](compatibility.md#what-is-public): they keep working in every later version. All other
 names are internal and can change, even those without a leading underscore.
 
 Import these names from `hetertrain`, unless a section names another module. The

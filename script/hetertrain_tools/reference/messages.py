@@ -45,7 +45,7 @@ TYPES = """## Types
 `bool`, `int`, `float`, `str`, `bin` and `nil` are MessagePack's. `[a, b]` is an array of two,
 `[a, …]` one of any length, and `{a: b}` a map. A limit applies to a number's value, and to the
 length of anything else. A value beyond its limit makes the whole frame invalid. `rules` are written
-as [the vehicle's](../../how-to/vehicle.md#when-it-trains-and-sends)."""
+as [the vehicle's](../vehicle.md#when-it-trains-and-sends)."""
 UP, DOWN, BOTH = "from the vehicle", "to the vehicle", "both ways"
 SECTIONS = {
     "Presence": (

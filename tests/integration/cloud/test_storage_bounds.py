@@ -34,10 +34,10 @@ from tests.support.paths import ROOT
 
 
 def test_every_table_has_a_stated_bound():
-    page = (ROOT / "docs/how-to/operations.md").read_text().partition("## Storage bounds")[2]
+    page = (ROOT / "docs/reference/storage.md").read_text().partition("## Storage bounds")[2]
     tables = {*Table.metadata.tables, *re.findall(r"CREATE TABLE (\w+)", "".join(LADDER))}
     assert {name for name in tables if f"`{name}`" not in page} == set(), (
-        "add to the storage bounds in docs/how-to/operations.md"
+        "add to the storage bounds in docs/reference/storage.md"
     )
 
 

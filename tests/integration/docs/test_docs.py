@@ -226,7 +226,7 @@ class Shell:
 
 def production_lines() -> list[str]:
     section = "".join(re.findall(r"```console\n(.*?)```", PRODUCTION, re.DOTALL))
-    return section.replace("\\\n", " ").removeprefix("$ ").strip().split("\n$ ")
+    return re.findall(r"(?m)^\$ (.+)$", section.replace("\\\n", " "))
 
 
 def test_each_command_of_production_by_hand_exists_with_its_flags() -> None:

@@ -1,7 +1,7 @@
 """Counts the traffic of each connection of a simulated fleet.
 
 ``python -m tests.support.simulation.connections`` takes about five minutes, and prints these rates
-a second. The computed rates, which docs/how-to/brokers.md relies on, are in brackets::
+a second. The computed rates, which docs/reference/brokers.md relies on, are in brackets::
 
     10 vehicles, 0.1 MB
       vehicle

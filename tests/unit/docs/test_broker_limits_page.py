@@ -20,7 +20,7 @@ from hetertrain_cloud.control.nodes import node_logs
 from tests.support.paths import ROOT
 from tests.support.simulation import connections
 
-PAGE = (ROOT / "docs/how-to/brokers.md").read_text()
+PAGE = "".join((ROOT / f"docs/{part}/brokers.md").read_text() for part in ("how-to", "reference"))
 
 
 def table(flags: str) -> str:

@@ -82,7 +82,7 @@ def test_both_ends_report_a_frame_on_a_misplaced_topic() -> None:
 
 
 def test_the_manual_lists_each_roles_topics() -> None:
-    page = (SHIPPED.parents[1] / "docs/how-to/brokers.md").read_text()
+    page = (SHIPPED.parents[1] / "docs/reference/brokers.md").read_text()
     table = page.partition("### Topics by role")[2].partition("\n## ")[0]
     rows = {
         cells[1].strip(" `"): [set(re.findall(r"`(.+?)`", cell)) for cell in cells[2:4]]

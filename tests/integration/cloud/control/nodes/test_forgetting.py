@@ -56,7 +56,7 @@ from tests.support.waiting import WAIT_SECONDS, wait_until
 CAR, OWNER, WORDS = "zebra-77", "quokka", "okapi"
 """Its name, the value of its label, and what it says."""
 FORGET = f"/api/v1/nodes/{CAR}/forget"
-MANUAL = (ROOT / "docs/how-to/forgetting.md").read_text()
+MANUAL = (ROOT / "docs/reference/forgetting.md").read_text()
 
 
 def send_update(driver, seq, **changed):
