@@ -209,6 +209,9 @@ def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) ->
         is_late = cause.startswith("it took longer")
         return failed(str(error), SLOW if is_late else "correct the task, or this vehicle's data")
     found = f"{settings.task} trained one step{' in the sandbox' * settings.needs_sandbox}"
+    found += f", in {trial.trained.seconds:.2g} s"
+    if trial.peak_mib is not None:
+        found += f" and with {trial.peak_mib:,} MiB of memory"
     if trial.trained.skipped_batches:
         cause = printable(trial.trained.skip_cause)
         return warning(f"{found}, after skipping a bad batch: {cause}", "check the training data")

@@ -37,6 +37,8 @@ class TaskTrial:
     trained: Trained
     """Their payloads are the model before and after the steps."""
     evaluation: Trained
+    peak_mib: int | None = None
+    """The most resident memory that the process had, if it has said so."""
 
 
 def try_on_vehicle(
@@ -80,7 +82,8 @@ def try_on_vehicle(
         if failure and outcome.stage != Stage.EVALUATE:
             raise (NoDataError if outcome.answer == NoDataError.code else TaskError)(failure)
         try:
-            return _results(scratch, failure)
+            peak_mib = outcome.answer if isinstance(outcome.answer, int) else None
+            return replace(_results(scratch, failure), peak_mib=peak_mib)
         except (OSError, FrameError) as error:
             raise TaskError(f"the task's process left no usable result: {error}") from error
 

@@ -99,6 +99,7 @@ def _serve(stages: Stages) -> None:
         except NoDataError as error:
             stages.answer(error.code)
             raise
+        _answer_peak(stages)
         stages.begin(Stage.EVALUATE)
         if asked["is_brief"]:
             signal.setitimer(signal.ITIMER_REAL, EVALUATION_SECONDS)
@@ -109,6 +110,12 @@ def _serve(stages: Stages) -> None:
             is_empty = report.evaluated_examples == 0
             report = replace(report, failure="no examples are held out yet" if is_empty else cause)
         keep("evaluation", report)
+        _answer_peak(stages)
+
+
+def _answer_peak(stages: Stages) -> None:
+    """Report the most memory that this process has had, in MiB."""
+    stages.answer(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -132,7 +133,8 @@ def test_a_packaged_task_is_verified_and_trained_in_the_sandbox(tmp_path: Path) 
     assert found.status is Status.FAILED
     assert found.found.endswith("(whole.py:5)")
     (data / "speed").write_text("3")
-    assert finding("task", tmp_path).found == "whole:Whole trained one step in the sandbox"
+    said = r"whole:Whole trained one step in the sandbox, in \S+ s and with (\d+) MiB of memory"
+    assert int(re.fullmatch(said, finding("task", tmp_path).found)[1]) > 100  # PyTorch's alone.
     leaving = inspect(made.settings(), steps=1, is_dry_run=True, choice=made)
     assert describe(leaving, num_values=1)["values"][0]["value"] == pytest.approx(-0.3, rel=0.1)
     assert set(tmp_path.rglob("*")) == files
