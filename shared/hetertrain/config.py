@@ -97,7 +97,7 @@ def load(settings_class: type[S], flags: Mapping[str, object], file: Path | None
 def given(settings_class: type[Settings], flags: Mapping[str, object], file: Path | None) -> Given:
     """Collect what was given, by rising precedence, without validating it."""
     section = settings_class.section
-    path = _file(file)
+    path = settings_file(file)
     tables = {} if path is None else read_toml(path, "the settings file")
     stray = sorted(key for key, table in tables.items() if not isinstance(table, dict))
     if stray:
@@ -268,7 +268,8 @@ def _pairs(name: str, texts: list[str]) -> dict[str, str]:
     return {key: value for key, _, value in pairs}
 
 
-def _file(file: Path | None) -> Path | None:
+def settings_file(file: Path | None) -> Path | None:
+    """Return the settings file that is read if ``file`` is the value of ``--config``."""
     if file is not None:
         return file
     named = os.environ.get(f"{PREFIX}CONFIG")

@@ -21,6 +21,7 @@ from hetertrain.errors import LayoutError, SettingsError, TrainError, install_ad
 from hetertrain.storage.outputs import check_file
 from hetertrain.text import epsilon_text, first_of, many
 from hetertrain_vehicle.predict_command import PREDICT
+from hetertrain_vehicle.reset_command import add_reset_arguments, run_reset
 
 if TYPE_CHECKING:
     from hetertrain_vehicle.agent import Agent
@@ -493,6 +494,14 @@ COMMANDS = (
         help="delete all of this vehicle's recordings, calibrations and pending predictions",
         run=_run_erase,
         add_arguments=_add_erase_arguments,
+        settings=_settings,
+        shown_settings=PLACE_SETTINGS,
+    ),
+    Command(
+        name="vehicle reset",
+        help="delete this vehicle's state, data, consent and key, as before it is sold",
+        run=run_reset,
+        add_arguments=add_reset_arguments,
         settings=_settings,
         shown_settings=PLACE_SETTINGS,
     ),

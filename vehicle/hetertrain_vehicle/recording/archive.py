@@ -336,7 +336,7 @@ class Archive:
         """Empty the folder in which sandboxed tasks keep whatever they like."""
         for path in (self._settings.directory / "scratch").glob("*"):
             with suppress(FileNotFoundError):
-                _remove(path)
+                remove_path(path)
 
 
 def _in_order(files: Iterable[Recording]) -> tuple[Recording, ...]:
@@ -351,7 +351,7 @@ def _words(names: Iterable[str]) -> bytes:
     return "".join(f" {name}" for name in sorted(names)).encode()
 
 
-def _remove(path: Path) -> None:
+def remove_path(path: Path) -> None:
     """Delete a file, link or tree, also with read-only folders, as ``copytree`` leaves them."""
     if path.is_symlink() or not path.is_dir():
         path.unlink()
@@ -361,7 +361,7 @@ def _remove(path: Path) -> None:
     except PermissionError:
         path.chmod(0o700)
         for each in list(path.iterdir()):
-            _remove(each)
+            remove_path(each)
         path.rmdir()
 
 
