@@ -1,17 +1,19 @@
 """The quickstart as it stands, and the pages that continue with its fleet.
 
 An export costs more than anything else here, so only the quickstart's dry run has one. The
-releases export both tasks.
+releases export both tasks. The recipes come last, and the very last one sells a car.
 """
 
 import re
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 from safetensors.numpy import load_file
 
 import hetertrain
-from tests.support.processes.page import Page
+from hetertrain.errors import ControlError, StoreError
+from tests.support.processes.page import Command, Page
 from tests.support.processes.quickstart import COMMANDS, PAGE
 from tests.support.processes.terminal import PASSWORD, Terminal, ask_until
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -37,6 +39,15 @@ class Fleet(Terminal):
 
     def settings(self, car):
         return self.folder / car / "hetertrain.toml"
+
+    def restart(self, car, line, name):
+        """Stop a car's agent, and start it with another command line."""
+        self.stop(car)
+        self.agents[CARS.index(car)] = self.start(line, name, "agent_started")
+
+    def stop(self, car):
+        (agent := self.agents[CARS.index(car)]).terminate()
+        agent.wait(WAIT_SECONDS)
 
     def log(self, name):
         return (self.folder / f"{name}.log").read_text()
@@ -151,10 +162,96 @@ def test_a_bad_release_reaches_one_car_and_is_rolled_back_as_the_guide_says(flee
 def test_the_quickstarts_vehicles_answer_stats(fleet):
     block = Page("how-to/statistics.md").text.split("quickstart's vehicles")[1].split("```")[1]
     *restarts, ask = re.findall(r"^\$ (.+)$", block, re.MULTILINE)
-    for agent, line, car in zip(fleet.agents, restarts, CARS, strict=True):
-        agent.terminate()
-        agent.wait(WAIT_SECONDS)
-        fleet.start(line, f"{car}-again", "")
+    for line, car in zip(restarts, CARS, strict=True):
+        fleet.restart(car, line, f"{car}-again")
     said = fleet.run(ask)
     assert "3 of 3 vehicles answered" in said
     assert 20 < float(re.search(r"│ mean +│ ([\d.]+)", said)[1]) < 120
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_only_the_vans_get_the_vans_model(fleet):
+    label, create, release = fleet.open("recipes/vehicle-types.md")
+    before = [model.digest for model in fleet.models()]
+    fleet.check(label)
+    fleet.check(create, "--skip-export")
+    assert re.search(r"Vehicles +1 ", fleet.check(release))
+    wait_until(lambda: fleet.models()[1].digest != before[1], "the van's model")
+    assert [model.digest for model in fleet.models()[::2]] == before[::2]
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_a_calibration_takes_most_of_a_cars_bias_away(fleet):
+    (adapt,) = fleet.open("recipes/each-car.md")
+    released, adapted = map(float, re.findall(r"([\d.]+) a", fleet.check(adapt)))
+    assert adapted < released / 2
+    assert [model.calibration().correction.is_applied for model in fleet.models()[::2]] == [
+        False,
+        True,
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_a_car_trains_only_once_it_charges(fleet):
+    unplug, agent, create, blocked, plug, training, stop = fleet.open("recipes/charging.md")
+    fleet.run(unplug)
+    fleet.restart("car-1", agent, "car-1-plugged")
+    fleet.check(create, "--skip-export")
+    fleet.repeat(blocked)
+    fleet.run(plug)
+    assert "2 blocked by a rule" in fleet.repeat(training)
+    fleet.check(stop)
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_the_doctor_measures_what_a_model_needs(fleet):
+    (doctor,) = fleet.open("recipes/hardware.md")
+    # The table wraps its cells by the length of paths and figures, unless it is wide.
+    with patch.dict(fleet.environment, COLUMNS="400"):
+        said = fleet.run(doctor)
+    shown = " ".join(line.split("│")[3].strip() for line in doctor.shown if "│" in line)
+    assert not Command(f"{doctor}\n{shown}").missing(said)
+    assert 100 < int(re.search(r"(\d+) MiB of memory", said)[1]) < 1000
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_a_trial_forecasts_the_cost_that_the_recipe_shows(fleet):
+    (trial,) = fleet.open("recipes/cost.md")
+    said = fleet.run(f"{trial} --skip-export --steps 20")
+    assert not trial.missing(said, ("│ days",))  # They need the whole run.
+    first_month = r"per vehicle \(MB\), first month +│ +([\d.]+)"
+    shown = float(re.search(first_month, "\n".join(trial.shown))[1])
+    assert float(re.search(first_month, said)[1]) == pytest.approx(shown, rel=0.25)
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_a_sold_car_keeps_no_file(fleet):
+    (adapt,) = fleet.open("recipes/each-car.md")
+    reset, decommission, forget = fleet.open("recipes/sold-car.md")
+    fleet.run(adapt)
+
+    def files(car):
+        folders = (fleet.folder / car, fleet.folder / "fuel/data" / car)
+        paths = (path for folder in folders for path in folder.rglob("*"))
+        return {path.name for path in paths if path.is_symlink() or not path.is_dir()}
+
+    assert "running process" in fleet.run(reset, codes=(StoreError.exit_code,))
+    fleet.stop("car-3")
+    owners = {"trips.csv", "hetertrain.toml", "node.key", "calibration", "reports", "state.db"}
+    assert files("car-3") >= owners
+    assert "Not deleted" not in fleet.check(reset)
+    assert files("car-3") == set()
+    assert files("car-1") >= {"trips.csv", "hetertrain.toml", "node.key"}
+    fleet.check(decommission)
+    ask_until(
+        lambda: "erasure_pending" not in fleet.run(forget, (0, ControlError.exit_code)),
+        "the erasure",
+    )
+    fleet.check(forget)
+    assert "car-3" not in fleet.run("hetertrain node list")
