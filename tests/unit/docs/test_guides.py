@@ -1,4 +1,4 @@
-"""The commands in the guides exist."""
+"""The guides' commands exist, and those that need no server print what the guides show."""
 
 import re
 import shlex
@@ -7,6 +7,7 @@ import pytest
 
 from hetertrain import cli
 from tests.support.paths import ROOT
+from tests.support.processes.page import Page
 
 GUIDES = sorted((ROOT / "docs/how-to").glob("*.md"))
 
@@ -26,3 +27,24 @@ def test_each_command_of_a_guide_exists_with_its_flags(guide):
         words = ["1" if word == "VERSION" else word for word in words]
         if words != ["--version"]:
             assert cli._parse(cli._join(words, commands), commands).command, line
+
+
+@pytest.mark.parametrize(
+    ("guide", "starts"),
+    [
+        ("data", ("hetertrain new", "hetertrain data show")),
+        ("kubernetes", ("hetertrain authority create",)),
+        ("moving", ("hetertrain broker files",)),
+        ("users", ("hetertrain publisher create",)),
+    ],
+)
+def test_a_command_prints_what_its_guide_shows(guide, starts, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    commands = [each for each in Page(f"how-to/{guide}.md").commands if each.startswith(starts)]
+    assert len(commands) == len(starts)
+    assert commands[-1].shown
+    for command in commands:
+        assert cli.main(shlex.split(command)[1:]) == 0
+        assert command.missing("".join(capsys.readouterr())) == []
