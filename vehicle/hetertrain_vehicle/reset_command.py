@@ -115,9 +115,9 @@ def _delete(found: Belongings) -> None:
                     remove_path(each)
             else:
                 remove_path(path)
-    for path in (*found.ledger, *found.caches, *found.credentials, found.settings_file):
-        if path is not None and os.path.lexists(path):
-            remove_path(path)
+    rest = (*found.ledger, *found.caches, *found.credentials, found.settings_file)
+    for path in filter(os.path.lexists, filter(None, rest)):
+        remove_path(path)
     for folder in found.state_folders:
         with suppress(OSError):  # It is empty, and may be a link or hold a mount point.
             folder.rmdir()

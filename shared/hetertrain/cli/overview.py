@@ -58,8 +58,8 @@ def top_help(commands: Mapping[str, Command]) -> str:
     """Return one screen about all installed commands."""
     left = {name.partition(" ")[0]: c.help for name, c in commands.items()} | BUILT_IN
     sections: dict[str, dict[str, str]] = {}
-    for title, rows in SECTIONS.items():
-        for row in rows:
+    for title, known in SECTIONS.items():
+        for row in known:
             if here := [word for word in row if left.pop(word, None) is not None]:
                 sections.setdefault(title, {})[", ".join(here)] = "; ".join(row[w] for w in here)
     if left:
