@@ -168,6 +168,7 @@ def test_the_manual_builds_as_a_searchable_site_without_dead_links(tmp_path: Pat
     hits = index["terms"]["hetertrain_vehicle_broker_host"]
     hits = hits if isinstance(hits, list) else [hits]
     assert "docs/reference/settings" in {index["docnames"][hit] for hit in hits}
+    assert index["docnames"][index["titleterms"]["sold"]] == "docs/recipes/sold-car"
 
     html = {page: page.read_text(encoding="utf-8") for page in site.rglob("*.html")}
     start = html[site / "docs" / "index.html"]
