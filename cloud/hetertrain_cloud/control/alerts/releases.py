@@ -19,7 +19,7 @@ from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, first_se
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts
-from hetertrain_cloud.control.ota.fallback import aftermath, stranded, with_unknown_release
+from hetertrain_cloud.control.ota.fallback import Heard, aftermath, heard_from, stranded
 from hetertrain_cloud.text import field_text
 
 TAKEN_BACK, UNSIGNED = timedelta(hours=24), timedelta(minutes=10)
@@ -29,10 +29,10 @@ Found = tuple[str, str, str]
 
 def check(transaction: Transaction, states: Iterable[NodeState], now: datetime) -> Iterator[Alert]:
     """Yield the alerts about releases; ``states`` are the vehicles' last heartbeats."""
-    ahead = with_unknown_release(transaction, states)
-    yield from _releases(transaction, ahead, now)
-    yield from _in_the_field(transaction, ahead)
-    for code, name, text in _rollouts(transaction, ahead, now):
+    heard = heard_from(transaction, states)
+    yield from _releases(transaction, heard, now)
+    yield from _in_the_field(transaction, heard)
+    for code, name, text in _rollouts(transaction, heard.ahead, now):
         yield raised(code, text, name=name)
 
 
@@ -43,7 +43,7 @@ def _retraining(transaction: Transaction, name: str) -> str:
     return f"Its job is not running: run `hetertrain job start {name}`, wait for a better version"
 
 
-def _in_the_field(transaction: Transaction, ahead: Collection[str]) -> Iterator[Alert]:
+def _in_the_field(transaction: Transaction, heard: Heard) -> Iterator[Alert]:
     for name, job, status in field.watched(transaction):
         row = transaction.get_one(Release, name)
         if status.decayed_at is not None:
@@ -63,7 +63,7 @@ def _in_the_field(transaction: Transaction, ahead: Collection[str]) -> Iterator[
             alert = raised("release_outlier", text, name=name)
             yield replace(alert, node=next(iter(status.outliers)))
         texts = [status.kept] * bool(status.kept)
-        if bare := stranded(transaction, name, row.model, ahead):
+        if bare := stranded(transaction, row, heard):
             who = many(
                 len(bare), "vehicle on which it failed has", "vehicles on which it failed have"
             )
@@ -73,7 +73,7 @@ def _in_the_field(transaction: Transaction, ahead: Collection[str]) -> Iterator[
             yield raised("release_kept", text, name=name, summary=summary)
 
 
-def _releases(transaction: Transaction, ahead: Collection[str], now: datetime) -> Iterator[Alert]:
+def _releases(transaction: Transaction, heard: Heard, now: datetime) -> Iterator[Alert]:
     """Look for releases that wait for somebody, and for those that were taken back lately."""
     waiting = Release.state.in_((Phase.UNSIGNED, Phase.WAITING_FOR_APPROVAL))
     ended = (Release.state == Phase.TAKEN_BACK) & (Release.state_at > now - TAKEN_BACK)
@@ -82,7 +82,7 @@ def _releases(transaction: Transaction, ahead: Collection[str], now: datetime) -
         if release.state == Phase.TAKEN_BACK:
             # A release without an ended stage was taken back by hand.
             if release.stages and not _has_successor(transaction, release):
-                result = aftermath(transaction, release, ahead)
+                result = aftermath(transaction, release, heard)
                 text = f"{name} was rolled back: {release.reason}. Now {result}."
                 summary = f"{name} was rolled back, and now {result}."
                 yield raised("release_taken_back", text, name=name, since=since, summary=summary)
@@ -107,7 +107,7 @@ def release_alerts(
     transaction: Transaction, states: Iterable[NodeState], now: datetime
 ) -> Iterator[Found]:
     """Look at rollouts, at stored verdicts, and at the vehicles' last heartbeats."""
-    return _rollouts(transaction, with_unknown_release(transaction, states), now)
+    return _rollouts(transaction, heard_from(transaction, states).ahead, now)
 
 
 def _rollouts(transaction: Transaction, ahead: Collection[str], now: datetime) -> Iterator[Found]:

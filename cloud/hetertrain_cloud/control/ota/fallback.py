@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
+from dataclasses import dataclass
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
@@ -13,8 +14,10 @@ from hetertrain.core.messages import NodeState
 from hetertrain.ota.lifecycle import ENDED, Phase
 from hetertrain.ota.standing import PRESENT, Standing
 from hetertrain_cloud.control.db.problems import many
-from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
+from hetertrain_cloud.control.db.tables import AuditEntry, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota.releases import IS_VEHICLE, active_vehicles, digest_of, rollout_of
+
+UNKNOWN = "vehicle's model is", "vehicles' models are", " unknown since the restore"
 
 
 def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool]:
@@ -49,8 +52,19 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
     return f"its vehicles would return to {' or '.join(sorted(names))}" * bool(names), False
 
 
-def with_unknown_release(transaction: Transaction, states: Iterable[NodeState]) -> set[str]:
-    """Name the active vehicles that use a release which the database lacks, as after a restore."""
+@dataclass(frozen=True, slots=True)
+class Heard:
+    """What the vehicles' last heartbeats add to the stored verdicts, which a restore sets back."""
+
+    nodes: set[str]
+    """The vehicles whose releases they tell. A parked one behind a gateway is not among them."""
+    ahead: set[str]
+    """The active vehicles that use a release which the database lacks."""
+
+
+def heard_from(transaction: Transaction, states: Iterable[NodeState]) -> Heard:
+    """Compare the vehicles' last heartbeats with the stored releases."""
+    states = [each for each in states if each.releases]
     used = [
         (s.node, each.release)
         for s in states
@@ -60,28 +74,34 @@ def with_unknown_release(transaction: Transaction, states: Iterable[NodeState]) 
     rows = transaction.scalars(select(Release).options(load_only(Release.manifest))) if used else ()
     known = set(map(digest_of, rows))
     nodes = {node for node, digest in used if digest not in known}
-    return nodes and nodes & active_vehicles(transaction).keys()
+    return Heard({s.node for s in states}, nodes and nodes & active_vehicles(transaction).keys())
 
 
-def stranded(
-    transaction: Transaction, name: str, job: str, ahead: Container[str] = ()
-) -> list[str]:
-    """Name the active vehicles that have failed a release, and report no other one under the
-    model's name ``job``. ``ahead`` is the result of ``with_unknown_release``.
+def _is_from_backup(transaction: Transaction, release: Release) -> bool:
+    """Tell whether a release predates a restore, which may have lost its successors."""
+    is_restore = (AuditEntry.kind == "backup") & (AuditEntry.action == "backup_restored")
+    later = select(AuditEntry.number).where(is_restore, AuditEntry.at >= release.created_at)
+    return transaction.scalar(later.limit(1)) is not None
+
+
+def stranded(transaction: Transaction, release: Release, heard: Heard) -> list[str]:
+    """Name the active vehicles that have failed a release, and are known to have no other one under
+    its model's name.
     """
     failed = select(ReleaseVerdict.node).where(
-        ReleaseVerdict.release == name, ReleaseVerdict.is_good.is_(False)
+        ReleaseVerdict.release == release.name, ReleaseVerdict.is_good.is_(False)
     )
-    served = select(ReleaseVerdict.node).join(Release).where(Release.model == job)
+    served = select(ReleaseVerdict.node).join(Release).where(Release.model == release.model)
     served = served.where(ReleaseVerdict.state.in_(PRESENT), ReleaseVerdict.node.in_(failed))
     query = select(Node.name).where(IS_VEHICLE, Node.name.in_(failed), Node.name.not_in(served))
-    return [node for node in transaction.scalars(query.order_by(Node.name)) if node not in ahead]
+    bare = [n for n in transaction.scalars(query.order_by(Node.name)) if n not in heard.ahead]
+    if bare and _is_from_backup(transaction, release):
+        return [node for node in bare if node in heard.nodes]
+    return bare
 
 
-def aftermath(transaction: Transaction, release: Release, ahead: Container[str] = ()) -> str:
-    """Say what the active vehicles that had a taken-back release run now, by their last reports.
-    ``ahead`` is the result of ``with_unknown_release``.
-    """
+def aftermath(transaction: Transaction, release: Release, heard: Heard) -> str:
+    """Say what the active vehicles that had a taken-back release run now, by their last reports."""
     had_it = select(ReleaseVerdict.node).where(
         ReleaseVerdict.release == release.name,
         ReleaseVerdict.node.in_(select(Node.name).where(IS_VEHICLE)),
@@ -95,8 +115,10 @@ def aftermath(transaction: Transaction, release: Release, ahead: Container[str] 
     states: defaultdict[str, dict[str, str]] = defaultdict(dict)
     for node, name, state in transaction.execute(query):
         states[node][name] = state
+    unknown = states.keys() - heard.nodes if _is_from_backup(transaction, release) else set()
     counts = Counter(
-        _running(own, release.name, is_ahead=node in ahead) for node, own in states.items()
+        UNKNOWN if node in unknown else _running(own, release.name, is_ahead=node in heard.ahead)
+        for node, own in states.items()
     )
     parts = [many(num, *verbs) + rest for (*verbs, rest), num in counts.most_common()]
     return ", ".join(parts) or "no vehicle has reported that it had the release"

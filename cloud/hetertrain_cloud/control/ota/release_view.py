@@ -27,7 +27,7 @@ from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import FieldSample, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import cautions, disagreements, in_use, shadows, verdicts
 from hetertrain_cloud.control.ota import releases as rules
-from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text, with_unknown_release
+from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text, heard_from
 from hetertrain_cloud.control.ota.field import status_of
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.groups import worse_groups
@@ -89,9 +89,7 @@ def story(
         is_back = release.state == Phase.TAKEN_BACK and release.tally is None
         result = [depot_text.who_has_not_confirmed(behind)]
         if is_back:
-            result.append(
-                aftermath(transaction, release, with_unknown_release(transaction, states))
-            )
+            result.append(aftermath(transaction, release, heard_from(transaction, states)))
         return ReleaseStory.of(
             release,
             publisher=None if signed is None else signed.publisher,
