@@ -176,7 +176,9 @@ class Depots:
 
 def _owed(cell: Cell, record: DepotShown, link: _Connection, now: datetime) -> tuple[object, ...]:
     """Return the reasons to call a depot, each of which is false if it does not apply."""
-    orders = [(each.kind, each.count, each.at) for each in record.unconfirmed]
+    # A full disk saves no order, so the end of a problem starts the pauses anew.
+    problems = sorted(cell.problems)
+    orders = [(each.kind, each.count, each.at, problems) for each in record.unconfirmed]
     if link.lists is None:
         # The hour keeps a replayed check-in from causing many calls on a metered link.
         return orders, cell.refusal and now.replace(minute=0, second=0, microsecond=0)

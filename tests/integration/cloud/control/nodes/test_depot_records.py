@@ -3,6 +3,7 @@
 import re
 import shutil
 from contextlib import nullcontext
+from functools import partial
 from itertools import count
 from types import SimpleNamespace
 
@@ -328,6 +329,19 @@ def test_a_full_disk_is_named_from_a_heartbeat_alone_and_outlasts_the_link(site,
     assert ALERT not in site.alerts()
 
 
+def test_a_rollback_is_confirmed_soon_after_a_long_full_disk_has_room_again(site):
+    site.release(share=1.0)
+    site.talk()
+    full = partial(site.check_in, disk_problem="its disk is full")
+    full()
+    site.take_back(1)
+    site.talk(290, takes_orders=False, check_in=full)
+    assert site.record()["unconfirmed"]
+    site.check_in()
+    site.talk()
+    assert not site.record()["unconfirmed"]
+
+
 def start_idle_job(site):
     site.centre.start_job()
     with site.bench.plane.database.begin() as transaction:
@@ -366,3 +380,18 @@ def test_vehicles_that_run_a_release_from_after_the_backup_do_not_lack_a_model(s
         say(site.bench, car, releases=(failed, ReleaseState(release="f" * 64, state="in_use")))
     assert "3 vehicles run a release that this database lacks" in site.show(1)["aftermath"]
     assert "no model" not in str(site.alerts())
+
+
+def test_the_model_of_a_parked_vehicle_is_unknown_after_a_restore(site):
+    site.release(share=1.0)
+    site.say(1, 0, 1, 2, state="taken_back", is_good=False)
+    assert "3 vehicles have no model" in site.show(1)["aftermath"]
+    plane = site.bench.plane
+    plane.live = LiveFleet(plane.live.clock)
+    assert "3 vehicles have no model" in site.show(1)["aftermath"]  # A restart loses no report.
+    with plane.change("restore") as change:
+        change.record("backup_restored", "backup", "an-archive")
+    assert "3 vehicles' models are unknown since the restore" in site.show(1)["aftermath"]
+    assert "no model" not in str(site.alerts())
+    say(site.bench, CARS[0], releases=(ReleaseState(release=site.digests[1], state="taken_back"),))
+    assert "1 vehicle has no model" in site.show(1)["aftermath"]
