@@ -213,6 +213,7 @@ class GatewayDriver:
             if not self.stores.reopen(now):
                 return
             self._versions.forget_merge()
+            self.north.move_to(self.store)
             self._recollect(now)
             self.store.start(self._writer, now)
         except StoreError as error:

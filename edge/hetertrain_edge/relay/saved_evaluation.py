@@ -49,14 +49,16 @@ class CellEvaluation(Relay):
         try:
             (entries := msgpack.Unpacker(max_buffer_size=0)).feed((folder / FILE).read_bytes())
             plan, *reports = next(entries, [])
-            for report in chain(reports, entries):
-                for result in unpack_as(PooledReport, report).joined().results:
-                    self._client.deliver(result)
-            if plan:
-                self._client.restore(
-                    unpack_as(EvaluationPlan, plan),
-                    lambda name: (folder / f"{name}{BLOB_SUFFIX}").read_bytes(),
-                )
+            try:
+                for report in chain(reports, entries):
+                    for result in unpack_as(PooledReport, report).joined().results:
+                        self._client.deliver(result)
+            finally:  # A power cut can leave garbage where a report was being appended.
+                if plan:
+                    self._client.restore(
+                        unpack_as(EvaluationPlan, plan),
+                        lambda name: (folder / f"{name}{BLOB_SUFFIX}").read_bytes(),
+                    )
         except (OSError, ValueError, TypeError, HetertrainError) as error:
             self._log.error("saved_evaluation_unusable", error=str(error))
         self._intact = set(self._client.blobs)

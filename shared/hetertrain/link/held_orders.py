@@ -56,6 +56,14 @@ class HeldOrders:
     def __init__(self, store: Store, uplink: Uplink) -> None:
         self._store, self._uplink = store, uplink
 
+    def move_to(self, store: Store) -> None:
+        """Go on with a store that was opened again, and save there what the failed one has lost."""
+        for kind in (JobOrder, LogRequest):
+            name = f"{kind.__name__} {self._uplink.state.job}"
+            if (text := self._store.noted(name)) and text != store.noted(name):
+                store.note(name, text)
+        self._store = store
+
     def screen(self, frame: bytes) -> JobOrder | LogRequest | None:
         """Return the held order that makes a frame a replay, if any. A newer order is stored."""
         if self._uplink.check is not None:

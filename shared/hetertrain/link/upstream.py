@@ -90,6 +90,11 @@ class Upstream:
                 self._log.error(event.log_event, what=what, reason=reason)
                 self.apply(uplink.denied(token, now, what), now)
 
+    def move_to(self, store: Store) -> None:
+        """Keep the orders in a store that was opened again after a failure."""
+        if self._held is not None:
+            self._held.move_to(store)
+
     def recall_order(self, now: float) -> None:
         """Follow the job order of an earlier life, until the broker has a newer one."""
         if self._held is not None and (order := self._held.job_order()) is not None:

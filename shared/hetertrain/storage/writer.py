@@ -7,10 +7,10 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal, Protocol
+from weakref import WeakKeyDictionary
 
 Then = Callable[[float], None]
 Lane = Literal["write", "file", "sync", "second sync", "third sync"]
@@ -19,7 +19,7 @@ CLOSE_SECONDS = 20.0
 """The longest wait for the disk at a part's end."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, weakref_slot=True)
 class Job:
     """Something for the disk. Jobs of one lane are done in order, beside those of the others."""
 
@@ -28,16 +28,17 @@ class Job:
     tell: Then
     """What the owner does once it is done."""
     began_at: float
+    error: Exception | None = None
 
     def perform(self) -> Done:
         """Do it, in whichever thread this is."""
         try:
             self.do()
         except Exception as error:  # the owner raises it
-            return Done(self, error)
+            self.error = error
         finally:
             self.do = nothing  # It may hold a model.
-        return Done(self)
+        return Done(self, self.error)
 
 
 def nothing(_now: float = 0.0) -> None:
@@ -70,8 +71,8 @@ class WriterThreads:
     def __init__(self, put: Callable[[Done], None]) -> None:
         self._put = put
         self._lanes: dict[Lane, tuple[queue.SimpleQueue[Job | None], threading.Thread]] = {}
-        self._done: deque[Done] = deque(maxlen=16)
-        """The last ones: at the end nobody reads the mailbox any more."""
+        self._done: WeakKeyDictionary[Job, None] = WeakKeyDictionary()
+        """The ended jobs that the owner still holds: at the end, nobody reads the mailbox."""
 
     def run(self, job: Job) -> None:
         """Take a job."""
@@ -84,16 +85,16 @@ class WriterThreads:
         self._lanes[job.lane][0].put(job)
 
     def finish(self) -> list[Done]:
-        """Wait for all jobs, for ``CLOSE_SECONDS`` at most; return the last that are done."""
+        """Wait for all jobs, for ``CLOSE_SECONDS`` at most; return those that are done."""
         ends_at = time.monotonic() + CLOSE_SECONDS
         for jobs, _ in self._lanes.values():
             jobs.put(None)
         for _, thread in self._lanes.values():
             thread.join(max(0.0, ends_at - time.monotonic()))
-        return list(self._done)
+        return [Done(job, job.error) for job in list(self._done)]
 
     def _work(self, jobs: queue.SimpleQueue[Job | None]) -> None:
         while (job := jobs.get()) is not None:
             done = job.perform()
-            self._done.append(done)
+            self._done[job] = None
             self._put(done)

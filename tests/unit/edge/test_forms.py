@@ -2,6 +2,7 @@
 
 import json
 
+import msgpack
 import pytest
 
 from hetertrain.core.frames import pack
@@ -9,8 +10,11 @@ from hetertrain.core.messages import Assignment, Invitation
 from hetertrain.core.results.evaluation import Result
 from hetertrain.errors import StoreError
 from hetertrain.ota.packages import digest_of
+from hetertrain.storage.store import Store
+from hetertrain.storage.writer import WriterThreads
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
+from hetertrain.wire.evaluation import EvaluationPlan
 from hetertrain.wire.files import FileChunk, FileRequest
 from hetertrain_edge.assembly import Relays, Site
 from hetertrain_edge.relay import cell_orders, saved_evaluation
@@ -98,3 +102,23 @@ def test_an_order_that_a_full_disk_has_refused_is_saved_later(tmp_path, monkeypa
         relays.take("north", mqtt.Received(topics.inbox("edge"), order), 0.0)
     relays.tick(cell_orders.RETRY_SECONDS)
     assert (tmp_path / "orders" / "car").read_bytes() == order
+
+
+def test_garbage_after_the_saved_results_does_not_cost_the_plan(tmp_path):
+    plan = EvaluationPlan(description=digest_of(b"a layout"))
+    (folder := tmp_path / "evaluation").mkdir()
+    # After a power cut, some file systems show zeros for what was being appended.
+    (folder / saved_evaluation.FILE).write_bytes(msgpack.packb([pack(plan)]) + bytes(20))
+    assert start(tmp_path)[0].uplink.evaluation.plan == plan
+
+
+def test_a_gateway_that_stops_with_many_files_to_write_closes_its_store(tmp_path):
+    store = Store(tmp_path / "state.db")
+    store.start(WriterThreads(lambda _done: None), 0.0)
+    for _ in range(100):  # A depot writes two files for each renewal that the cloud answers.
+        store.write_file(lambda: None, 0.0)
+    store.note("last", "word")
+    store.close(0.0)
+    store = Store(tmp_path / "state.db")
+    assert store.noted("last") == "word"
+    store.close(0.0)

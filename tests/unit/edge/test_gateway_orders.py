@@ -2,10 +2,12 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment, JobOrder, NodeState
 from hetertrain.core.tiers import TIERS
-from hetertrain.errors import FrameError
+from hetertrain.errors import FrameError, StoreError
 from hetertrain.logging import silent_logger
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
@@ -45,7 +47,7 @@ def test_neither_a_forged_assignment_nor_another_fleets_hides_later_ones(tmp_pat
     assert (south.numbers, [each.number for each in held]) == ([5, 1], [5])
 
 
-def live(directory, check, side, event):
+def live(directory, check, side, event, before=None, after=None):
     """Start a gateway for one event; return the numbers of the orders that go south and north."""
     north, south = link(), link()
     state = NodeState(node="edge", job="job", cell="cloud", role="edge", tier="t1", is_online=True)
@@ -60,7 +62,11 @@ def live(directory, check, side, event):
     )
     relays = Relays(Site(lambda: 0.0), driver)
     relays.recover(0.0, None)
+    if before is not None:
+        before(driver)
     relays.take(side, event, 0.0)
+    if after is not None:
+        after(driver)
     driver.close(0.0)
     return set(south.numbers), north.numbers
 
@@ -73,6 +79,22 @@ def job_order(number):
 def test_a_gateway_relays_no_old_job_order_after_a_restart(tmp_path):
     assert live(tmp_path, trusting(b"a"), *job_order(5)) == ({5}, [])
     assert live(tmp_path, trusting(b"a"), *job_order(4)) == ({5}, [5])
+
+
+def fail(driver):
+    driver._fail(StoreError("the disk is full"), -100.0)
+
+
+def mend(driver):
+    driver.tick(0.0)
+    assert not driver.stores.failure
+
+
+@pytest.mark.parametrize(("before", "after"), [(fail, mend), (lambda d: (fail(d), mend(d)), None)])
+def test_a_job_order_during_or_after_a_full_disk_outlasts_a_restart(tmp_path, before, after):
+    live(tmp_path, trusting(b"a"), *job_order(4))
+    live(tmp_path, trusting(b"a"), *job_order(5), before, after)
+    assert live(tmp_path, trusting(b"a"), "south", mqtt.Connected()) == ({5}, [])
 
 
 def test_a_restarted_broker_gets_the_job_order_without_the_cloud_or_the_right_time(tmp_path):

@@ -141,7 +141,7 @@ class _Mailbox(Mailbox[object]):
 
 class _Writer(WriterThreads):
     def run(self, job: Job) -> None:
-        self._done.append(done := job.perform())
+        done, self._done[job] = job.perform(), None
         self._put(done)
 
 
