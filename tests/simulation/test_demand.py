@@ -16,7 +16,8 @@ from hetertrain.ota.file_server import FileServer
 from hetertrain.transport import demand
 from hetertrain.transport.demand import Fleet, demands
 from hetertrain_cloud.aggregator import service as aggregator
-from hetertrain_edge import assembly as gateway
+from hetertrain_edge.assembly import LOOK_SECONDS
+from hetertrain_edge.service import EdgeSettings
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.files import CONTENT, NAME, Wire, fetch, uplink
 from tests.support.simulation.connections import measure
@@ -80,6 +81,6 @@ def test_the_file_servers_rates_are_those_of_a_download(tmp_path: Path) -> None:
 
 def test_the_constants_of_other_packages_are_current() -> None:
     assert demand.AGGREGATOR_STATUS_SECONDS == aggregator.STATUS_SECONDS
-    assert demand.GATEWAY_STATUS_SECONDS == gateway.LOOK_SECONDS
+    assert demand.GATEWAY_STATUS_SECONDS == LOOK_SECONDS
     assert VehicleSettings.model_fields["tier"].default == demand.VEHICLE_TIER
-    assert gateway.EdgeSettings.model_fields["tier"].default == demand.GATEWAY_TIER
+    assert EdgeSettings.model_fields["tier"].default == demand.GATEWAY_TIER
