@@ -109,7 +109,7 @@ class CellOrders(Relay):
         self.wakes_at = min(writes_at, self._replay_at if self._unsaid else inf)
 
     def close(self, now: float) -> None:
-        self._writer(partial(self._write, list(self._unwritten.items()), now, is_last=True), now)
+        self._begin_writing(len(self._unwritten), now)
 
     def stored(self) -> Iterator[Assignment]:
         """Yield the orders on the disk that can be read."""
@@ -142,13 +142,28 @@ class CellOrders(Relay):
             node, frame = self._written.pop()
             if self._unwritten.get(node) is frame:
                 del self._unwritten[node]
-        if orders := list(islice(self._unwritten.items(), WRITTEN_AT_ONCE)):
-            self._write_at, is_last = inf, len(orders) == len(self._unwritten)
-            self._writer(partial(self._write, orders, now, is_last=is_last), now)
+        if self._unwritten:
+            self._begin_writing(WRITTEN_AT_ONCE, now)
 
-    def _write(self, orders: list[tuple[str, bytes]], now: float, *, is_last: bool) -> None:
+    def _begin_writing(self, count: int, now: float) -> None:
+        orders = dict(islice(self._unwritten.items(), count))
+        for node in [node for node, frame in orders.items() if self._is_overtaken(node, frame)]:
+            del orders[node], self._unwritten[node]
+        self._write_at, is_last = inf, len(orders) == len(self._unwritten)
+        self._writer(partial(self._write, orders, now, is_last=is_last), now)
+
+    def _is_overtaken(self, node: str, frame: bytes) -> bool:
+        """Tell whether another gateway has saved a newer order, as while this one's disk failed."""
+        try:
+            saved = unpack_as(Assignment, (self._folder / node).read_bytes())
+            is_newer = saved.number > unpack_as(Assignment, frame).number
+        except (OSError, FrameError):  # There is no file, or it is to be deleted.
+            return False
+        return is_newer and is_authentic(saved, self._check)
+
+    def _write(self, orders: dict[str, bytes], now: float, *, is_last: bool) -> None:
         pause_seconds = 0.0
-        for node, frame in orders:
+        for node, frame in orders.items():
             try:
                 if frame:
                     write_whole(self._folder / node, (frame,), self._temporary)

@@ -91,7 +91,8 @@ def test_a_gateway_follows_its_saved_invitation_and_leaves_none_that_0_8_cannot_
     assert "follows_loss" not in driver.store.noted("invitation")
 
 
-def test_an_order_that_a_full_disk_has_refused_is_saved_later(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_an_order_that_a_full_disk_has_refused_is_saved_later(tmp_path, monkeypatch, is_overtaken):
     def refuse(*_):
         raise StoreError("the disk is full")
 
@@ -100,6 +101,9 @@ def test_an_order_that_a_full_disk_has_refused_is_saved_later(tmp_path, monkeypa
     with monkeypatch.context() as full:
         full.setattr(cell_orders, "write_whole", refuse)
         relays.take("north", mqtt.Received(topics.inbox("edge"), order), 0.0)
+    if is_overtaken:  # Another gateway of the shard saves a newer one.
+        order = pack(Assignment(node="car", number=2))
+        cell_orders.write_whole(tmp_path / "orders" / "car", (order,))
     relays.tick(cell_orders.RETRY_SECONDS)
     assert (tmp_path / "orders" / "car").read_bytes() == order
 
