@@ -16,6 +16,7 @@ _LABELS = {
     "claims": "enrolment tokens",
     "decayed": "degraded",
     "edge": "gateway",
+    "not_eligible": "blocked",
     "not_heard": "not reporting",
     "not_told": "assignment pending",
     "question": "query",

@@ -74,9 +74,9 @@ def headline_stats(job: JobShown) -> list[Stat]:
         return []
     name, newest, found = job.headline.name, job.newest, []
     latest = (newest.version, newest.metrics) if newest else (None, None)
-    for label, version, metrics, evaluation in (
-        ("Best", job.best, job.best_metrics, job.best_evaluation),
-        ("Latest", *latest, job.newest_evaluation),
+    for label, version, metrics, evaluation, note in (
+        ("Best", *figure_text.best_result(job), "being saved" if job.unsaved_best else ""),
+        ("Latest", *latest, job.newest_evaluation, figure_text.latest_note(job)),
     ):
         if version is not None:
             is_carried = figure_text.is_carried(job, version)
@@ -84,7 +84,7 @@ def headline_stats(job: JobShown) -> list[Stat]:
             if version < job.code_since:
                 cell["note"] += "; measured with the earlier code"
             title = f"{label} {name}, version\xa0{version:,}"
-            found.append((title, cell["text"], cell["note"]))
+            found.append((title, cell["text"], cell["note"] + f"; {note}" * bool(note)))
     if (comparison := job.comparison) is None:
         return found
     for model in comparison.models:

@@ -17,7 +17,7 @@ from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.elements import Region, tag
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.schemas.versions import MILESTONES_MAX, Milestones, ParameterChange
-from hetertrain_cloud.text.figure_text import number
+from hetertrain_cloud.text.figure_text import best_result, means, number
 from hetertrain_cloud.text.parameter_text import Values, parameter_values, value_text
 
 Rows = Sequence[Measurement]
@@ -58,7 +58,8 @@ def without_baselines(names: Sequence[str]) -> list[str]:
 
 def marked(job: JobShown) -> list[tuple[str, int]]:
     """Return the kind and the version of each of a job's marks."""
-    best = [] if job.best is None else [("best", job.best)]
+    top, _, _ = best_result(job)
+    best = [] if top is None else [("best", top)]
     return [*(("released", version) for version in job.released), *best]
 
 
@@ -298,7 +299,7 @@ def _mark(kind: str, point: Sequence[float]) -> dict[str, Any]:
 
 def verdict(job: JobShown) -> str:
     """Say whether the best version beats the task's baseline; empty: they cannot be compared."""
-    headline, values = job.headline, job.best_metrics
+    headline, values = job.headline, means(None, job.unsaved_best) or job.best_metrics
     if not headline or headline.name not in values:
         return ""
     if (name := baseline_of(headline.name, values)) is None:

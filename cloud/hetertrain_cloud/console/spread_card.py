@@ -12,7 +12,7 @@ from hetertrain_cloud.console.view import View, to
 from hetertrain_cloud.schemas.evaluations import EvaluationShown
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.spread import Spread
-from hetertrain_cloud.text.figure_text import number
+from hetertrain_cloud.text.figure_text import best_result, number
 
 PRIVATE = "A private job has no per-vehicle results: the cloud sees only sums."
 UNEVALUATED = "No vehicle has evaluated a version on its own data yet."
@@ -75,7 +75,8 @@ class SpreadCard:
         elif (evaluation, job.headline) != self._counted:
             self._spread = await self._view.api.send(routes.show_spread(job.name, version))
         self._counted = evaluation, job.headline
-        key = self._spread, version, job.headline, job.best, _num_eligible(job)
+        best, _, _ = best_result(job)
+        key = self._spread, version, job.headline, best, _num_eligible(job)
         self._content.show((job, version, self._spread), key=key)
 
     def _show(self, shown: tuple[JobShown, int, Spread | None]) -> None:
@@ -84,7 +85,11 @@ class SpreadCard:
             tag("h2", "Spread over vehicles")
             tag("p", UNEVALUATED if job.specification.privacy is None else PRIVATE, "muted")
             return
-        tag("h2", f"Spread over vehicles, version {version:,}" + " (best)" * (version == job.best))
+        tag(
+            "h2",
+            f"Spread over vehicles, version {version:,}"
+            + " (best)" * (version == best_result(job)[0]),
+        )
         if not spread.worst:
             tag("p", DELETED, "muted")
             return

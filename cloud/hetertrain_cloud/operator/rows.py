@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING
 
 from hetertrain.labels import label
 from hetertrain_cloud.operator.calls import Row
-from hetertrain_cloud.operator.summaries import activity, counts, evaluation_state, latest_figures
+from hetertrain_cloud.operator.summaries import (
+    activity,
+    counts,
+    evaluation_state,
+    latest_figures,
+    num_online,
+)
 from hetertrain_cloud.text import depot_text, field_text, figure_text, release_text
 from hetertrain_cloud.text.job_text import coverage_text, state_word
 
@@ -99,7 +105,7 @@ def job_row(job: JobShown) -> Row:
         "state": state_word(job),
         "version": job.version,
         "versions per hour": job.versions_per_hour,
-        "nodes online": job.nodes_online,
+        "vehicles online": num_online(job),
         "metrics": latest_figures(job) or None,
         "coverage?": coverage_text(job.coverage) if job.version else None,
         "status": job.waiting_for.text,

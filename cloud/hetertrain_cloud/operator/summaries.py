@@ -73,19 +73,30 @@ def num_vehicles(job: JobShown) -> int:
     return job.vehicles_eligible if "vehicles_eligible" in as_sent(job) else job.nodes_eligible
 
 
-def _nodes(job: JobShown) -> str:
+def num_online(job: JobShown) -> int:
+    """Count a job's vehicles that are online. An older cloud's count includes gateways."""
+    return job.vehicles_online if "vehicles_online" in as_sent(job) else job.nodes_online
+
+
+def _nodes(job: JobShown) -> Iterator[Line]:
+    if "vehicles_online" in as_sent(job):
+        yield "Vehicles", f"{job.vehicles_online:,} online, {job.vehicles_eligible:,} eligible"
+        yield "Activity", counts(job.vehicles_by_doing)
+        yield "Gateways", f"{job.gateways_online:,} online" * bool(job.gateways_online)
+        return
+    # An older cloud does not say which of the online nodes are gateways.
     gateways = job.nodes_eligible - (vehicles := num_vehicles(job))
     kinds = f" ({many(vehicles, 'vehicle')} and {many(gateways, 'gateway')})" * (gateways > 0)
-    return f"{job.nodes_online:,} online, {job.nodes_eligible:,} eligible{kinds}"
+    yield "Nodes", f"{job.nodes_online:,} online, {job.nodes_eligible:,} eligible{kinds}"
+    yield "Activity", counts(job.nodes_by_doing)
 
 
 def _job_lines(job: JobShown) -> Iterator[Line]:
     state, waits = _state(job), job.waiting_for
     if state != "starting" or waits.code not in ("aggregator_starting", f"job_{job.state}"):
         yield "Waiting for" if waits.code in ("updates", "flush") else "Status", waits.text
-    yield "Nodes", _nodes(job)
+    yield from _nodes(job)
     yield from (("" if place else "Split", text) for place, text in enumerate(split_lines(job)))
-    yield "Activity", counts(job.nodes_by_doing)
     yield from (("Depot", text) for text in depot_text.job_lines(job.depots))
     yield from _libraries(job)
     yield from input_facts(job.input).items()
@@ -165,12 +176,16 @@ def _job_figures(job: JobShown) -> Iterator[Line]:
     headline, newest, on_nodes = job.headline, job.newest, job.node_evaluation
     if headline:
         yield "Headline", f"{headline.name}, {figure_text.direction(headline)}"
-    if job.best is not None:
-        text = figure_text.figures(job.best_metrics, job.best_evaluation, headline)
+    best, metrics, evaluation = figure_text.best_result(job)
+    if best is not None:
+        text = figure_text.figures(metrics, evaluation, headline)
         text = text or figure_text.why_best_has_no_value(job)
-        yield "Best", f"version {job.best}" + (f": {text}" if text else "")
+        yield "Best", f"version {best}" + (f": {text}" if text else "")
+        if job.unsaved_best:
+            yield "", f"being saved, so a release still gets version {job.best}"
     if newest:
         yield "Latest", f"version {newest.version}: {latest_figures(job) or 'no metrics'}"
+        yield "", figure_text.latest_note(job)
     for place, text in enumerate(released_models(job)):
         yield "" if place else "Released", text
     if on_nodes and on_nodes != job.newest_evaluation:

@@ -187,6 +187,11 @@ class PartShown(Body):
         description="vehicles that are assigned to it, online or not, that have reported within 30 "
         "days"
     )
+    online: int = Field(
+        0,
+        description="its `vehicles_online`. They include any that are assigned to another job, but "
+        "have not moved yet or name this job in their own settings",
+    )
     priority: int
     yields: str | None = Field(description="why other jobs come first: resting, failing or null")
     planned: int | None = Field(
@@ -239,9 +244,16 @@ class JobShown(Body):
         examples=[412.5],
     )
     waiting_for: WaitingFor
-    nodes_eligible: int
+    nodes_eligible: int = Field(description="active vehicles and gateways with the job's labels")
     vehicles_eligible: int = Field(0, description="`nodes_eligible` without gateways")
-    nodes_online: int
+    nodes_online: int = Field(description="vehicles and gateways that are online on the job")
+    vehicles_online: int = Field(
+        0, description="those of `vehicles_eligible` that are online and work on the job"
+    )
+    gateways_online: int = Field(0, description="the gateways among `nodes_online`")
+    vehicles_by_doing: dict[str, int] = Field(
+        {}, description="`nodes_by_doing` of eligible vehicles only"
+    )
     split: list[PartShown] = Field(
         [],
         description="this job and the running jobs that compete for its vehicles, the most "
@@ -267,7 +279,14 @@ class JobShown(Body):
     newest: Measurement | None = Field(description="the newest measurement")
     on_nodes: list[OnNodes] = Field(description="if the job asks nodes to measure")
     live: JobLive | None = Field(description="null: its aggregator does not run")
-    best: int | None = Field(description="the best version so far; null: nothing was measured")
+    best: int | None = Field(
+        description="the best version whose model is saved; null: nothing was measured"
+    )
+    unsaved_best: EvaluationShown | None = Field(
+        None,
+        description="a version that has beaten `best`, and replaces it once its model is saved, "
+        "usually within ten seconds; null: there is none",
+    )
     code_since: int = Field(
         0, description="the first version of the job's current code; 0: the code has never changed"
     )

@@ -63,7 +63,9 @@ class VersionShown(Body):
     num_nodes: int = Field(description="whose updates went into it", examples=[23])
     is_kept: bool = Field(description="its model can be downloaded, and rolled back to")
     is_promoted: bool
-    is_best: bool = Field(description="it has the best headline metric so far")
+    is_best: bool = Field(
+        description="it has the best headline metric of those whose model is saved"
+    )
     privacy: PrivacyShown | None = Field(None, description="null: the job is not private")
 
 

@@ -116,6 +116,32 @@ def is_carried(job: JobShown, version: int | None) -> bool:
     return bool(version) and version == job.code_since
 
 
+def best_result(job: JobShown) -> tuple[int | None, Mapping[str, float], EvaluationShown | None]:
+    """Return a job's best version with its metrics and evaluation, even before it is saved."""
+    if (unsaved := job.unsaved_best) is not None:
+        return unsaved.version, means(None, unsaved), unsaved
+    return job.best, job.best_metrics, job.best_evaluation
+
+
+def latest_note(job: JobShown) -> str:
+    """Say why the latest version is not the best, if its headline value looks better."""
+    (version, metrics, of_best), headline, newest = best_result(job), job.headline, job.newest
+    if version is None or headline is None or newest is None or newest.version == version:
+        return ""
+    of_latest = job.newest_evaluation
+    best = means(metrics, of_best).get(headline.name)
+    latest = means(newest.metrics, of_latest).get(headline.name)
+    if best is None or latest is None or newest.version < job.code_since:
+        return ""
+    if of_latest is None or (latest >= best if headline.direction == "min" else latest <= best):
+        return ""
+    if of_latest.question:
+        return "its lead is within the noise"
+    if of_latest.source == "nodes":
+        return "it has not beaten the best on the nodes that evaluated both"
+    return "not the best, because the data has changed or its model was not saved"
+
+
 def why_best_has_no_value(job: JobShown) -> str:
     """Say why a job's best version lacks the headline metric; empty: nothing is lacking."""
     headline, evaluation = job.headline, job.best_evaluation

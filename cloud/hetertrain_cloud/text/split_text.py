@@ -24,6 +24,8 @@ def split_rows(job: JobShown) -> list[tuple[PartShown, str]]:
             notes.append(f"deprioritised because {why_yielding(part.yields)}")
         if part.planned:
             notes.append(f"its privacy plan needs {part.planned:,}")
+        if (guests := part.online - part.vehicles) > 0:
+            notes.append(f"{guests:,} more online, not moved yet or set to this job")
         rows.append((part, ", ".join(notes)))
     return rows
 
@@ -35,8 +37,3 @@ def split_lines(job: JobShown) -> list[str]:
         + (f" ({note})" if note else "")
         for part, note in split_rows(job)
     ]
-
-
-def num_assigned(job: JobShown) -> int | None:
-    """Return how many vehicles a job has; None: no other job competes for them."""
-    return next((p.vehicles for p in job.split if p.job == job.name), None)

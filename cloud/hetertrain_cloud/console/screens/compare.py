@@ -64,7 +64,7 @@ def best_rows(
 
 def _rank(job: JobShown, headline: HeadlineShown) -> tuple[str, str, bool, float]:
     name, direction = headline.name, headline.direction
-    value = job.best_metrics[name]
+    value = figure_text.best_result(job)[1][name]
     return name, direction, has_poor_coverage(job), value if direction == "min" else -value
 
 
@@ -73,16 +73,20 @@ def _best_row(
 ) -> dict[str, object]:
     metric, latest = headline.name, job.newest.metrics if job.newest else None
     _, covered, note = evaluations.coverage_stat(job)
+    version, metrics, evaluation = figure_text.best_result(job)
+    of_latest = evaluations.headline_cell(metric, latest, job.newest_evaluation)
+    if why := figure_text.latest_note(job):
+        of_latest["note"] += f"; {why}"
     return {
         "key": job.name,
         "title": evaluations.metric_title(metric, headline),
         "job": link_cell("jobs", job.name),
-        "best": evaluations.headline_cell(metric, job.best_metrics, job.best_evaluation),
+        "best": evaluations.headline_cell(metric, metrics, evaluation),
         "coverage": {"text": covered, "note": note},
-        "version": job.best,
+        "version": version,
         "after": reached and reached.elapsed_seconds,
         "received": reached and reached.uplink_bytes,
-        "latest": evaluations.headline_cell(metric, latest, job.newest_evaluation),
+        "latest": of_latest,
     }
 
 
@@ -157,8 +161,9 @@ class Compare:
             try:
                 self._runs[name] = await api.send(routes.list_metrics(name, points=CURVE_POINTS))
                 job = await api.send(routes.show_job(name))
-                if job.best is not None:  # A thinned curve may lack the best version.
-                    best = routes.list_metrics(name, after=job.best - 1, limit=1)
+                top, _, _ = figure_text.best_result(job)
+                if top is not None:  # A thinned curve may lack the best version.
+                    best = routes.list_metrics(name, after=top - 1, limit=1)
                     if rows := await api.send(best):
                         reached[name] = rows[0]
                 jobs.append(job)

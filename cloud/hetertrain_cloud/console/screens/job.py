@@ -61,7 +61,8 @@ RECORDING: Columns[Mapping[str, object]] = (
 SPLIT: Columns[tuple[PartShown, str]] = (
     Column("Job", lambda row: row[0].job),
     Column("Note", lambda row: row[1]),
-    Column("Vehicles", lambda row: row[0].vehicles, "number"),
+    Column("Assigned", lambda row: row[0].vehicles, "number"),
+    Column("Online", lambda row: row[0].online, "number"),
 )
 ON_NODES: Columns[Mapping[str, object]] = (
     Column("Metric", itemgetter("title")),
@@ -220,7 +221,7 @@ async def build(view: View) -> None:
         rollback.show(rollback_of(job))
         numbers.show(figures(job))
         exchange.show([*synchronisation(live), *traffic(live)] if live else [])
-        work.show(job.nodes_by_doing)
+        work.show(job.vehicles_by_doing)
         split_card.set_visibility(bool(job.split))
         split.show(split_rows(job))
         counts = live.updates_by_lag if live else {}
@@ -271,7 +272,7 @@ async def build(view: View) -> None:
     with card("Latest evaluation on the nodes' own data", "card-flush") as own_data:
         on_nodes = Table("Metrics on the nodes' own data", ON_NODES, key=itemgetter("metric"))
     with tag("div", "", "grid"):
-        with card("Nodes"):
+        with card("Vehicles"):
             work = Region[dict[str, int]](partial(show_work, name))
             exchange = Region(stats)
         with card("Update staleness") as lag_card:
@@ -293,12 +294,12 @@ async def build(view: View) -> None:
 
 
 def show_work(job: str, by_doing: dict[str, int]) -> None:
-    """Show what a job's nodes do."""
+    """Show what a job's vehicles do."""
     if by_doing:
         work_shares(by_doing)
-        link("Show these nodes", to("/nodes", job=job))
+        link("Show these vehicles", to("/nodes", job=job, role="vehicle", state="active"))
     else:
-        empty("No nodes yet", "Nodes that work on this job appear here.")
+        empty("No vehicles yet", "Vehicles that work on this job appear here.")
 
 
 def specification_card(view: View, path: str) -> Region[Mapping[str, Any]]:

@@ -14,7 +14,6 @@ from hetertrain_cloud.console.view import Screen, View, link_cell, tabs, to
 from hetertrain_cloud.schemas.jobs import JobLive, JobShown
 from hetertrain_cloud.text import figure_text, release_text
 from hetertrain_cloud.text.job_text import state_word
-from hetertrain_cloud.text.split_text import num_assigned
 
 TONES: dict[str, Tone] = {
     "running": "good",
@@ -144,18 +143,18 @@ def rollback_of(job: JobShown) -> str:
     return f"continues from version {version:,} {when}"
 
 
-def online(job: JobShown) -> tuple[int, int]:
-    """Return how many nodes are online for a job, and how many it has: its share of the fleet if
-    other jobs compete for that, else all that are eligible.
-    """
-    by_doing, assigned = job.nodes_by_doing, num_assigned(job)
-    num = job.nodes_eligible if assigned is None else assigned
-    return sum(by_doing.values()) - by_doing.get("offline", 0), num
+def vehicles_stat(job: JobShown) -> Stat:
+    """Return how many of a job's eligible vehicles work on it now, and its gateways apart."""
+    note = f"of {job.vehicles_eligible:,} eligible"
+    if len(job.split) > 1:
+        note += f", shared with {words.many(len(job.split) - 1, 'other job')}"
+    if job.gateways_online:
+        note += f"; also {words.many(job.gateways_online, 'gateway')}"
+    return "Vehicles online", f"{job.vehicles_online:,}", note
 
 
 def figures(job: JobShown) -> list[Stat]:
     """Return the figures that matter most."""
-    num, eligible = online(job)
     found = [("Version", "none yet" if job.version is None else f"{job.version:,}", "")]
     found += evaluations.headline_stats(job)
     if privacy := job.privacy:
@@ -164,9 +163,7 @@ def figures(job: JobShown) -> list[Stat]:
         found.append(("Epsilon spent", spent, note))
     if job.version:
         found.append(evaluations.coverage_stat(job))
-    kind = "eligible" if num_assigned(job) is None else "assigned"
-    found.append(("Nodes online", f"{num:,}", f"of {eligible:,} {kind}"))
-    return found
+    return [*found, vehicles_stat(job)]
 
 
 def synchronisation(live: JobLive) -> list[Stat]:
@@ -214,7 +211,7 @@ COLUMNS: Columns[JobShown] = (
     Column("Status", lambda job: status(job)[0]),
     Column("Version", lambda each: each.version, "number"),
     Column("Latest metrics", latest_cell, "link"),
-    Column("Nodes online", lambda job: "{:,} of {:,}".format(*online(job))),
+    Column("Vehicles online", lambda job: f"{job.vehicles_online:,} of {job.vehicles_eligible:,}"),
 )
 
 

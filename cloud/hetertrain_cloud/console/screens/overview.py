@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
+from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import evaluations, quality, words
@@ -69,6 +70,7 @@ class JobCard:
     ) -> None:
         self._view = view
         self._job: JobShown
+        self._marks: list[tuple[str, int]] = []
         with card():
             with tag("div", "", "row"):
                 with tag("h2"):
@@ -94,11 +96,17 @@ class JobCard:
         self._state.show(state_word(job))
         self._status.show(status(job))
         self._figures.show(figures(job))
-        self._nodes.show(job.nodes_by_doing)
+        self._nodes.show(job.vehicles_by_doing)
+
+    @property
+    def has_old_marks(self) -> bool:
+        """Whether its curve marks other versions as best or released than its figures name."""
+        return self._marks != quality.marked(self._job)
 
     async def draw(self) -> None:
         """Draw the curve of its headline metric."""
         job = self._job
+        self._marks = quality.marked(job)
         rows = await quality.read_curve(self._view.api, job, CURVE_POINTS)
         if name := next(iter(figure_text.ordered(by_metric(rows, TIME), job.headline)), ""):
             self._metric.show(evaluations.metric_title(name, job.headline))
@@ -108,7 +116,11 @@ class JobCard:
 def show_fleet(counts: Fleet) -> None:
     """Show how many nodes are online, what they do, and their traffic."""
     enrolled = counts.by_state.get("active", 0)
-    shown = [("Nodes online", f"{counts.online:,}", f"of {enrolled:,} enrolled")]
+    note = f"of {enrolled:,} enrolled"
+    if gateways := counts.by_role.get(GATEWAY_ROLE):
+        vehicles = words.many(enrolled - gateways, "vehicle")
+        note += f": {vehicles} and {words.many(gateways, 'gateway')}"
+    shown = [("Nodes online", f"{counts.online:,}", note)]
     if num := counts.month_nodes:
         which = "" if num == enrolled else f"{num:,} of "
         note = f"sent and received by {which}{words.many(enrolled, 'node')}"
@@ -204,6 +216,9 @@ class Overview:
             self._cards[job.name].show(job, self._alerted)
         if are_others:
             await self._draw()
+        for each in list(self._cards.values()):
+            if each.has_old_marks:
+                await each.draw()
 
     def _make_cards(self, jobs: list[tuple[str, tuple[str, str]]]) -> None:
         self._cards = {

@@ -186,7 +186,7 @@ class JobLinks:
 
     def show(self, job: JobShown) -> None:
         """Show the job as it is now."""
-        self._best.show(job.best)
+        self._best.show(figure_text.best_result(job)[0])
         self._candidate.show(evaluations.candidate_text(job))
 
     async def read_releases(self) -> None:

@@ -63,10 +63,15 @@ PRIVATE: Columns[VersionShown] = (
 )
 
 
-def kept(version: VersionShown) -> dict[str, str] | None:
-    """Say how long a version's model is kept, and whether it is an older one again."""
+def kept(version: VersionShown, unsaved: EvaluationShown | None = None) -> dict[str, str] | None:
+    """Say how long a version's model is kept, and whether it is an older one again.
+
+    ``unsaved`` is the job's ``unsaved_best``.
+    """
     back = version.rolled_back_to
     note = "" if back is None else f"rolled back to {back:,}"
+    if version.is_best and unsaved is not None and unsaved.version > version.version:
+        return {"text": "best saved", "tone": "good", "note": f"{unsaved.version:,} is being saved"}
     if version.is_best:
         return {"text": "best", "tone": "good", "note": note}
     if version.is_promoted:
@@ -77,7 +82,11 @@ def kept(version: VersionShown) -> dict[str, str] | None:
 
 
 def columns(
-    job: str, headline: HeadlineShown | None, *, is_private: bool = False
+    job: str,
+    headline: HeadlineShown | None,
+    *,
+    is_private: bool = False,
+    unsaved: Callable[[], EvaluationShown | None] = lambda: None,
 ) -> Columns[VersionShown]:
     """Return the columns of a job's versions."""
 
@@ -87,7 +96,7 @@ def columns(
 
     return (
         Column("Version", number, "link"),
-        Column("Kept", kept, "pill"),
+        Column("Kept", lambda version: kept(version, unsaved()), "pill"),
         Column(
             "Metrics",
             lambda v: evaluations.metrics_cell(v.metrics, v.evaluation, headline),
@@ -190,7 +199,7 @@ async def build(view: View) -> None:
     """Make the screen."""
     name = view.path["name"]
     path, asked = url_path("jobs", name), {"is_kept": True}
-    first = await view.api.send(routes.show_job(name))
+    job = first = await view.api.send(routes.show_job(name))
     is_private = first.specification.privacy is not None
     crumbs(("Jobs", "/jobs"), (name, path), here="versions")
     with view.head(name):
@@ -199,6 +208,7 @@ async def build(view: View) -> None:
     rollback = Region(show_rollback)
 
     async def refresh() -> None:
+        nonlocal job
         job = await view.api.send(routes.show_job(name))
         actions.newest, actions.can_continue = job.version, job.can_continue
         state.show(state_word(job))
@@ -219,7 +229,7 @@ async def build(view: View) -> None:
             view,
             f"Versions of {name}",
             read,
-            columns(name, first.headline, is_private=is_private),
+            columns(name, first.headline, is_private=is_private, unsaved=lambda: job.unsaved_best),
             actions.all(),
             key=lambda each: each.version,
             nothing=("No version yet", "The first appears when the job has started."),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cache
@@ -195,6 +195,8 @@ class Counts:
     """Vehicles by labels, and by their codes for each job, or one code for all jobs."""
     online: int = 0
     vehicles_online: int = 0
+    vehicles: Counter[tuple[str, str, bool]] = field(default_factory=Counter)
+    """By labels, by what they do, and by whether they are online."""
     online_not_active: int = 0
     """Nodes that are heard and should not be: revoked, unknown."""
     certificates_expiring: int = 0
@@ -250,6 +252,7 @@ class Counts:
         self.by_software[software] += 1
         if role != GATEWAY_ROLE:
             self.vehicles_online += is_online
+            self.vehicles[labels, doing, is_online] += 1
             self.recording[labels, _recording_of(seen)] += 1
         else:
             self.gateway_labels[labels] += 1
@@ -329,6 +332,23 @@ class Census:
         gateways = self.total.gateway_labels.items()
         num = sum(num for labels, num in gateways if not job.missing(json.loads(labels)))
         return self.num_eligible(job) - num
+
+    def num_online(self, job: Job) -> int:
+        """Return how many of a job's eligible vehicles are online and work on it."""
+        return sum(num for _, is_online, num in self._working(job) if is_online)
+
+    def by_doing(self, job: Job) -> Counter[str]:
+        """Count the eligible vehicles that work on a job, or last did, by what they do now."""
+        found = Counter[str]()
+        for doing, _, num in self._working(job):
+            found[doing] += num
+        return found
+
+    def _working(self, job: Job) -> Iterator[tuple[str, bool, int]]:
+        # A vehicle whose labels have changed names its old job until it hears of that.
+        for (labels, doing, is_online), num in self.job(job.name).vehicles.items():
+            if not job.missing(json.loads(labels)):
+                yield doing, is_online, num
 
     def recording(self, job: Job) -> dict[str, int] | None:
         """Count a job's eligible vehicles by how their recording stands; None: it wants none."""

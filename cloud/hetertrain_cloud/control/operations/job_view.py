@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from datetime import datetime
+from math import inf
 
 from sqlalchemy import func, select
 
 from hetertrain.core.results.collapse import collapse_warnings
+from hetertrain.core.results.divergence import Score
 from hetertrain.core.results.evaluation import NAMED_MAX, Headline
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.phrases import reworded
@@ -61,6 +63,8 @@ from hetertrain_cloud.store.history import DISCARDED_NOTE, JobHistory
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
 RATE_VERSIONS = 50
+UNSAVED_VERSIONS = 100
+"""A best version that is not saved yet is looked for among so many evaluations."""
 AT_WORK = ("updates", "flush", "turns")
 """What a job waits for while nothing is wrong with it."""
 
@@ -127,6 +131,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
         included=job.included or [],
         privacy=None if cost is None else PrivacyShown.of(cost),
         best=top,
+        unsaved_best=evaluation_shown(_unsaved_best(history, headline, top) if status else None),
         batch_norm=_batch_norm(history),
         discarded_updates=int(history.notes([DISCARDED_NOTE]).get(DISCARDED_NOTE) or 0),
         code_since=code_at(history).first_version,
@@ -171,6 +176,9 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
         nodes_eligible=census.num_eligible(job),
         vehicles_eligible=num_vehicles,
         nodes_online=nodes.online,
+        vehicles_online=census.num_online(job),
+        gateways_online=nodes.online - nodes.vehicles_online,
+        vehicles_by_doing=most(census.by_doing(job)),
         split=split,
         nodes_by_doing=most(nodes.by_doing),
         input=declared.input if (declared := declaration_of(job)) else None,
@@ -185,6 +193,32 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
         ],
         live=None if status is None else JobLive.of(status),
     )
+
+
+def _unsaved_best(history: JobHistory, headline: Headline | None, top: int | None) -> Record | None:
+    """Return the cloud's evaluation of a version that has won, but whose model is not on disk yet.
+
+    The aggregator records a result at once, and saves a new best model only every few seconds. Each
+    record has the best value before it, so the newest tells which value leads in the aggregator.
+    """
+
+    def scores(record: Record) -> tuple[float, float]:
+        assert headline is not None, "no records are read without it"
+        own = Score.of(record.summary.figures.get(headline.name))
+        ours = -inf if own is None else headline.score(own.value)
+        return ours, -inf if record.rival is None else headline.score(record.rival)
+
+    if headline is None or top is None:
+        return None
+    records = history.newest_evaluations("cloud", 1)
+    saved = history.evaluations([top], "cloud").get(top)
+    if not records or saved is None or (leading := max(scores(records[0]))) <= scores(saved)[0]:
+        return None
+    for record in history.newest_evaluations("cloud", UNSAVED_VERSIONS):
+        own, rival = scores(record)
+        if record.version > top and own == leading > rival:
+            return record
+    return None
 
 
 def _batch_norm(history: JobHistory) -> BatchNormShown | None:
@@ -209,6 +243,7 @@ def _split(plane: ControlPlane, job: Job, census: Census) -> list[PartShown]:
         PartShown(
             job=part.job.name,
             vehicles=part.vehicles,
+            online=census.num_online(part.job),
             priority=part.job.specification.get("priority", 0),
             yields=part.job.yields,
             planned=planned_vehicles(part.job) or None,

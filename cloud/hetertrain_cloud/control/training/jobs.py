@@ -428,7 +428,7 @@ def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if not census.num_eligible(job):  # A gateway may train too.
         return "no_eligible_nodes", "no node has the labels that the job asks for"
     own, elsewhere = census.num_assigned(job)
-    counts = _in_words(nodes, census.num_vehicles(job))
+    counts = _in_words(nodes, census.num_vehicles(job), census.num_online(job))
     if elsewhere:
         counts += f", {own} assigned to it and {elsewhere} to other jobs"
     if declined := census.total.declined.get(job.name):
@@ -488,9 +488,9 @@ def _next_start(job: Job) -> str:
     return f"it continues from version {job.rollback_to} when you start it"
 
 
-def _in_words(nodes: Counts, num_eligible: int) -> str:
+def _in_words(nodes: Counts, num_eligible: int, num_online: int) -> str:
     """Say how many vehicles may work on a job, how many do, and what holds the others."""
-    text = f"{num_eligible} eligible, {nodes.vehicles_online} online"
+    text = f"{num_eligible} eligible, {num_online} online"
     held = {"blocked by a rule": nodes.not_eligible, "with a closed link": nodes.links_closed}
     for what, rules in held.items():
         if rules:

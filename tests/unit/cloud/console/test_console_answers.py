@@ -201,7 +201,7 @@ def test_results_have_a_column_for_each_metric_under_its_own_name(bench):
     text = visit(bench, versions.ONE, by_both, name="fleet", version="1")
     assert all(name in text for name in metrics)
     text = visit(bench, job.SCREEN, of_job, name="fleet")
-    parts = ("by label", "Latest evaluation", "Nodes that work", "Specification", "Excluded")
+    parts = ("by label", "Latest evaluation", "Vehicles that work", "Specification", "Excluded")
     assert sorted(parts, key=text.index) == list(parts)
     assert "staleness" not in text
 

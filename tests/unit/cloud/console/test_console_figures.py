@@ -244,3 +244,21 @@ def test_a_stage_says_what_its_share_is_of_and_keeps_a_small_one():
         "text": "12 vehicles",
         "note": "stage 1 of 2: 0.4% of the target vehicles",
     }
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({}, "it has not beaten the best on the nodes that evaluated both"),
+        ({"question": "energy-1"}, "its lead is within the noise"),
+        ({"source": "cloud"}, "the data has changed"),
+    ],
+)
+@pytest.mark.parametrize(("best", "is_behind"), [(20.0, True), (1.0, False)])
+def test_a_latest_version_that_looks_better_says_why_it_is_not_the_best(
+    printed, changes, why, best, is_behind
+):
+    shown = JOB | {"best_metrics": {"wh": best}, "best_evaluation": None}
+    shown["newest_evaluation"] = evaluation() | {"version": 9} | changes
+    assert (why in jobs.figures(parse(JobShown, shown))[2][2]) == is_behind
+    assert (why in " ".join(printed("job status", "energy", shown).split())) == is_behind

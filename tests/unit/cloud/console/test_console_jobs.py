@@ -209,14 +209,6 @@ def test_a_failed_jobs_reason_is_shown_whole_although_it_has_brackets() -> None:
     assert said == "The job failed: shape (3, 4) does not fit."
 
 
-def test_the_nodes_of_a_job_are_counted_as_its_bar_shows_them() -> None:
-    by_doing = {"training": 5, "collecting": 2, "not_eligible": 1, "offline": 2}
-    assert jobs.online(parse(JobShown, {"nodes_by_doing": by_doing, "nodes_eligible": 10})) == (
-        8,
-        10,
-    )
-
-
 @pytest.mark.parametrize(
     ("sent", "dense", "said"),
     [

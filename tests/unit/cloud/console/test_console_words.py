@@ -199,7 +199,7 @@ def test_a_gateway_at_work_is_shown_with_its_cell_and_what_it_waits_for() -> Non
     assert gateways.members(gateway()) == {
         "text": "6 nodes",
         "href": "/console/nodes?cell=rsu-1&state=active",
-        "note": "5 training, 1 not eligible",
+        "note": "5 training, 1 blocked",
     }
     assert gateways.status(gateway()) == {
         "text": "collecting",

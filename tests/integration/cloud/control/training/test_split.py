@@ -88,7 +88,10 @@ def fleet(bench):
 
 def test_a_start_shows_the_even_split_that_follows_and_a_restart_keeps_it(fleet):
     assert fleet.shown("a")["split"] == []
-    assert split_lines(parse(JobShown, fleet.start("b"))) == ["a: 2 vehicles", "b: 2 vehicles"]
+    assert split_lines(parse(JobShown, fleet.start("b"))) == [
+        "a: 2 vehicles (2 more online, not moved yet or set to this job)",
+        "b: 2 vehicles",
+    ]
     assert fleet.settle() == {"a": 2, "b": 2}
     before = dict(fleet.lists)
 
