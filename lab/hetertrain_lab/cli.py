@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from hetertrain_lab.demo.run import DemoSettings
 
 NEEDS = hetertrain_lab.NEEDS
-VEHICLES, VEHICLES_WITH_CONSOLE = 12, 8
+VEHICLES, VEHICLES_WITH_CONSOLE = 12, 10
 SECONDS = 60.0
 """How long the demo trains."""
 VIOLATED = 1
@@ -60,7 +60,7 @@ def add_demo_arguments(parser: argparse.ArgumentParser) -> None:
         "--vehicles",
         type=_at_least(2),
         metavar="N",
-        help="number of vehicles (12; with a console: 8)",
+        help="number of vehicles (12; with a console: 10, half for each job)",
     )
     add_argument(
         parser,

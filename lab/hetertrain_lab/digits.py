@@ -147,6 +147,12 @@ class SmallDigitsTask(DigitsTask):
         return torch.optim.SGD(model.parameters(), lr=0.1)
 
 
+def held_out(node: Node) -> Batch:
+    """Return the images that the node never trains on, and their digits."""
+    images = training_images().take(_own_indices(node)[1])
+    return images.pixels, images.labels
+
+
 def case(node: Node) -> Case:
     """Return images that the node has never trained on, for its model at work."""
     images = training_images().take(_own_indices(node)[1][:CASE_EXAMPLES])

@@ -167,6 +167,12 @@ class DrivingTask(BuiltInTask):
         return torch.optim.Adam(model.parameters(), lr=self.parameters.learning_rate)
 
 
+def held_out(node: Node) -> Batch:
+    """Return the windows that the vehicle never trains on, with truths in the outputs' shape."""
+    windows = own_held_out_windows(node)
+    return windows.inputs, windows.targets[:, None]
+
+
 def case(node: Node) -> Case:
     """Return seconds of driving that the vehicle has never trained on, for its model at work."""
     windows = own_held_out_windows(node)

@@ -1,7 +1,8 @@
 """Pictures of the console for its documentation: ``script/screenshots``.
 
 Two cars go through the retraining tutorial with ``examples/battery``, and Chromium looks at the
-console as an admin would. Pictures have few colours, so that the repository stays small.
+console as an admin would. The README's picture is of ``demo --console``. Pictures have few colours,
+so that the repository stays small.
 """
 
 from __future__ import annotations
@@ -26,40 +27,75 @@ from playwright.sync_api import Browser
 from hetertrain.errors import HetertrainError
 from hetertrain.storage.outputs import check_file
 from hetertrain_cloud.console.view import THEME_COOKIE
+from hetertrain_lab.cli import VEHICLES_WITH_CONSOLE
 from hetertrain_lab.demo.browser import chromium
-from hetertrain_lab.demo.console_demo import free_port, is_open
+from hetertrain_lab.demo.console_demo import free_port, is_open, running_console
+from hetertrain_lab.demo.run import DemoSettings
 
 EXAMPLE = Path("examples/battery")
 CARS = ("car-1", "car-2")
-SIZE = (1360, 900)
+SIZE, TALL = (1360, 900), (1360, 1110)
 WAIT_SECONDS, POLL_SECONDS = 600.0, 2.0
 SETTLE_MS = 1500
 """Charts are drawn by then."""
+CANARY_SECONDS = 240.0
+"""The canary's vehicles have compared it with its predecessor by then."""
 COLOURS = 256
 CRUMBS_PIXELS = 50
 RELEASED_MAE = 1.5
 """The release comes before the job has converged, so that the best version is a later one."""
 
 
-class Studio:
-    """A cloud with its cars in a copy of the example, and a page that looks at their console."""
+class Camera:
+    """A page that looks at one console."""
 
-    def __init__(self, folder: Path, browser: Browser, ends: ExitStack) -> None:
-        """``ends`` stops the programs."""
-        self.folder, self._ends, self._port = folder, ends, free_port()
-        self.url = f"https://localhost:{self._port}"
-        self._environment = os.environ | {
-            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-            "XDG_CONFIG_HOME": str(folder / "operator"),
-            "HETERTRAIN_CLOUD_LISTEN_PORT": str(self._port),
-            "HETERTRAIN_CLOUD_BROKER_PORT": str(free_port()),
-        }
+    def __init__(self, browser: Browser, url: str) -> None:
+        self.url = url
         self.page = browser.new_context(
             base_url=self.url,
             viewport={"width": SIZE[0], "height": SIZE[1]},
             ignore_https_errors=True,
         ).new_page()
         self.page.set_default_timeout(1000 * WAIT_SECONDS)
+
+    def ask(self, path: str, body: object = None) -> Any:
+        """Read from the API, or post a body to it."""
+        method = "GET" if body is None else "POST"
+        return self.page.request.fetch(f"/api/v1{path}", method=method, data=body).json()
+
+    def open(self, path: str, theme: str = "light") -> None:
+        """Open a page of the console, and wait until it is built."""
+        self.page.context.add_cookies([{"name": THEME_COOKIE, "value": theme, "url": self.url}])
+        self.page.goto(f"/console{path}")
+        self.page.get_by_role("heading", level=1).wait_for()
+        self.page.locator(".loading").wait_for(state="detached")
+
+    def scroll_to_heading(self) -> None:
+        """Scroll the breadcrumbs away, so that a chart at the bottom is seen whole."""
+        self.page.evaluate(f"scrollTo(0, {CRUMBS_PIXELS})")
+
+    def keep(self, path: Path) -> None:
+        """Write what is seen, in few colours."""
+        check_file(path, _is_screenshot)
+        self.page.wait_for_timeout(SETTLE_MS)
+        picture = Image.open(io.BytesIO(self.page.screenshot(animations="disabled")))
+        few = picture.convert("RGB").quantize(COLOURS, kmeans=2, dither=Image.Dither.NONE)
+        few.save(path, optimize=True)
+
+
+class Studio(Camera):
+    """A cloud with its cars in a copy of the example, and a page that looks at their console."""
+
+    def __init__(self, folder: Path, browser: Browser, ends: ExitStack) -> None:
+        """``ends`` stops the programs."""
+        self.folder, self._ends, self._port = folder, ends, free_port()
+        super().__init__(browser, f"https://localhost:{self._port}")
+        self._environment = os.environ | {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "XDG_CONFIG_HOME": str(folder / "operator"),
+            "HETERTRAIN_CLOUD_LISTEN_PORT": str(self._port),
+            "HETERTRAIN_CLOUD_BROKER_PORT": str(free_port()),
+        }
 
     def start(self, command: str, output: IO[bytes] | None = None) -> subprocess.Popen[bytes]:
         """Start a program in the example's folder."""
@@ -74,11 +110,6 @@ class Studio:
         """Run a command of ours to its end."""
         if self.start(f"hetertrain {arguments}", output).wait(WAIT_SECONDS):
             raise HetertrainError(f"hetertrain {arguments} failed")
-
-    def ask(self, path: str, body: object = None) -> Any:
-        """Read from the API, or post a body to it."""
-        method = "GET" if body is None else "POST"
-        return self.page.request.fetch(f"/api/v1{path}", method=method, data=body).json()
 
     def train(self) -> None:
         """Start the cloud, the job and the cars."""
@@ -119,25 +150,6 @@ class Studio:
         """Wait until the release has a state in production."""
         wait_for(lambda: self.ask("/releases/battery-1")["field"]["state"] == state, state)
 
-    def open(self, path: str, theme: str = "light") -> None:
-        """Open a page of the console, and wait until it is built."""
-        self.page.context.add_cookies([{"name": THEME_COOKIE, "value": theme, "url": self.url}])
-        self.page.goto(f"/console{path}")
-        self.page.get_by_role("heading", level=1).wait_for()
-        self.page.locator(".loading").wait_for(state="detached")
-
-    def scroll_to_heading(self) -> None:
-        """Scroll the breadcrumbs away, so that a chart at the bottom is seen whole."""
-        self.page.evaluate(f"scrollTo(0, {CRUMBS_PIXELS})")
-
-    def keep(self, path: Path) -> None:
-        """Write what is seen, in few colours."""
-        check_file(path, _is_screenshot)
-        self.page.wait_for_timeout(SETTLE_MS)
-        picture = Image.open(io.BytesIO(self.page.screenshot(animations="disabled")))
-        few = picture.convert("RGB").quantize(COLOURS, kmeans=2, dither=Image.Dither.NONE)
-        few.save(path, optimize=True)
-
     def take_summer(self, directory: Path) -> None:
         """Take the pictures of a fleet that is well."""
         self.open("/jobs/battery")
@@ -173,6 +185,23 @@ def wait_for(condition: Callable[[], bool], what: str) -> None:
         time.sleep(POLL_SECONDS)
 
 
+def take_demo(browser: Browser, folder: Path, directory: Path) -> None:
+    """Take the picture of the demo's rollout, once its canary's vehicles report."""
+    with running_console(
+        DemoSettings(num_vehicles=VEHICLES_WITH_CONSOLE, directory=folder)
+    ) as demo:
+        for _ in demo.releases:
+            time.sleep(POLL_SECONDS)
+        camera = Camera(browser, demo.url)
+        camera.ask("/sessions", {"name": demo.name, "password": demo.password})
+        time.sleep(CANARY_SECONDS)
+        if (state := camera.ask("/releases/driving-3").get("state")) != "rolling_out":
+            raise HetertrainError(f"the demo has no running canary: {state}")
+        camera.page.set_viewport_size({"width": TALL[0], "height": TALL[1]})
+        camera.open("/releases/driving-3")
+        camera.keep(directory / "rollout.png")
+
+
 def take_all(directory: Path) -> None:
     """Take all pictures into a folder; the working directory must be the repository's.
 
@@ -186,11 +215,13 @@ def take_all(directory: Path) -> None:
         studio.release()
         studio.take_summer(directory)
         studio.take_winter(directory)
+        ends.close()
+        take_demo(browser, Path(folder) / "demo", directory)
 
 
 def _is_screenshot(path: Path) -> bool:
     with Image.open(path) as picture:
-        return picture.mode == "P" and picture.size == SIZE
+        return picture.mode == "P" and picture.size in (SIZE, TALL)
 
 
 if __name__ == "__main__":

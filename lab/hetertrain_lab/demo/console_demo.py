@@ -1,9 +1,8 @@
 """A live fleet with its control plane and console on this machine, to be looked at in a browser.
 
 Everything is made as an operator would make it: the first admin by the one-time token, nodes by
-claims, jobs by the API. Two vehicles may train only while they charge, which comes and goes, two
-work on a second job by another scheme, all say where they are, and one waits to be let in, so that
-the console has something to show, to compare and to explain.
+enrolment tokens, and jobs and releases by the API. The console is ready as soon as the nodes have
+started, and its user then watches the releases happen.
 """
 
 from __future__ import annotations
@@ -23,19 +22,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hetertrain.errors import ControlError
 from hetertrain.identity.control import ControlClient
-from hetertrain.identity.enrolment import enrol
 from hetertrain.live.table import LATITUDE, LONGITUDE
 from hetertrain.storage.outputs import replacing
-from hetertrain.url_paths import url_path
-from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain.text import printable
+from hetertrain.transport.mosquitto import find_mosquitto
 from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.operator.publishers import Keys
+from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.server.service import BOOTSTRAP_FILE
 from hetertrain_cloud.server.supervisor import Supervisor
+from hetertrain_lab.demo.applications import run_applications
+from hetertrain_lab.demo.console_fleet import CHARGING, Members, signals_file, vehicle_names
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan, run_service
 from hetertrain_lab.demo.monitor import await_condition
+from hetertrain_lab.demo.rollouts import Rollouts
 from hetertrain_lab.demo.run import TASKS, DemoSettings, listen_for_interrupts
 
 ADMIN = "admin"
@@ -45,20 +47,17 @@ STEP_SECONDS = {"driving": 0.05, "digits": 0.12}
 """Duration of a step on the fastest vehicle; the browser needs some of this machine, too."""
 START_SECONDS_MAX = 300.0
 STOP_SECONDS_MAX = 20.0
-LOOK_SECONDS = 0.5
+LOOK_SECONDS = 1.0
 TURN_SECONDS = 5.0
 CHARGE_TURNS = 4
 """A vehicle charges for this many turns, then drives for as many."""
 CENTRE = (48.137, 11.575)
 RADIUS_DEGREES, LAP_TURNS = 0.02, 120
 """Vehicles go round the centre, each on a ring of its own."""
-CHARGING = "Vehicle.Powertrain.TractionBattery.Charging.IsCharging"
-REGIONS = ("north", "south")
-OWNER = "<b>owner</b>"
-"""A label that would be markup, were it not shown as text."""
-NEWCOMER = "vehicle-new"
-RIVAL = "fedavg"
-"""The scheme of the second job."""
+WITHOUT_MOSQUITTO = (
+    "The demo leaves out its depot, which needs Mosquitto 2: install that, as with apt install "
+    "mosquitto."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +69,10 @@ class ConsoleDemo:
     password: str
     """Of the admin, new each time."""
     fleet: Fleet
+    left_out: str
+    """What this machine cannot show, and why; empty: nothing."""
+    releases: Iterator[str]
+    """Makes the releases as it is iterated, as ``Rollouts.steps`` describes."""
 
 
 @contextmanager
@@ -82,7 +85,9 @@ def running_console(settings: DemoSettings) -> Iterator[ConsoleDemo]:
     with ExitStack() as ends:
         directory = settings.directory.resolve() / "console"
         ends.enter_context(replacing(directory.parent, [directory.name], _is_console_folder))
+        has_mosquitto = find_mosquitto() is not None
         cloud = CloudSettings(
+            broker="managed" if has_mosquitto else "embedded",
             state_directory=directory / "cloud",
             broker_port=free_port(),
             listen_port=free_port(PORT),
@@ -91,8 +96,8 @@ def running_console(settings: DemoSettings) -> Iterator[ConsoleDemo]:
             job=settings.task,
             task=TASKS[settings.task],
             policy="sap",
-            num_vehicles=settings.num_vehicles,
-            num_edges=settings.num_edges,
+            num_vehicles=math.ceil(settings.num_vehicles / 2),
+            num_edges=math.ceil(settings.num_edges / 2),
             seed=settings.seed,
             step_seconds=STEP_SECONDS[settings.task],
             port=cloud.broker_port,
@@ -114,68 +119,25 @@ def running_console(settings: DemoSettings) -> Iterator[ConsoleDemo]:
         credentials = {"name": ADMIN, "password": password}
         client.post("/bootstrap", credentials | {"token": token})
         client.post("/sessions", credentials)
-        enrol_all(client, plan)
-        start_all(client, fleet, ends)
-        yield ConsoleDemo(url, ADMIN, password, fleet)
+        keys = Keys(directory / "publishers")
+        keys.add(ADMIN)
+        depot_port = free_port() if has_mosquitto else None
+        start_driving([signals_file(plan, node) for node in vehicle_names(plan)], ends)
+        vehicles = Members(client, fleet, keys.fleet_key, depot_port).start()
+        fleet.start_part(
+            "applications", run_applications, plan.job, plan.task, vehicles, has_children=True
+        )
+        releases = Rollouts(Client(client), keys.signer(ADMIN), plan.job).steps()
+        left_out = "" if has_mosquitto else WITHOUT_MOSQUITTO
+        yield ConsoleDemo(url, ADMIN, password, fleet, left_out, releases)
 
 
 def _is_console_folder(path: Path) -> bool:
     return (path / "fleet" / "logs" / "cloud.log").exists()
 
 
-def enrol_all(client: ControlClient, plan: FleetPlan) -> None:
-    """Let all nodes join: by region, one with a label of its own, one that has to wait."""
-    owned, *others = (vehicle.node for vehicle in plan.vehicles())
-    north, south = ({"region": region} for region in REGIONS)
-    join(client, plan, others[::2], role="vehicle", labels=north)
-    join(client, plan, others[1::2], role="vehicle", labels=south)
-    join(client, plan, [owned], role="vehicle", labels=north | {"owner": OWNER})
-    join(client, plan, [edge.node for edge in plan.edges()], role="edge", labels={"site": "road"})
-    try:
-        join(client, plan, [NEWCOMER], role="vehicle", labels=south, needs_approval=True)
-    except ControlError as error:
-        if error.problem != "approval_pending":
-            raise
-
-
-def join(client: ControlClient, plan: FleetPlan, nodes: list[str], **claimed: object) -> None:
-    """Enrol nodes with one claim."""
-    if not nodes:
-        return
-    claim = client.post("/claims", {"uses": len(nodes) + 2, **claimed})["secret"]
-    for node in nodes:
-        enrol(
-            url=client.url,
-            claim=claim,
-            node=node,
-            directory=plan.directory / "nodes" / node,
-            job=None,
-            wait_seconds=0,
-            on_waiting=lambda: None,
-            role=str(claimed["role"]),
-        )
-
-
-def start_all(client: ControlClient, fleet: Fleet, ends: ExitStack) -> None:
-    """Start the jobs, the gateways and the vehicles, which drive and charge until ``ends``."""
-    plan, vehicles = fleet.plan, fleet.plan.vehicles()
-    charging, rivals = vehicles[1::3][:2], vehicles[4:][-2:]
-    rival = f"{plan.job}-{RIVAL}"
-    for job, policy in {plan.job: "sap", **({rival: RIVAL} if rivals else {})}.items():
-        # The job would reach its plateau within minutes, and leave nothing to watch.
-        specification = {"task": plan.task, "policy": policy, "pacing": "fixed"}
-        client.post("/jobs", {"name": job, "specification": specification})
-        client.post(url_path("jobs", job, "start"))
-    for edge in plan.edges():
-        fleet.start_edge(edge)
-    files = [plan.directory / "signals" / f"{vehicle.node}.json" for vehicle in vehicles]
-    for vehicle, file in zip(vehicles, files, strict=True):
-        changes: dict[str, object] = {"signals": f"file:{file}", "share_position": True}
-        if vehicle in charging:
-            changes["train_when"] = (f"{CHARGING} == true",)
-        if vehicle in rivals:
-            changes |= {"job": rival, "cell": CLOUD_CELL}
-        fleet.start_vehicle(vehicle.model_copy(update=changes))
+def start_driving(files: list[Path], ends: ExitStack) -> None:
+    """Let the vehicles with these files of signals drive and charge, until ``ends``."""
     stopping = threading.Event()
     roads = threading.Thread(target=drive, args=(files, stopping), name="roads", daemon=True)
     roads.start()
@@ -202,7 +164,7 @@ def signals_at(turn: int, index: int) -> dict[str, Any]:
     angle = math.tau * (turn / LAP_TURNS + index * 0.38)
     radius = RADIUS_DEGREES * (1 + index % 4)
     return {
-        CHARGING: (turn // CHARGE_TURNS + index // 3) % 2 == 1,
+        CHARGING: turn // CHARGE_TURNS % 2 == 1,  # Twins charge at the same time.
         LATITUDE: round(CENTRE[0] + radius * math.sin(angle), 5),
         LONGITUDE: round(CENTRE[1] + radius * 1.5 * math.cos(angle), 5),
     }
@@ -228,15 +190,24 @@ def is_open(port: int) -> bool:
 def run_console_demo(settings: DemoSettings, on_ready: Callable[[ConsoleDemo], None]) -> None:
     """Run the demo until interrupted, or for this long; ``on_ready`` is told when it is up.
 
+    News of the releases goes to standard error.
+
     Raises:
         HetertrainError: a part did not start, or died.
     """
     with running_console(settings) as demo:
         interrupted = listen_for_interrupts()
         on_ready(demo)
+        _say(demo.left_out)
         ends_at = time.monotonic() + settings.seconds
         while time.monotonic() < ends_at and not interrupted.wait(LOOK_SECONDS):
             demo.fleet.check()
+            _say(next(demo.releases, ""))
+
+
+def _say(news: str) -> None:
+    if news:
+        sys.stderr.write(f"{printable(news)}\n")
 
 
 def show_console(demo: ConsoleDemo, *, opens_browser: bool) -> None:
@@ -246,6 +217,7 @@ def show_console(demo: ConsoleDemo, *, opens_browser: bool) -> None:
         f"name        {demo.name}\n"
         f"password    {demo.password}\n"
         "The browser asks whether to trust the certificate: it is issued by the demo's own CA.\n"
+        "Three releases follow in the next minutes: see Releases in the console.\n"
         "Ctrl-C ends the demo.\n"
     )
     sys.stdout.flush()

@@ -228,6 +228,9 @@ def run_service(service: Callable[[Any], Any], settings: object) -> None:
 
 def run_vehicle(settings: VehicleSettings, pipe: Connection) -> None:
     """Be a vehicle's agent, on a link that is as fast as its tier both ways."""
+    if settings.limit_link:  # The agent throttles its own link, to whichever broker it connects.
+        Agent(settings, GivenTrainer(pipe)).run()
+        return
     rate = TIERS[settings.tier].rate_bits_per_second
     with ShapingProxy(settings.broker_host, settings.broker_port, rate) as link:
         address = {"broker_host": "127.0.0.1", "broker_port": link.port}

@@ -83,6 +83,12 @@ def raise_open_files_limit(most: int = OPEN_FILES_MAX) -> int:
     return max(soft, wanted)
 
 
+def find_mosquitto() -> str | None:
+    """Return the path of the program, or None if it is not installed."""
+    path = os.pathsep.join([*os.get_exec_path(), "/usr/sbin", "/usr/local/sbin"])
+    return shutil.which("mosquitto", path=path)
+
+
 class Mosquitto(ChildProcess[Program]):
     """Use it in the main thread: it ends with the thread that started it, even a killed one."""
 
@@ -102,8 +108,7 @@ class Mosquitto(ChildProcess[Program]):
         Raises:
             SettingsError: Mosquitto is not installed.
         """
-        path = os.pathsep.join([*os.get_exec_path(), "/usr/sbin", "/usr/local/sbin"])
-        program = shutil.which("mosquitto", path=path)
+        program = find_mosquitto()
         if program is None:
             raise SettingsError(
                 "the managed broker needs Mosquitto 2: install it, as with apt install mosquitto"
