@@ -70,7 +70,7 @@ def test_an_agent_judges_a_time_rule_in_the_zone_of_the_moment(environment, tmp_
     settings = VehicleSettings(node="car", job="job", state_directory=tmp_path, train_when=(rule,))
     agent = Agent(settings, GivenTrainer(None))
     agent._link, agent._driver = Mock(bytes_up=0, bytes_down=0), Mock()
-    for other in ("_use_link", "_evaluate", "_transfers", "_count_processor"):
+    for other in ("_use_link", "_evaluate", "_transfers", "_count_processor", "_renewal"):
         environment.setattr(agent, other, Mock(), raising=False)
     agent._check(0.0)
     zone.unlink()
