@@ -176,7 +176,7 @@ class Depots:
 
 def _owed(cell: Cell, record: DepotShown, link: _Connection, now: datetime) -> tuple[object, ...]:
     """Return the reasons to call a depot, each of which is false if it does not apply."""
-    # A full disk saves no order, so the end of a problem starts the pauses anew.
+    # A full disk saves no order, so the pauses start again when a problem ends.
     problems = sorted(cell.problems)
     orders = [(each.kind, each.count, each.at, problems) for each in record.unconfirmed]
     if link.lists is None:
