@@ -1,4 +1,4 @@
-"""Finds everything on a vehicle's disk that stems from its owner, and who has written it."""
+"""Lists an owner's files on a vehicle, and separates those that Heter-Train did not write."""
 
 from __future__ import annotations
 

@@ -81,7 +81,8 @@ def note_check_in(transaction: Transaction, cell: Cell, said: CheckIn, now: date
         cell.rights_heard = cell.assignments_heard = newest_order(transaction)
     cell.checked_in_at, cell.counted_at, cell.refusal = now, now, ""
     found = {Problem.CHECK_IN: ""}
-    if said.at >= cell.dated_at:  # Anybody who has seen an earlier one can repeat it for minutes.
+    # A captured check-in can be replayed for ten minutes, so an older one changes no problem.
+    if said.at >= cell.dated_at:
         cell.dated_at = said.at
         found[Problem.CLOCK] = clock_problem(said.at if said.clock is None else said.clock, now)
         found[Problem.DISK] = said.disk_problem

@@ -50,7 +50,7 @@ class Prefetching(Relay):
         self._is_called |= isinstance(event, mqtt.Connected)
         if isinstance(event, mqtt.Received) and carries(event.frame, ReportWanted):
             self._is_called = True
-            with suppress(FrameError):
+            with suppress(FrameError):  # The next list makes the cloud name them again.
                 for node in unpack_as(ReportWanted, event.frame).gone:
                     self._orders.forget(node)
                     if self._needs.pop(node, None) is not None:

@@ -124,7 +124,7 @@ class CellOrders(Relay):
         self._unwritten[node] = b""
 
     def _newest(self, node: str) -> bytes:
-        with suppress(OSError):
+        with suppress(OSError):  # Without a readable file, no order is held.
             unwritten = self._unwritten.get(node)
             return (self._folder / node).read_bytes() if unwritten is None else unwritten
         return b""

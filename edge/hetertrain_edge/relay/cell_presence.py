@@ -81,7 +81,7 @@ class Presence(Relay):
         said = DRAINING * presence.is_draining | CHECK_IN * self._is_called
         said |= OWES_NEWS * (self._is_depot and self._report.owes_news)
         self._is_called = False
-        with suppress(OSError):
+        with suppress(OSError):  # The shard has ended.
             self._pipe.send_bytes(bytes([said]) + figures.model_dump_json().encode())
 
     def close(self, now: float) -> None:
@@ -92,5 +92,5 @@ class Presence(Relay):
         if is_known and not (
             self._driver.backlog[0] or (self._is_depot and self._report.owes_news)
         ):
-            with suppress(OSError):
+            with suppress(OSError):  # Without this file, the shard assumes a backlog.
                 self._empty.touch()

@@ -16,7 +16,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import count
+from itertools import count, filterfalse
 
 from hetertrain.core.frames import HEAD, KINDS, MAGIC
 from hetertrain.core.messages import Chunk
@@ -179,6 +179,8 @@ class VirtualLink:
         """Crash after this many more publications, in the middle of a step."""
         self.on_publish: Callable[[Outgoing], None] = lambda _item: None
         """Sees each frame that the client lets out."""
+        self.diverts: Callable[[Outgoing], bool] = lambda _item: False
+        """Returns True for a frame that it has handled itself, which then never uses the link."""
         self._broker = broker
         self._on_event = on_event
         self._shape = shape
@@ -224,7 +226,7 @@ class VirtualLink:
 
     def publish(self, outgoing: tuple[Outgoing, ...]) -> None:
         """Queue frames; they wait while the link is down."""
-        for item in outgoing:
+        for item in filterfalse(self.diverts, outgoing):
             if self.fuse is not None:
                 if self.fuse <= 0:
                     raise SimulatedCrashError(self.client_id)

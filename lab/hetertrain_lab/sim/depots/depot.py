@@ -11,14 +11,12 @@ from typing import cast
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Assignment
 from hetertrain.identity.check_in import CellJob, Instructions
-from hetertrain.link.upstream import Link
 from hetertrain.wire import topics
 from hetertrain.wire.cell_status import HeldAssignments
 from hetertrain.wire.events import Outgoing
 from hetertrain_edge.cell.gateway_process import CHECK_IN
 from hetertrain_edge.cell.settings import INSTRUCTIONS_FILE
 from hetertrain_edge.relay.cell_presence import Shard
-from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.processes import JOB, GatewayProcess, between
 from hetertrain_lab.sim.releases.checks import require
 from hetertrain_lab.sim.releases.cloud import JOB as RELEASED_JOB
@@ -115,10 +113,6 @@ class DepotGateway(GatewayProcess):
         super().build()
         for link in self.links if self is self._depot.keeper else ():
             link.on_publish = self._depot.check_frame
-
-    def to_cloud(self, link: VirtualLink) -> Link:
-        """Return the link itself, since there is a control plane."""
-        return link
 
     def plan_uplink_outages(self) -> None:
         """Let one gateway plan them for all."""

@@ -7,7 +7,6 @@ from math import inf
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import GATEWAY_ROLE, Reason, Verdict
-from hetertrain.link.upstream import Link
 from hetertrain.transport import mqtt
 from hetertrain.transport.endpoint import QUIET_KEEPALIVE_SECONDS
 from hetertrain.wire import topics
@@ -43,32 +42,6 @@ class WatchedGatewayDriver(GatewayDriver):
         before = {each.key for each in machine.unsettled()}
         super()._settle(verdict, now)
         self.world.updates_discarded(before - {each.key for each in machine.unsettled()})
-
-
-class _WithoutControlPlane:
-    """An uplink that acknowledges a cell's reports itself, in no time and without traffic."""
-
-    def __init__(self, link: VirtualLink, answer: Callable[[mqtt.Event], None]) -> None:
-        self._link, self._answer = link, answer
-
-    @property
-    def bytes_up(self) -> int:
-        return self._link.bytes_up
-
-    @property
-    def bytes_down(self) -> int:
-        return self._link.bytes_down
-
-    def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
-        self._link.resubscribe(subscriptions)
-
-    def publish(self, outgoing: tuple[Outgoing, ...]) -> None:
-        for each in outgoing:
-            if not each.topic.endswith("/members"):
-                self._link.publish((each,))
-            elif isinstance(report := unpack(each.frame), CellStatus):
-                taken = StatusTaken(number=report.number, allows_quiet=True)
-                self._answer(mqtt.Received(topics.inbox(report.cell), pack(taken)))
 
 
 class GatewayProcess(Process):
@@ -142,13 +115,15 @@ class GatewayProcess(Process):
         north = self.new_link(self.name, uplink.subscriptions, self.shape, uplink.will)
         south = self.new_link(f"{self.name}{SOUTH}", (), CLOUD_SHAPE, broker=self.cell_broker)
         north.will_seconds = 1.5 * QUIET_KEEPALIVE_SECONDS
+        if self.shard is None:  # Only fleets with depots have a control plane.
+            north.diverts = self._answer_report
         self.links = [north, south]
         self.driver = WatchedGatewayDriver(
             uplink=uplink,
             downlink=downlink,
             directory=self.directory,
             first_seq=fleet.wall_milliseconds(),
-            north=self.to_cloud(north),
+            north=north,
             south=south,
             log=fleet.log,
             forward=gateways.forward,
@@ -162,9 +137,14 @@ class GatewayProcess(Process):
         self.relays, self._relays_wake_at = Relays(site, self.driver), inf
         self.relays.recover(fleet.clock.now, self.writer)
 
-    def to_cloud(self, link: VirtualLink) -> Link:
-        """Return the uplink as the gateway uses it."""
-        return _WithoutControlPlane(link, lambda event: self.handle(self.name, event))
+    def _answer_report(self, item: Outgoing) -> bool:
+        """Stand in for a control plane, and acknowledge a report in no time and without traffic."""
+        if item.topic != topics.members(self.job, self.name):
+            return False
+        if isinstance(report := unpack(item.frame), CellStatus):
+            taken = StatusTaken(number=report.number, allows_quiet=True)
+            self.handle(self.name, mqtt.Received(topics.inbox(self.name), pack(taken)))
+        return True
 
     def act(self, action: Callable[[], None]) -> None:
         """Let the gateway do something, and its relays look at the result."""

@@ -10,22 +10,19 @@ import pytest
 
 from hetertrain.cli import main
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.core.results.evaluation import Result
-from hetertrain.logging import silent_logger
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.console.screens import compare, job, jobs, overview, versions
 from hetertrain_cloud.console.view import Screen
 from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.options import JobOptions
-from tests.support.builders import SilentLink, make_status
+from tests.support.builders import make_status
+from tests.support.cloud import job_driver
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.console import Visit, cells_of, visit
 from tests.support.cloud.control import TASK, Bench, enrol, say
-from tests.support.cloud.job_driver import LAYOUT, TENSORS, make_versions
+from tests.support.cloud.job_driver import make_versions
 
 Printed = Callable[[str], str]
 CARS = ["car-0", "car-1", "car-2", "car-3"]
@@ -121,19 +118,8 @@ def test_the_best_is_not_worse_than_the_latest_while_its_model_waits_for_the_dis
     start(bench)
     waiting: list[Checkpoint] = []
     options = JobOptions.model_validate({"headline_metric": "m", "headline_direction": direction})
-    driver = JobDriver(
-        downlink=Downlink("fleet", "cloud"),
-        layout=LAYOUT,
-        initial=Checkpoint(0, *LAYOUT.flatten(TENSORS)),
-        policy=SYNC_PRESETS["fedasync"],
-        weights=WeightPolicy(),
-        run_id="run",
-        directory=bench.directory / "jobs" / "fleet",
-        evaluation=EvaluationSetup(options, in_cloud=waiting.append),
-        link=SilentLink(),
-        wall_seconds=lambda: 1e9,
-        log=silent_logger(),
-    )
+    setup = EvaluationSetup(options, in_cloud=waiting.append)
+    driver = job_driver.start(bench.directory / "jobs" / "fleet", evaluation=setup)
     driver.start(0.0)
     evaluation = driver.evaluation
     assert evaluation is not None

@@ -17,14 +17,10 @@ import pytest
 from hetertrain import metrics
 from hetertrain.cli import main
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.core.results.evaluation import Headline, Result, summarise
 from hetertrain.core.results.metrics import check_metrics
 from hetertrain.core.results.sample import Sample
-from hetertrain.logging import silent_logger
 from hetertrain.storage.store import FILE
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import alerts
 from hetertrain_cloud.console.screens.alerts import job_findings
@@ -39,11 +35,12 @@ from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory, add_evaluation
-from tests.support.builders import SilentLink, note_metrics, note_results, note_row, note_version
+from tests.support.builders import note_metrics, note_results, note_row, note_version
+from tests.support.cloud import job_driver
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.console import Visit, visit
 from tests.support.cloud.control import TASK, Bench, control_plane, say
-from tests.support.cloud.job_driver import LAYOUT, TENSORS, make_versions
+from tests.support.cloud.job_driver import make_versions
 
 FALLING = (0.0, 0.9, 0.98, 0.4, 0.35, 0.3)
 """Of versions 1 to 6."""
@@ -71,19 +68,8 @@ def train(bench: Bench, *values: float, metric: str = "r2", direction: str = "ma
     options = JobOptions.model_validate(
         {"headline_metric": metric, "headline_direction": direction}
     )
-    driver = JobDriver(
-        downlink=Downlink("fleet", "cloud"),
-        layout=LAYOUT,
-        initial=Checkpoint(0, *LAYOUT.flatten(TENSORS)),
-        policy=SYNC_PRESETS["fedasync"],
-        weights=WeightPolicy(),
-        run_id="run",
-        directory=bench.directory / "jobs" / "fleet",
-        evaluation=EvaluationSetup(options, in_cloud=waiting.append),
-        link=SilentLink(),
-        wall_seconds=lambda: 1e9,
-        log=silent_logger(),
-    )
+    setup = EvaluationSetup(options, in_cloud=waiting.append)
+    driver = job_driver.start(bench.directory / "jobs" / "fleet", evaluation=setup)
     driver.start(0.0)
     assert driver.evaluation is not None
     for value in values:
