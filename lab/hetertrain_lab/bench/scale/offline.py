@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from itertools import product
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 
 from hetertrain.core.recipe import DAY, HOUR
+from hetertrain.task import Task
 from hetertrain_cloud.forecast.schedule import Trip
 from hetertrain_lab.bench.harness import Bench, Results, Target, median, missed
 from hetertrain_lab.bench.scale.offline_tasks import Name, OfflineTask, load_problem, pooled_error
@@ -32,12 +33,13 @@ TARGETS = {
     "steps_ratio": Target(at_most=0.2),
     "error_ratio": Target(at_most=1.05),
 }
+N = TypeVar("N", bound=str)
 
 
-class Cars(NamedTuple):
+class Cars(NamedTuple, Generic[N]):
     """A fleet on the road."""
 
-    task: Name
+    task: N
     cars: int
     gateways: int
     days: int
@@ -52,17 +54,19 @@ class Buses(NamedTuple):
     step_seconds: float
 
 
-CARS = (
+CARS: tuple[Cars[Name], ...] = (
     *(Cars("images", 30, 3, 3), Cars("images_batch_norm", 30, 3, 3)),
     *(Cars("engines", 24, 3, 3), Cars("engines_batch_norm", 24, 3, 3)),
     Cars("fuel", 12, 2, 14),
 )
 BUSES = (Buses("charging", 4, 8, 8), Buses("engines", 8, 2, 5))
-CARS_QUICK, BUSES_QUICK = (Cars("charging", 12, 2, 2),), (Buses("charging", 4, 2, 8),)
+CARS_QUICK: tuple[Cars[Name], ...] = (Cars("charging", 12, 2, 2),)
+BUSES_QUICK = (Buses("charging", 4, 2, 8),)
 CAR_WAYS = "direct", "standing", "hourly", "hourly_unchained"
 BUS_WAYS = "turns", "continuous", "continuous_chained", "online"
 """``continuous`` and ``hourly_unchained`` have no local versions."""
 POOLED = "pooled"
+Case = Cars[Name] | Buses
 
 
 def measure_offline_learning(bench: Bench) -> Results:
@@ -73,7 +77,7 @@ def measure_offline_learning(bench: Bench) -> Results:
         TableError, TaskError: a task's data is unusable.
     """
     paths = {"fuel": bench.table, "engines": bench.logs, "engines_batch_norm": bench.logs}
-    cases: list[Cars | Buses] = [*bench.choose(CARS, CARS_QUICK), *bench.choose(BUSES, BUSES_QUICK)]
+    cases: list[Case] = [*bench.choose(CARS, CARS_QUICK), *bench.choose(BUSES, BUSES_QUICK)]
     lacking = sorted({case.task for case in cases if paths.get(case.task, "") is None})
     jobs = [
         (case, str(paths.get(case.task, "")), way)
@@ -83,7 +87,7 @@ def measure_offline_learning(bench: Bench) -> Results:
     ]
     for case, path, _ in jobs:
         load_problem(case.task, path)
-    runs: dict[Cars | Buses, dict[str, list[Results]]] = {}
+    runs: dict[Case, dict[str, list[Results]]] = {}
     for (case, _, way), found in bench.run_cases(simulate, jobs, bench.choose_seeds(SEEDS)).items():
         runs.setdefault(case, {})[way] = found
     cars = [_cars_row(case, ways) for case, ways in runs.items() if isinstance(case, Cars)]
@@ -104,7 +108,7 @@ def _ratio(ways: dict[str, list[Results]], figure: str, way: str, over: str) -> 
     return round(median(one[figure] / other[figure] for one, other in pairs), 3)
 
 
-def _cars_row(case: Cars, ways: dict[str, list[Results]]) -> Results:
+def _cars_row(case: Cars[Name], ways: dict[str, list[Results]]) -> Results:
     row = case._asdict() | {
         f"{way}_error": median(run["error"] for run in ways[way])
         for way in (POOLED, "direct", "hourly")
@@ -122,13 +126,27 @@ def _buses_row(case: Buses, ways: dict[str, list[Results]]) -> Results:
     return row | {"runs": ways}
 
 
-def simulate(case: Cars | Buses, path: str, way: str, seed: int) -> Results:
+def simulate(case: Case, path: str, way: str, seed: int) -> Results:
     """Run one fleet in one way; return its error, its local steps and its megabytes. The way
     ``POOLED`` has only an error.
     """
     if way == POOLED and isinstance(case, Cars):
         return {"error": pooled_error(case.task, path, case.cars, seed)}
-    scenario = _scenario(case, path, way, seed)
+    cells = case.gateways if isinstance(case, Cars) else 1
+    parameters = {"name": case.task, "path": path, "seed": seed, "cells": cells}
+    return run_fleet(case, OfflineTask, parameters, way, seed)
+
+
+def run_fleet(
+    case: Cars[N] | Buses, task: type[Task], parameters: Results, way: str, seed: int
+) -> Results:
+    """Train a task, whose headline metric is an error, in one of ``CAR_WAYS`` or ``BUS_WAYS``.
+
+    Returns:
+        The final ``error``, the local ``steps``, ``vehicle_megabytes`` and ``uplink_megabytes``.
+    """
+    learning = {"task": f"{task.__module__}:{task.__name__}", "task_parameters": parameters}
+    scenario = _scenario(case, learning | {"averages": True}, way)
     with memory_directory() as directory:
         kind = SimulatedFleet if isinstance(case, Cars) else _Depot
         fleet = kind(scenario, seed, directory, is_checked=False)
@@ -152,7 +170,7 @@ def _lose_uplink(gateway: GatewayProcess, seconds: float, way: str) -> None:
         gateway.driver.turns.on_uplink(gateway.fleet.clock.now, is_up=True)
 
 
-def _outages(case: Cars | Buses, way: str) -> list[tuple[float, float]]:
+def _outages(case: Cars[N] | Buses, way: str) -> list[tuple[float, float]]:
     if isinstance(case, Buses):
         ends = DEPOT_UPLINK_SECONDS, (case.hours + 0.5) * HOUR
         return [] if way == "online" else [(EVENING_SECONDS + ends[0], EVENING_SECONDS + ends[1])]
@@ -160,7 +178,7 @@ def _outages(case: Cars | Buses, way: str) -> list[tuple[float, float]]:
     return [(day * DAY + FIRST_UPLINK_SECONDS, (day + 1) * DAY - HOUR) for day in days]
 
 
-def _scenario(case: Cars | Buses, path: str, way: str, seed: int) -> Scenario:
+def _scenario(case: Cars[N] | Buses, learning: Results, way: str) -> Scenario:
     vehicles: dict[str, Any] = {"rate_bits_per_second": (2e6, 50e6), "latency_seconds": 0.25}
     vehicles["schedule"] = {"unevenness": 3}  # A depot replaces its trips.
     if isinstance(case, Cars):
@@ -174,11 +192,6 @@ def _scenario(case: Cars | Buses, path: str, way: str, seed: int) -> Scenario:
         cells, seconds = 1, EVENING_SECONDS + (case.hours + 1) * HOUR
     gateways = {"count": cells * (way != "direct"), "rate_bits_per_second": (50e6, 50e6)}
     unchained = {"local_after_seconds": None} if way in ("continuous", "hourly_unchained") else {}
-    learning = {
-        "task": f"{OfflineTask.__module__}:{OfflineTask.__name__}",
-        "task_parameters": {"name": case.task, "path": path, "seed": seed, "cells": cells},
-        "averages": True,
-    }
     return parse_scenario(
         {"name": "offline", "installed": True, "seconds": seconds, "evaluation_seconds": seconds}
         | {"vehicles": [vehicles], "gateways": gateways | unchained, "learning": learning}

@@ -1,0 +1,1 @@
+"""Experiments with convolutional networks that cars train in turns."""
