@@ -25,7 +25,8 @@ CLASSES, VOID, BATCH_FRAMES, DRIVES = 11, 255, 4, 3
 class Clothing(CarResNet):
     """ResNet-18 on the images of the race of ten cars."""
 
-    headline_metric, headline_direction = "error", "min"
+    headline_metric = "error"
+    headline_direction = "min"  # type: ignore[assignment]  # The base's value has narrowed the type.
 
     def evaluate(self, model: nn.Module, node: Node | None) -> dict[str, float]:
         """Measure the share of wrong classes."""

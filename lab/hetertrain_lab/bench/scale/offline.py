@@ -55,8 +55,10 @@ class Buses(NamedTuple):
 
 
 CARS: tuple[Cars[Name], ...] = (
-    *(Cars("images", 30, 3, 3), Cars("images_batch_norm", 30, 3, 3)),
-    *(Cars("engines", 24, 3, 3), Cars("engines_batch_norm", 24, 3, 3)),
+    Cars("images", 30, 3, 3),
+    Cars("images_batch_norm", 30, 3, 3),
+    Cars("engines", 24, 3, 3),
+    Cars("engines_batch_norm", 24, 3, 3),
     Cars("fuel", 12, 2, 14),
 )
 BUSES = (Buses("charging", 4, 8, 8), Buses("engines", 8, 2, 5))
