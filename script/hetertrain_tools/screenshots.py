@@ -38,8 +38,8 @@ SIZE, TALL = (1360, 900), (1360, 1110)
 WAIT_SECONDS, POLL_SECONDS = 600.0, 2.0
 SETTLE_MS = 1500
 """Charts are drawn by then."""
-CANARY_SECONDS = 240.0
-"""The canary's vehicles have compared it with its predecessor by then."""
+CANARY_SECONDS = 1800.0
+"""The demo's canary period lasts twice as long."""
 COLOURS = 256
 CRUMBS_PIXELS = 50
 RELEASED_MAE = 1.5
@@ -176,9 +176,9 @@ class Studio(Camera):
         self.keep(directory / "release.png")
 
 
-def wait_for(condition: Callable[[], bool], what: str) -> None:
+def wait_for(condition: Callable[[], bool], what: str, seconds: float = WAIT_SECONDS) -> None:
     """Wait for a condition, asking seldom enough for the API's rate limit."""
-    deadline = time.monotonic() + WAIT_SECONDS
+    deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
             raise HetertrainError(f"timed out waiting for: {what}")
@@ -186,7 +186,7 @@ def wait_for(condition: Callable[[], bool], what: str) -> None:
 
 
 def take_demo(browser: Browser, folder: Path, directory: Path) -> None:
-    """Take the picture of the demo's rollout, once its canary's vehicles report."""
+    """Take the picture of the demo's rollout, once each canary vehicle has a clear result."""
     with running_console(
         DemoSettings(num_vehicles=VEHICLES_WITH_CONSOLE, directory=folder)
     ) as demo:
@@ -194,7 +194,12 @@ def take_demo(browser: Browser, folder: Path, directory: Path) -> None:
             time.sleep(POLL_SECONDS)
         camera = Camera(browser, demo.url)
         camera.ask("/sessions", {"name": demo.name, "password": demo.password})
-        time.sleep(CANARY_SECONDS)
+
+        def is_clear() -> bool:
+            canary = camera.ask("/releases/driving-3").get("canary")
+            return bool(canary) and canary["num_lower"] == canary["vehicles"] > 1
+
+        wait_for(is_clear, "a clear result in each canary vehicle", CANARY_SECONDS)
         if (state := camera.ask("/releases/driving-3").get("state")) != "rolling_out":
             raise HetertrainError(f"the demo has no running canary: {state}")
         camera.page.set_viewport_size({"width": TALL[0], "height": TALL[1]})

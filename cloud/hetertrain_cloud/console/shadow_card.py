@@ -147,7 +147,7 @@ def _figures(status: ShadowStatus) -> Iterator[Stat]:
     if status.is_pooled:
         yield f"Pooled {metric}", number(status.value), f"{other}: {number(status.active)}"
     for word, num in release_text.side_counts(status, status).items():
-        yield f"Clearly {word} on", words.many(num, "vehicle"), "on the same inputs"
+        yield f"Clearly {word} on", words.many(num, "vehicle"), "each judged alone"
     driven = f"{release_text.duration(status.seconds)} in all"
     yield "Compared on", words.many(status.vehicles, "vehicle"), driven
 
