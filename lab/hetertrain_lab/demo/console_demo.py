@@ -109,7 +109,8 @@ def running_console(settings: DemoSettings) -> Iterator[ConsoleDemo]:
 
         def is_up() -> bool:
             fleet.check()
-            return is_open(cloud.listen_port)
+            # Another program may have taken the port since it was found free.
+            return (cloud.directory / BOOTSTRAP_FILE).exists() and is_open(cloud.listen_port)
 
         await_condition(is_up, START_SECONDS_MAX, "the control plane")
         url, password = f"https://localhost:{cloud.listen_port}", secrets.token_urlsafe(12)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from hetertrain.errors import HetertrainError
 from hetertrain.identity.control import ControlClient
 from hetertrain.identity.enrolment import AUTHORITY_FILE
 from hetertrain_cloud.client import routes
@@ -68,3 +70,17 @@ def test_without_mosquitto_the_demo_runs_and_says_that_it_has_no_depot(
     settings = DemoSettings(num_vehicles=2, num_edges=0, seconds=0, directory=tmp_path)
     run_console_demo(settings, look)
     assert "leaves out its depot, which needs Mosquitto 2" in capsys.readouterr().err
+
+
+def test_another_program_that_takes_the_port_during_the_start_is_not_taken_for_the_cloud(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free_port = console_demo.free_port
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        taken = other.getsockname()[1]
+        monkeypatch.setattr(
+            console_demo, "free_port", lambda wanted=0: taken if wanted else free_port()
+        )
+        settings = DemoSettings(num_vehicles=2, num_edges=0, directory=tmp_path)
+        with pytest.raises(HetertrainError, match=str(taken)), running_console(settings):
+            pass
