@@ -17,7 +17,7 @@ from hetertrain import codec
 from hetertrain.core.aggregation.gate import reject
 from hetertrain.core.algorithm import norm_limit
 from hetertrain.core.messages import Reason, Update, Verdict
-from hetertrain.core.policy import Statistics
+from hetertrain.core.policy import EXAMPLES_CAP_FIRST, Statistics
 from hetertrain.core.recipe import RECIPE, Recipe, former_constants
 
 
@@ -38,12 +38,17 @@ class NormBudget:
     ) -> Verdict | None:
         """Return the verdict on an update that is too much; None: it counts now.
 
-        ``usual`` are the statistics of its base version. If those have no threshold, it is measured
-        by the ``newest`` version's, to which the cut shortens it.
+        ``usual`` are the statistics of its base version. Those of a run's first version limit
+        almost nothing, and any node can name that version. Such an update is therefore measured by
+        the ``newest`` version's threshold, to which the cut shortens it, and by its cap on examples.
         """
         rules = recipe.weighing
         limit = norm_limit(usual.norm_median or newest.norm_median, rules)
-        counts = min(delta.norm() / limit, 1.0)
+        excess = 1.0
+        if usual.examples_cap == EXAMPLES_CAP_FIRST and not recipe.old_bounds:
+            limit = min(limit, norm_limit(newest.norm_median, rules))
+            excess = max(min(update.examples, usual.examples_cap) / newest.examples_cap, 1.0)
+        counts = min(delta.norm() / limit, 1.0) * excess
         total = self.added.get(update.node, 0.0) + counts
         if total > rules.share_updates:
             detail = f"as much as {total:.2g} of the largest updates since the last version"

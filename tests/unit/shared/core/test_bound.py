@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
+from hetertrain.core.aggregation.norm_budget import NormBudget
 from hetertrain.core.aggregation.relay import bundle_of, sums_of
 from hetertrain.core.aggregation.update import Checkpoint, Partial
 from hetertrain.core.frames import pack
@@ -130,3 +131,13 @@ def test_only_current_work_may_take_a_running_variance_almost_to_zero(base, kept
     moved_by(cloud, carried(update_of(cloud, "car", delta, base), "sums", cloud.statistics[base]))
 
     assert cloud.checkpoint.vector[0] == pytest.approx(kept, rel=0.01)
+
+
+@pytest.mark.parametrize("value", [0.0, 50.0], ids=["zeros", "weights"])
+@pytest.mark.parametrize(("examples", "num_admitted"), [(100, 4), (800, 2), (10_000, 0)])
+def test_a_flood_gains_nothing_by_naming_the_first_version(value, examples, num_admitted):
+    cloud, budget = cloud_at(value), NormBudget()
+    first, newest = cloud.statistics[0], Statistics(examples_cap=400, norm_median=0.1)
+    lie = replace(update_of(cloud, "liar", 5.0), examples=examples)
+    refusals = [budget.refuse(lie, codec.parse(lie.payload, SIZE), first, newest) for _ in range(9)]
+    assert refusals.count(None) == num_admitted
