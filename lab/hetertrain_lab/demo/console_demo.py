@@ -46,6 +46,8 @@ PORT = 8443
 STEP_SECONDS = {"driving": 0.05, "digits": 0.12}
 """Duration of a step on the fastest vehicle; the browser needs some of this machine, too."""
 START_SECONDS_MAX = 300.0
+ANSWER_SECONDS_MAX = 300.0
+"""The control plane shares the machine with the whole fleet, and one timeout ends the releases."""
 STOP_SECONDS_MAX = 20.0
 LOOK_SECONDS = 1.0
 TURN_SECONDS = 5.0
@@ -115,7 +117,9 @@ def running_console(settings: DemoSettings) -> Iterator[ConsoleDemo]:
         await_condition(is_up, START_SECONDS_MAX, "the control plane")
         url, password = f"https://localhost:{cloud.listen_port}", secrets.token_urlsafe(12)
         authority = (cloud.authority / CERTIFICATE_FILE).read_text(encoding="ascii")
-        client = ends.enter_context(ControlClient(url, authority_pem=authority))
+        client = ends.enter_context(
+            ControlClient(url, authority_pem=authority, timeout_seconds=ANSWER_SECONDS_MAX)
+        )
         token = (cloud.directory / BOOTSTRAP_FILE).read_text(encoding="ascii").strip()
         credentials = {"name": ADMIN, "password": password}
         client.post("/bootstrap", credentials | {"token": token})

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import socket
+import socketserver
+import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -76,8 +77,12 @@ def test_another_program_that_takes_the_port_during_the_start_is_not_taken_for_t
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free_port = console_demo.free_port
-    with socket.create_server(("127.0.0.1", 0)) as other:
-        taken = other.getsockname()[1]
+    with ExitStack() as ends:
+        other = socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler)
+        ends.enter_context(other)
+        threading.Thread(target=other.serve_forever, daemon=True).start()
+        ends.callback(other.shutdown)
+        taken = other.server_address[1]
         monkeypatch.setattr(
             console_demo, "free_port", lambda wanted=0: taken if wanted else free_port()
         )
