@@ -69,6 +69,9 @@ def _show(title: str, status: ShadowStatus, release: ReleaseStory, ending: str =
         with card(f"{title}, by label", "card-flush"):
             table = Table(f"{title}, by label", columns, key=lambda row: row[0])
             table.show(list(groups.items()))
+        if not status.is_disagreement:
+            note = "A row's interval is for that label's vehicles, so it can be clear sooner."
+            tag("p", note, "note is-wide")
 
 
 def _other(status: ShadowStatus) -> str:

@@ -39,7 +39,7 @@ def node_row(node: NodeShown) -> Row:
         "software": node.software,
         "online": node.live and node.live.is_online,
         "status": node.live and activity(node.live.doing),
-        "version": node.live and node.live.version,
+        "version": node.live.version if node.live and node.live.version >= 0 else None,
         "declined jobs?": node.live and node.live.refused_jobs,
     }
 

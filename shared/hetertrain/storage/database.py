@@ -268,8 +268,8 @@ def own_directory(directory: Path) -> TextIOWrapper:
         owner = file.read().strip() or "unknown"
         file.close()
         raise StoreError(
-            f"{directory} belongs to the running process {owner}: stop that process first, or use "
-            "another state directory"
+            f"{directory} belongs to the running process {owner}: stop that process first. Two "
+            "processes cannot share a state directory"
         ) from error
     file.truncate(0)
     file.write(f"{os.getpid()}\n")

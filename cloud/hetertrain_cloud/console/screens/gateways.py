@@ -99,7 +99,8 @@ async def build(view: View) -> None:
         gateways = List(
             view, "Gateways", read, COLUMNS, key=lambda each: each.name, nothing=nothing
         )
-    tag("p", "Traffic is counted since a gateway started.", "note is-wide")
+    note = "A depot has a gateway for each job, and one for vehicles without a job. " * has_cells
+    tag("p", f"{note}Traffic is counted since a gateway started.", "note is-wide")
 
     async def refresh() -> None:
         if cell_list is not None:
