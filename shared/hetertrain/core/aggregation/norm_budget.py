@@ -40,7 +40,7 @@ class NormBudget:
 
         ``usual`` are the statistics of its base version. Those of a run's first version limit
         almost nothing, and any node can name that version. Such an update is therefore measured by
-        the ``newest`` version's threshold, to which the cut shortens it, and by its cap on examples.
+        the ``newest`` version's threshold, to which the cut shortens it, and its cap on examples.
         """
         rules = recipe.weighing
         limit = norm_limit(usual.norm_median or newest.norm_median, rules)
