@@ -21,7 +21,7 @@ from hetertrain.csv_file.cells import (
 )
 from hetertrain.errors import ColumnError, TableError
 from hetertrain.skipped import Skipped, report
-from hetertrain.text import printable, suggestion
+from hetertrain.text import closest, printable, suggestion
 
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?")
 POINTED = re.compile(r"[+\N{MINUS SIGN}-]?[1-9]\d{0,2}(?:\.\d{3})+-?")
@@ -102,7 +102,9 @@ class Columns:
             return
         self._checked.add(name)
         full = (each for each in self.names if _fold(re.split(r"[\[(]", each)[0]) == _fold(name))
-        if hint := suggestion(next(full, name), self.names):
+        # An optional column is often absent, so this needs more likeness than an error's hint.
+        if match := closest(next(full, name), self.names, similarity_min=0.75):
+            hint = suggestion(match, [match])
             text = f"{self.path} has no column {name!r}, so every row gives the default{hint}"
             warnings.warn(printable(text), stacklevel=3)
 

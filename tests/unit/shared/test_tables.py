@@ -141,9 +141,11 @@ def test_a_given_decimal_comma_makes_points_separate_thousands(tmp_path):
         read_table(path, decimal="comma")
 
 
-@pytest.mark.parametrize(("name", "count"), [("p", 1), ("celcius", 1), ("humidity", 0)])
+@pytest.mark.parametrize(
+    ("name", "count"), [("p", 1), ("celcius", 1), ("metrs", 1), ("humidity", 0), ("litres", 0)]
+)
 def test_a_default_for_a_misspelt_column_warns_once(tmp_path, recwarn, name, count):
     path = tmp_path / "tyres.csv"
-    path.write_text("p [bar],celsius\n2.5,3\n2.4,4\n")
+    path.write_text("p [bar],celsius,metres\n2.5,3,1\n2.4,4,1\n")
     assert [row.number(name, -1) for row in read_table(path)] == [-1, -1]
     assert sum("did you mean" in str(each.message) for each in recwarn) == count
