@@ -7,6 +7,7 @@ from __future__ import annotations
 import json
 import os
 import queue
+import re
 import signal
 import socket
 import subprocess
@@ -174,14 +175,20 @@ class Production:
     def node_log(self, node: str) -> list[str]:
         """Return the end of a node's log; fail if the request or its answer is lost.
 
-        On a busy machine an answer can miss the API's deadline. The request is repeated only once
-        the cloud has logged that late answer.
+        On a busy machine an answer can miss the API's deadline, and a node misses a request while
+        it reconnects. The request is repeated only once a log shows one of these causes.
         """
-        num_late = self.logs("cloud").count(late := "log_answered_late")
-        done = self._command("node", "log", node)
-        if "did not answer" in done.stderr:
-            wait_until(lambda: self.logs("cloud").count(late) > num_late, "the late answer")
-            done = self._command("node", "log", node)
+
+        def causes() -> int:
+            num_late = self.logs("cloud").count("log_answered_late")
+            own = self.logs(node) if (self.directory / f"{node}.log").exists() else ""
+            return num_late + len(re.findall(r"\bconnected\b", own))
+
+        for _ in range(3):
+            before, done = causes(), self._command("node", "log", node)
+            if "did not answer" not in done.stderr:
+                break
+            wait_until(lambda n=before: causes() > n, "a late answer or a reconnection")
         assert done.returncode == 0, done.stderr
         assert done.stdout
         return done.stdout.splitlines()
