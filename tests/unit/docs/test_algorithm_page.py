@@ -99,7 +99,8 @@ class Formulas:
 
     def share(self, update: Sent) -> float:
         median = self.M[update.b] or self.M[-1]
-        return min(1, np.linalg.norm(update.d) / (3 * median)) if median else 0
+        times = max(1, min(update.n, self.C[0]) / self.C[-1]) if update.b == 0 else 1
+        return times * min(1, np.linalg.norm(update.d) / (3 * median)) if median else 0
 
     def late(self, b: int, total: np.ndarray, updates: list[Sent]) -> float:
         v, own = len(self.C) - 1, [u for u in updates if u.b == b]
