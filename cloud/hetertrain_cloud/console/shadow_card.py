@@ -70,7 +70,7 @@ def _show(title: str, status: ShadowStatus, release: ReleaseStory, ending: str =
             table = Table(f"{title}, by label", columns, key=lambda row: row[0])
             table.show(list(groups.items()))
         if not status.is_disagreement:
-            note = "A row's interval is for that label's vehicles, so it can be clear sooner."
+            note = "Each interval covers only its label, and can be narrower than the fleet's."
             tag("p", note, "note is-wide")
 
 
