@@ -74,8 +74,9 @@ class Progress:
     """The level of the first turns after continuous training, whose losses were lower. None: they
     are still to come."""
     is_slow: bool = False
-    """The last window has lowered the loss by little, and no held-out gain has followed. The fleet
-    no longer lacks steps, so longer turns would only pull the model towards each node's data."""
+    """The last window has lowered the loss by little. The fleet no longer lacks steps, so longer
+    turns would only pull the model towards each node's data. A held-out gain does not change that,
+    because new data brings such gains too."""
     recipe: Recipe = RECIPE
     _has_results: bool = False
     """The open window has had held-out results, none of them a gain."""
@@ -103,7 +104,6 @@ class Progress:
         if self.gain > self.recipe.stopping.gain:
             self.gain, self.num_flat, self.opened_at = 0.0, 0, self.age
             self.trusts_results, self._has_results, self._shares = True, False, {}
-            self.is_slow = False
 
     def on_update(self, update: Evidence, fleet: int, *, is_together: bool) -> None:
         """Take an update of one of ``fleet`` nodes."""

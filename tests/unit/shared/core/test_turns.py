@@ -111,8 +111,9 @@ def test_the_loss_lengthens_turns_only_while_the_job_improves_quickly():
     assert not follows_loss_after(0.77)
     assert follows_loss_after(0.5)
     assert not follows_loss_after(0.48)
-    cell.turns.on_result(0.02, cell.now)
-    assert follows_loss_after()
+    cell.turns.on_result(0.02, cell.now)  # Each season brings such gains.
+    assert not follows_loss_after()
+    assert follows_loss_after(0.3)
 
 
 def test_no_turn_is_long_on_a_plateau_or_beside_a_node_that_takes_none():
