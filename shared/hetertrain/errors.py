@@ -280,9 +280,9 @@ class TpmError(CredentialError):
 class ControlError(HetertrainError):
     """The control plane refused a request, or cannot be reached.
 
-    ``problem`` is the API's problem code, or one of the client's codes: ``control_unreachable``,
-    ``answer_invalid``, ``http_STATUS``, or after a timeout ``approval_pending`` or
-    ``job_not_ended``.
+    ``problem`` is the API's problem code, or one of the client's codes, such as
+    ``control_unreachable``, ``answer_invalid`` or ``http_STATUS``. After a timeout it is
+    ``approval_pending`` or ``job_not_ended``, and after a declined question ``not_confirmed``.
     """
 
     code = "control_refused"

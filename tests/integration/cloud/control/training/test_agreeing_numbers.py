@@ -95,6 +95,17 @@ def test_only_eligible_vehicles_that_are_online_count_as_a_jobs_online_vehicles(
     assert (shown["nodes_online"], shown["nodes_eligible"]) == (5, 6)
 
 
+def test_a_vehicle_without_a_model_is_listed_without_a_version(
+    bench: Bench, printed: Printed
+) -> None:
+    enrol(bench, bench.client(), CARS[:2])
+    say(bench, "car-0", doing="training", version=-1)
+    say(bench, "car-1", doing="training", version=7)
+
+    listed = printed("node list")
+    assert ("training 7" in listed, "training -1" in listed) == (True, False)
+
+
 def test_the_split_shows_vehicles_that_work_on_another_job_than_their_assigned_one(
     bench: Bench, printed: Printed
 ) -> None:
