@@ -213,7 +213,8 @@ class Summary:
         if self.sample is not None and self.sample.fleet > self.answered:
             text = f"{text} sampled from about {self.sample.fleet:,}"
         if examples and self.is_held_out:
-            text = f"{text}, {examples:,} examples"
+            # Two numbers with only a comma between them would read as one.
+            text = f"{text}, {'with ' * text[-1].isdigit()}{examples:,} examples"
         elif examples and nodes > 1:  # The task does not say how many examples it has evaluated.
             text = f"{text}, weighted by the size of their training sets"
         if figure is not None and figure.unpooled:

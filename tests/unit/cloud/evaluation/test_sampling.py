@@ -176,6 +176,9 @@ def test_watched_cars_count_for_their_group_but_not_for_the_fleet(make):
     assert len(sampled) + record.num_absent == SAMPLE_NODES
     assert record.summary.metrics["mae"] == pytest.approx(sum(sampled) / len(sampled))
     assert record.summary.basis("mae") == f"{len(sampled)} nodes sampled from about 300"
+    counted = {"mae": replace(record.summary.figures["mae"], examples=900)}
+    summary = replace(record.summary, figures=counted, is_held_out=True)
+    assert summary.basis("mae").endswith("about 300, with 900 examples")
     assert road.driver.evaluation.comparisons.newest.models[1].gain.nodes == len(sampled)
 
 
