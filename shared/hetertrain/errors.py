@@ -282,7 +282,7 @@ class ControlError(HetertrainError):
 
     ``problem`` is the API's problem code, or one of the client's codes, such as
     ``control_unreachable``, ``answer_invalid`` or ``http_STATUS``. After a timeout it is
-    ``approval_pending`` or ``job_not_ended``, and after a declined question ``not_confirmed``.
+    ``approval_pending`` or ``job_not_ended``, and ``not_confirmed`` if a person has said no.
     """
 
     code = "control_refused"
