@@ -2,16 +2,21 @@
 
 Numbers only grow, and none is used twice. These are taken:
 
-=================  ===========  ===========  =======  =======  =======  =======  =======  =======
-what               0.1.0        0.2.0        0.3.0    0.4.0    0.5.0    0.6.0    0.7.0    0.8.0
-=================  ===========  ===========  =======  =======  =======  =======  =======  =======
-vehicle's folder   1 (no file)  2 (no file)  3        3        3        3        3        3
-gateway's folder   1 (no file)  2 (no file)  3        3        6        6        6        9
-job's folder       1 (no file)  2 (no file)  3        4        5        7        7        8
-model file         2            1            3        3        3        3        3        3
-codec              1 and 2      1            1        1        1 and 3  1 and 3  1 and 3  1 and 3
-control database   0006         0001         0012     0017     0021     0023     0027     0031
-=================  ===========  ===========  =======  =======  =======  =======  =======  =======
+=======  ===========  ===========  ===========  ==========  =======  ================
+release  vehicle      gateway      job          model file  codec    control database
+=======  ===========  ===========  ===========  ==========  =======  ================
+0.1.0    1 (no file)  1 (no file)  1 (no file)  2           1 and 2  0006
+0.2.0    2 (no file)  2 (no file)  2 (no file)  1           1        0001
+0.3.0    3            3            3            3           1        0012
+0.4.0    3            3            4            3           1        0017
+0.5.0    3            6            5            3           1 and 3  0021
+0.6.0    3            6            7            3           1 and 3  0023
+0.7.0    3            6            7            3           1 and 3  0027
+0.8.0    3            9            8            3           1 and 3  0031
+0.9.0    3            9            8            3           1 and 3  0032
+=======  ===========  ===========  ===========  ==========  =======  ================
+
+The columns for a vehicle, a gateway and a job have the formats of their folders.
 
 Raise a folder's format whenever a file without a number of its own changes in a way that the
 version before would take for damage. A job's format 4 has the attendance in its journal's cuts,

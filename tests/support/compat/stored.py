@@ -21,6 +21,7 @@ RELEASES = (
     "c47eadba",
     "33e40674",
     "4e4f76e8",
+    "d8b51e9a",
 )
 OLDEST = RELEASES[0]
 
