@@ -481,7 +481,3 @@ class JobOptions(BaseModel):
         if self.server_rate is None:
             return weights
         return replace(weights, server_rate=self.server_rate)
-
-
-PLAIN_OPTIONS = names_of(JobOptions, "plain")
-"""Options that have no effect in a private job."""

@@ -242,19 +242,6 @@ def check_dialect(decimal: object, header_line: object, trailing_separator: obje
         raise TableError(f"trailing_separator is True or False, not {trailing_separator!r}")
 
 
-def iter_table(
-    path: Path, *, as_decimals: bool = False, decimal: Literal[".", ","] | None = None
-) -> Iterator[Row]:
-    """Yield the rows of ``read_table`` one by one; its error may follow some of them.
-
-    With ``as_decimals``, Parquet's narrow floats become their shortest decimals, such as 3.3 for
-    3.29999995.
-    """
-    if is_parquet(path):
-        return _parquet_rows(path, decimal, as_decimals=as_decimals)
-    return _csv_rows(path, CsvFile(path, keeps_numbers=decimal is not None), decimal)
-
-
 def iter_data_rows(path: Path) -> Iterator[Row]:
     """Yield a table's data row by row, without rows of units; its error may follow some of them.
 

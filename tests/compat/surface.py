@@ -1,8 +1,8 @@
-"""The public surface of whichever release Python imports, and what breaks a user of it.
+"""The documented surface of whichever release Python imports, and what breaks a user of it.
 
-A surface is a tree of names: exports, commands, settings and routes. A later release may add names
-but lose none, and may mark as ``REQUIRED`` nothing that a program of the earlier one could omit.
-Run as a program, this prints the surface as JSON; it must keep working on every release.
+A surface is a tree of names: the Python reference, commands, settings and routes. A later release
+may add names but lose none, and may mark as ``REQUIRED`` nothing that a program of the earlier one
+could omit. Run as a program, this prints the surface as JSON.
 """
 
 from __future__ import annotations
@@ -14,17 +14,15 @@ import re
 import sys
 from collections.abc import Iterator
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 from unittest.mock import MagicMock, patch
 
 Tree = dict[str, "Tree"]
 REQUIRED = "(required)"
-PACKAGES = ("hetertrain", *(f"hetertrain_{part}" for part in ("cloud", "edge", "vehicle", "lab")))
 MADE_BY_US = ("Checkpoint", "Session")
-"""Users get these and never construct them."""
+"""Users get these and never construct them, like the classes that no ``__all__`` has."""
+PROTOCOLS = {".__enter__", ".__iter__"}
 
 
 def breaks(old: Tree, new: Tree, path: str = "") -> Iterator[str]:
@@ -49,23 +47,32 @@ def required(is_required: bool) -> Tree:
 
 def exports() -> Tree:
     tree: Tree = {}
-    for module in exporting_modules():
-        for name in module.__all__:
-            value, key = getattr(module, name), f"{module.__name__}.{name}"
-            tree[key] = {} if name in MADE_BY_US else parameters(value)
-            if inspect.isclass(value):
-                tree[key] |= members(value)
+    for module, name, text in documented():
+        value, key = getattr(import_module(module), name), f"{module}.{name}"
+        is_made_by_us = name in MADE_BY_US or name not in getattr(
+            import_module(module), "__all__", ()
+        )
+        tree[key] = {} if is_made_by_us else parameters(value)
+        if inspect.isclass(value):
+            shown = {f".{word}" for word in re.findall(r"[`.](\w+)", text)} | PROTOCOLS
+            tree[key] |= {name: each for name, each in members(value).items() if name in shown}
     return tree
 
 
-def exporting_modules() -> Iterator[ModuleType]:
-    """Yield each module that has an ``__all__``. Others may need libraries that we lack."""
-    for package in PACKAGES:
-        root = Path(import_module(package).__path__[0])
-        for file in sorted(root.rglob("*.py")):
-            if re.search(r"^__all__\b", file.read_text(encoding="utf-8"), re.MULTILINE):
-                name = ".".join(file.relative_to(root.parent).with_suffix("").parts)
-                yield import_module(name.removesuffix(".__init__"))
+def documented() -> Iterator[tuple[str, str, str]]:
+    """Yield the module, the name and the text of each entry in the release's Python reference."""
+    reference = Path(import_module("hetertrain").__path__[0]).parents[1] / "docs/reference"
+    _, *parts = re.split(r"(?m)^## `(.+)`$", (reference / "python.md").read_text("utf-8"))
+    for name, text in zip(parts[::2], parts[1::2], strict=True):
+        if name.startswith("hetertrain."):
+            yield from ((name, each, text) for each in import_module(name).__all__)
+        else:
+            home = re.search(r"Defined in `(.+?)`", text)
+            yield home[1] if home else "hetertrain", name, text
+    errors = (reference / "errors.md").read_text("utf-8")
+    for name in sorted(set(re.findall(r"`([A-Z]\w+Error)`", errors))):
+        if hasattr(import_module("hetertrain.errors"), name):
+            yield "hetertrain.errors", name, ""
 
 
 def members(owner: type) -> Tree:
@@ -75,7 +82,7 @@ def members(owner: type) -> Tree:
     return {
         f".{name}": parameters(getattr(owner, name, None)) | required(name in abstract)
         for name in names
-        if not name.startswith("_") or name in ("__enter__", "__iter__")
+        if not name.startswith("_") or f".{name}" in PROTOCOLS
     }
 
 
@@ -101,7 +108,8 @@ def commands() -> Tree:
     # Completion is the one command for which the parser gets the flags of all.
     with patch.object(argparse.ArgumentParser, "parse_args", lambda parser, _words: parser):
         parser = cli._parse(["completion"], cli.installed_commands())
-    return {f"hetertrain {name}": tree for name, tree in arguments(parser).items()}
+    shown = {*cli.installed_commands(), "config", "completion", "--version"}
+    return {f"hetertrain {name}": tree for name, tree in arguments(parser).items() if name in shown}
 
 
 def arguments(parser: argparse.ArgumentParser) -> Tree:
@@ -110,6 +118,8 @@ def arguments(parser: argparse.ArgumentParser) -> Tree:
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             tree |= {name: arguments(inner) for name, inner in action.choices.items()}
+            continue
+        if action.help == argparse.SUPPRESS:
             continue
         facts = required(action.required and action.nargs != "*")
         facts |= {f"={choice}": {} for choice in action.choices or ()}
@@ -122,22 +132,12 @@ def settings() -> Tree:
     from hetertrain.cli import installed_commands
 
     tree: Tree = {}
-    installed = installed_commands()
-    for name, command in (installed | renamed(installed)).items():
+    for name, command in installed_commands().items():
         if command.settings is not None:
             model = command.settings()
             schema = model.model_json_schema()
             tree[f"[{model.section}] of {name}"] = shape(schema, schema.get("$defs", {}), True)
     return tree
-
-
-def renamed(installed: dict[str, Any]) -> dict[str, Any]:
-    """Return the commands by their earlier names."""
-    if find_spec("hetertrain.cli.renamed") is None:
-        return {}
-    from hetertrain.cli.renamed import old_name
-
-    return {old_name(name): command for name, command in installed.items()}
 
 
 def routes() -> Tree:

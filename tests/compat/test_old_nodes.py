@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 from hetertrain.ota.sandbox import weaknesses
-from hetertrain_cloud.control.alerts import refusal_alerts
+from hetertrain_cloud.control.alerts.jobs import refusal_alerts
 from hetertrain_lab.sim.scenario import load_scenario
 from tests.support.compat.old_nodes import (
     TODAY,

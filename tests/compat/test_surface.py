@@ -1,4 +1,4 @@
-"""Nothing that a release offered is gone, and nothing new is demanded of its users."""
+"""Nothing that the last release documents is gone, and nothing new is demanded of its users."""
 
 from __future__ import annotations
 
@@ -11,48 +11,18 @@ from pydantic import create_model
 
 from tests.compat.surface import Tree, arguments, breaks, parameters, shape, surface
 
-SNAPSHOTS = Path(__file__).with_name("surfaces")
-ACCEPTED = {
-    "9092b99": [
-        # Without it, a stolen token is enough to take an account over.
-        "required: PATCH /api/v1/users/* request own_password",
-        "required: POST /api/v1/users request own_password",
-        # Users define this method, and either form is called: see test_old_programs.py.
-        "required: hetertrain.Task .model node",
-        # These exposed that release's payload format, in which all levels had one width.
-        *(
-            f"removed: hetertrain.codec.Decoded {name}"
-            for name in (".indices", ".levels", ".values", ".where")
-        ),
-        *(
-            f"removed: hetertrain.codec.Decoded {argument}"
-            for argument in ("_norm at 3", "indices", "levels", "size at 2")
-        ),
-        "removed: hetertrain.codec.encode bits",
-    ],
-    "9600e20": [],
-    "2f97f46": [],
-    "6a62d9e": [],
-    "4dcaa275": [],
-    "c47eadba": [],
-    "33e40674": [],
-    "4e4f76e8": [],
-    "d8b51e9a": [],
-}
+SNAPSHOT = Path(__file__).with_name("surface.json")
+ACCEPTED: list[str] = []
+"""The intended breaks. Each has an upgrade step in the changelog."""
 
 
-@pytest.fixture(scope="module")
-def today() -> Tree:
-    return surface()
-
-
-@pytest.mark.parametrize("release", sorted({*ACCEPTED, *(p.stem for p in SNAPSHOTS.iterdir())}))
-def test_the_surface_of_every_release_is_still_there(release: str, today: Tree) -> None:
-    snapshot = json.loads((SNAPSHOTS / f"{release}.json").read_text())
+def test_the_documented_surface_of_the_last_release_is_still_there() -> None:
+    snapshot = json.loads(SNAPSHOT.read_text())
 
     assert {"hetertrain.join", "hetertrain vehicle", "GET /api/v1/me"} <= snapshot.keys()
-    assert "hetertrain.codec.encode" in snapshot
-    assert list(breaks(snapshot, today)) == ACCEPTED.get(release, [])
+    assert {"hetertrain.errors.TaskError", "hetertrain.metrics.auc"} <= snapshot.keys()
+    assert ".number" in snapshot["hetertrain.tables.Row"]
+    assert list(breaks(snapshot, surface())) == ACCEPTED
 
 
 def flag(name: str = "--tier", **options: object) -> Tree:

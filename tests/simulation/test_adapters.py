@@ -8,9 +8,9 @@ import pytest
 
 from hetertrain.core.tiers import TIERS
 from hetertrain.task import Node, load_task
+from hetertrain_lab.sim.dealing import deal_rows
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
-from hetertrain_lab.trial import deal_rows
 from tests.support.paths import ROOT
 from tests.support.tasks.inspected import warnings_of
 

@@ -21,7 +21,8 @@ from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab import driving
 from hetertrain_lab.bench.learning import private_costs, reconstruction
 from hetertrain_lab.reports.privacy_report import PrivacyReport
-from hetertrain_lab.trial import TrialSettings, run_trial
+from hetertrain_lab.trial.run import run_trial
+from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_vehicle.training import trainer_loop
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.private_step import private_delta

@@ -11,16 +11,17 @@ import pytest
 from hetertrain.cli import main
 from hetertrain.core.aggregation.gate import Seen
 from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.node.worker import Progress
+from hetertrain.core.node.unsent_work import Progress
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.errors import SettingsError
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_lab.sim import fuzz
+from hetertrain_lab.sim.fleet import Result
 from hetertrain_lab.sim.fuzz import fuzz_one, random_scenario
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.scenario import load_scenario, parse_scenario
-from hetertrain_lab.sim.simulator import Result, SimulatedFleet, simulate
+from hetertrain_lab.sim.simulator import SimulatedFleet, simulate
 from hetertrain_vehicle.saved_progress import SavedProgress
 from tests.support.processes.commands import run_program
 

@@ -28,5 +28,5 @@ def cap_landlock(monkeypatch: pytest.MonkeyPatch, folder: Path, abi: int) -> Non
     if sandbox._landlock_abi() < abi:
         pytest.skip(f"this kernel has no Landlock {abi}")
     monkeypatch.setattr(sandbox, "_landlock_abi", lambda: abi)
-    code = f"from hetertrain import sandbox; sandbox._landlock_abi = lambda: {abi}"
+    code = f"from hetertrain.ota import sandbox; sandbox._landlock_abi = lambda: {abi}"
     at_python_start(monkeypatch, folder, code)

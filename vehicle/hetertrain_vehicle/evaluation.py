@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from math import isfinite
 
+from hetertrain.codec.payload import Memory
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.node.local_model import Memory
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.metrics import with_statistics

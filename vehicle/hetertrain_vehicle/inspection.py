@@ -25,6 +25,7 @@ import numpy as np
 import torch
 
 from hetertrain import codec
+from hetertrain.codec.payload import Memory
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.batch_norm.layers import layers_of
 from hetertrain.core.batch_norm.reports import decode_report
@@ -43,7 +44,6 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.moments import decode_summary, plan_summary, summary_size
 from hetertrain.core.node.class_share import ClassShare
-from hetertrain.core.node.local_model import Memory
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain.core.results.outliers import AGREEMENT

@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Protocol
 
+from hetertrain.codec.payload import Memory
 from hetertrain.core.messages import Assignment, TrainCommand, Trained
-from hetertrain.core.node.local_model import Memory
 from hetertrain.core.node.trainer_slot import TrainerSlot
 from hetertrain.errors import StoreError
 from hetertrain.link.upstream import Link, Upstream

@@ -31,7 +31,7 @@ from hetertrain.storage.files import write_whole
 from hetertrain_cloud.cluster import handover
 from hetertrain_cloud.cluster.lease import read_mark
 from hetertrain_cloud.cluster.publisher import reason_of
-from hetertrain_cloud.control.alerts import disk_free
+from hetertrain_cloud.control.alerts.server import disk_free
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.shared_tables import Placement, RetiredFolder, Supervisor, upsert

@@ -55,14 +55,10 @@ def command(name: str, text: str, run: Run, *arguments: Argument, is_list: bool 
         if is_list:
             text = f"list at most N ({LIST_DEFAULT})"
             parser.add_argument("--limit", type=int, default=LIST_DEFAULT, metavar="N", help=text)
-        else:  # Earlier releases took it everywhere.
-            parser.add_argument("--limit", type=int, help=argparse.SUPPRESS)
 
     def main(namespace: argparse.Namespace) -> int:
         if is_list and namespace.limit < 0:
             raise SettingsError(f"--limit must be 0 or more, not {namespace.limit}")
-        if not is_list and namespace.limit is not None:
-            sys.stderr.write(f"warning: --limit has no effect on {name}\n")
         with connect(namespace) as client:
             return run(client, namespace) or 0
 

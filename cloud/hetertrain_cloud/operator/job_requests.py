@@ -32,11 +32,6 @@ if TYPE_CHECKING:
 
 POLL_SECONDS = 1.0
 CODE_SECONDS = 120.0
-CHANGE_DEFAULTS = dict.fromkeys(("task", "sample", "publisher", "initial_model")) | {
-    "new_model": False,
-    "unset": (),
-}
-"""For callers of ``change_job`` that give only the arguments of earlier versions."""
 
 
 def _read_options(file: Path) -> Any:
@@ -225,7 +220,6 @@ def change_job(client: Client, a: argparse.Namespace) -> JobShown:
     """Change the options and the code that are given, and say when each takes effect; all others
     stay. With other code, wait until the job's model has it.
     """
-    a = argparse.Namespace(**CHANGE_DEFAULTS | vars(a))
     given, known = _specification(a), client.send(routes.show_job(a.name))
     present, before = known.specification, as_sent(known.specification)
     wanted = before | given | {"parameters": before["parameters"] | given["parameters"]}

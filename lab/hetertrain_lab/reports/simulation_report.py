@@ -11,7 +11,7 @@ from hetertrain_cloud.forecast.schedule import DAY_SECONDS, time_unit
 from hetertrain_lab.page import BLUE, Rows, draw, image, section, write_page
 from hetertrain_lab.reports.live import human_bytes
 from hetertrain_lab.reports.report import draw_lags, evaluation_warnings, format_number, scale_axis
-from hetertrain_lab.sim.simulator import Result
+from hetertrain_lab.sim.fleet import Result
 
 
 def result_rows(result: Result) -> Rows:

@@ -12,19 +12,17 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hetertrain.core.node.worker import State
+from hetertrain.core.node.states import State
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.wire import topics
 from hetertrain_cloud.forecast.schedule import Trip
-from hetertrain_lab.sim.fleet import CALM_SECONDS, EVALUATIONS_MEAN, Fleet, Result, Tally
+from hetertrain_lab.sim.fleet import CALM_SECONDS, Fleet, Result, Tally
 from hetertrain_lab.sim.ignition import ScheduledVehicle
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
 from hetertrain_lab.sim.processes import CLOUD_SHAPE, CloudProcess, VehicleProcess
 from hetertrain_lab.sim.scenario import NodePlan, Scenario
 from hetertrain_lab.sim.world import PlainWorld
-
-__all__ = ["EVALUATIONS_MEAN", "Result", "SimulatedFleet", "memory_directory", "simulate"]
 
 
 class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):

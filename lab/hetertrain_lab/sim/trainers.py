@@ -13,11 +13,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from hetertrain.codec.payload import Memory
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import WHOLE, Array, Integers, ParameterLayout, Range, Vector
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.node.local_model import Memory
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain.errors import SettingsError

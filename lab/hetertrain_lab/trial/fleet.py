@@ -22,11 +22,12 @@ from hetertrain_cloud.forecast.costs import Costs
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.report import Report, Run, by_reason, evaluation_warnings
+from hetertrain_lab.sim.fleet import Result
 from hetertrain_lab.sim.pooling import feed
 from hetertrain_lab.sim.processes import VehicleProcess
 from hetertrain_lab.sim.refusals import ExplainedFleet
 from hetertrain_lab.sim.scenario import Scenario, Vehicles, parse_scenario, plan_vehicles
-from hetertrain_lab.sim.simulator import Result, memory_directory
+from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.sim.step_log import StepLog, TrainingCurves
 from hetertrain_lab.sim.traffic import Traffic, over_days
 from hetertrain_lab.sim.world import Evaluation

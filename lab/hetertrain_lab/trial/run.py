@@ -38,7 +38,6 @@ from hetertrain_lab.reports.report import (
     overview,
     write_report,
 )
-from hetertrain_lab.sim.dealing import deal_rows
 from hetertrain_lab.sim.folders import Folders, find_folders
 from hetertrain_lab.sim.scenario import GROUP_MAX, parse_scenario
 from hetertrain_lab.sim.step_log import TrainingCurves
@@ -80,7 +79,6 @@ from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
 from hetertrain_lab.trial.turns import STEPS_FACTOR
 from hetertrain_lab.trial.verdict import Verdict, job_command, try_command
 
-__all__ = ["TrialSettings", "deal_rows", "run_trial"]
 OPEN_FILES = 10_240
 """Each simulated vehicle keeps files open. macOS starts with 256, and may refuse more than this."""
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from hetertrain_cloud.text.refusal_help import explanation
+from hetertrain_lab.sim.fleet import Result
 from hetertrain_lab.sim.refusals import ExplainedFleet, Refusals
-from hetertrain_lab.sim.simulator import Result
 
 UPDATES_MIN = 3
 """A run with fewer merged or refused updates for each vehicle gets a warning."""

@@ -13,9 +13,9 @@ from hetertrain_tools.reference.repeats import Repeats
 
 INTRODUCTION = """# Python API
 
-The names on this page, in the manual's examples, and in a module's `__all__` are
-[public](compatibility.md#what-is-public): they keep working in every later version. All other
-names are internal and can change, even those without a leading underscore.
+The names on this page and in the manual's examples are [public](compatibility.md#what-is-public).
+All other names are internal and can change, even those without a leading underscore or in a
+module's `__all__`.
 
 Import these names from `hetertrain`, unless a section names another module. The
 [error classes](errors.md#error-classes), such as `TaskError`, are in `hetertrain.errors`.

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from hetertrain_cloud.control import alerts
+from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
 from hetertrain_cloud.control.operations import metrics
 from hetertrain_tools.reference.markdown import code, codes, prose, sentence, table
 from hetertrain_tools.reference.source import calls, texts
@@ -71,6 +71,6 @@ def page() -> Iterator[str]:
                 prose(each.condition),
                 prose(each.advice or "Depends on the cause."),
             )
-            for name, each in sorted(alerts.CATALOGUE.items())
+            for name, each in sorted(CATALOGUE.items())
         ),
     )

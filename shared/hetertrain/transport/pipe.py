@@ -29,11 +29,11 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field
 
+from hetertrain.codec.payload import Memory
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import Message, Payload, message, pack, unpack
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import Count, Digest, Text, TrainCommand, Trained
-from hetertrain.core.node.local_model import Memory
 from hetertrain.errors import FrameError, LayoutError
 from hetertrain.transport.shared_memory import (
     CAN_SHARE_MEMORY,

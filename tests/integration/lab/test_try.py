@@ -13,7 +13,7 @@ import pytest
 
 from hetertrain.errors import SettingsError, TaskError
 from hetertrain.task import find_task
-from hetertrain_lab.trial import deal_rows
+from hetertrain_lab.sim.dealing import deal_rows
 from tests.support.waiting import WAIT_SECONDS
 
 TASK = """

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from hetertrain_cloud.control import alerts
-from hetertrain_cloud.control.alerts import Alert
+from hetertrain_cloud.control.alerts.catalogue import Alert
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from tests.support.builders import make_status

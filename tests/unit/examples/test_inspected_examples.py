@@ -3,7 +3,7 @@
 import runpy
 
 from hetertrain.task import Node, load_task
-from hetertrain_lab.trial import deal_rows
+from hetertrain_lab.sim.dealing import deal_rows
 from tests.support.paths import ROOT
 from tests.support.tasks.inspected import warnings_of
 

@@ -19,7 +19,8 @@ from hetertrain_cloud.operator.question_commands import BOUNDS
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.reports.privacy_report import Outcome, PrivacyReport
 from hetertrain_lab.sim.fleet_task import FleetTask
-from hetertrain_lab.trial import TrialSettings, private
+from hetertrain_lab.trial import private
+from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.verdict import job_command
 from hetertrain_vehicle.training.private_step import private_delta
 from hetertrain_vehicle.training.trainer import Trainer

@@ -19,7 +19,8 @@ from hetertrain.ota import sandbox, seccomp
 from hetertrain.systems import MACOS, WINDOWS
 from hetertrain_cloud.operator.commands import COMMANDS
 from hetertrain_cloud.schemas.jobs import JobShown
-from hetertrain_lab.trial import TrialSettings, run_trial
+from hetertrain_lab.trial.run import run_trial
+from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_vehicle.ota.assignment import against_packages
 from hetertrain_vehicle.settings import VehicleSettings
 

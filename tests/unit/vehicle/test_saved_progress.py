@@ -21,7 +21,7 @@ from hetertrain.storage.vector_file import SAVE_BYTES_PER_SECOND, SAVE_SECONDS
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.options import JobOptions
-from hetertrain_vehicle.driver import Circumstances
+from hetertrain_vehicle.rules.permission import Circumstances
 from hetertrain_vehicle.saved_progress import FILE, SavedProgress
 from tests.support.builders import LAYOUT, report
 from tests.support.nodes.vehicle import CONFIG, NONE, SIZE, Wire, at_work

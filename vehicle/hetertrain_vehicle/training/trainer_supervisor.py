@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from typing import Protocol
 
+from hetertrain.codec.payload import Memory
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.node.local_model import Memory
 from hetertrain.core.node.trainer_slot import Activity
 from hetertrain.core.private import PrivateCommand
 from hetertrain.errors import FrameError, TrainError

@@ -34,7 +34,6 @@ from hetertrain_cloud.control.api import (
 )
 from hetertrain_cloud.control.api.convention import REFUSALS, Invalid, Problem, problem_response
 from hetertrain_cloud.control.api.guard import (
-    BODY_BYTES_MAX,  # noqa: F401  # released here
     HEADERS,  # noqa: F401
     SAFE_METHODS,  # noqa: F401
     Guard,

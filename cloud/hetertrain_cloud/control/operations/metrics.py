@@ -8,6 +8,7 @@ from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from sqlalchemy import select
 
 from hetertrain_cloud.control import alerts
+from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
 from hetertrain_cloud.control.db.tables import Cell, Job
 from hetertrain_cloud.control.nodes.node_software import bounded
 from hetertrain_cloud.control.operations.cells import describer
@@ -47,7 +48,7 @@ def _gauge_fleet(registry: CollectorRegistry, plane: ControlPlane) -> None:
     lost = "Node events dropped because the queue was full, since the control plane started"
     gauge("node_events_lost", lost).set(plane.live.events.num_lost)
     needing = gauge("alerts", "Active alerts", "code", "severity")
-    for code, entry in alerts.CATALOGUE.items():
+    for code, entry in CATALOGUE.items():
         needing.labels(code, entry.severity).set(0)
     for alert in alerts.alerts(plane):
         needing.labels(alert.code, alert.severity).inc()

@@ -17,7 +17,7 @@ from hetertrain_lab.bench.harness import median
 from hetertrain_lab.bench.learning.schemes import TARGETS, TASK
 from hetertrain_lab.digits import BATCH_EXAMPLES, training_images
 from hetertrain_lab.driving import shuffled_batches
-from hetertrain_lab.sim.simulator import EVALUATIONS_MEAN
+from hetertrain_lab.sim.fleet import EVALUATIONS_MEAN
 from hetertrain_lab.sim.world import EVALUATION_SPACING
 
 GRADIENTS_A_STEP = (1, 2, 4, 8, 16, 64)

@@ -28,7 +28,6 @@ LEARNING_RATE = 0.4
 SEEDS = (41, 42, 43)
 FINAL_EVALUATIONS = 20
 SHARES = (0.1, 0.2)
-NORM_LIMIT_MEDIANS = RECIPE.weighing.norm_limit_medians
 UNCLIPPED = RECIPE.vary(weighing={"norm_limit_medians": inf})
 WRONG_LABELS = "wrong labels"
 ATTACKS: dict[str, dict[str, Any]] = {

@@ -22,8 +22,9 @@ from itertools import product
 from typing import Any
 
 from hetertrain_lab.bench.harness import median
+from hetertrain_lab.sim.fleet import Result
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario, plan_vehicles
-from hetertrain_lab.sim.simulator import Result, simulate
+from hetertrain_lab.sim.simulator import simulate
 
 TASK = "hetertrain_lab.digits:SmallDigitsTask"
 NUM_NODES = 16

@@ -21,8 +21,7 @@ from math import inf, sqrt
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.codec.payload import RUN_VALUES
-from hetertrain.codec.payload import Memory as Memory  # released here
+from hetertrain.codec.payload import RUN_VALUES, Memory
 from hetertrain.core.layout import WHOLE, Range, Vector
 from hetertrain.core.node.large_values import Clamp
 

@@ -10,7 +10,7 @@ import pytest
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NOT_ELIGIBLE, JobOrder
-from hetertrain.core.node.worker import State
+from hetertrain.core.node.states import State
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case, explain

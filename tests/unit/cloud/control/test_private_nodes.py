@@ -7,7 +7,7 @@ import pytest
 from hetertrain.core.messages import NOT_ELIGIBLE, STANDBY
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import node
-from hetertrain_cloud.control.alerts import refusal_alerts
+from hetertrain_cloud.control.alerts.jobs import refusal_alerts
 from hetertrain_cloud.control.findings.diagnosis import explain
 from hetertrain_cloud.schemas.nodes import LiveState
 from tests.support.builders import make_state

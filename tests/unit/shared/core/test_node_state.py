@@ -21,7 +21,7 @@ from hetertrain.logging import silent_logger
 from hetertrain.service import first_state, resident_mib
 from hetertrain_edge.service import EdgeSettings
 from hetertrain_edge.traffic import MonthTraffic
-from hetertrain_vehicle.driver import Circumstances
+from hetertrain_vehicle.rules.permission import Circumstances
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import report
 from tests.support.nodes.vehicle import SIZE, Wire, at_work, heartbeats

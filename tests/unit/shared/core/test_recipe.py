@@ -4,7 +4,6 @@ import ast
 import inspect
 import json
 from dataclasses import asdict, fields, is_dataclass, replace
-from importlib import import_module
 
 import numpy as np
 import pytest
@@ -126,24 +125,3 @@ def test_a_journal_of_an_unknown_recipe_is_refused():
 )
 def test_the_cuts_of_earlier_releases_get_their_recipes(text, expected):
     assert read_record(b"cut " + seal(text).encode(), 4) == expected
-
-
-@pytest.mark.parametrize(
-    ("module", "name", "value"),
-    [
-        ("turns", "TURN_STEPS", RECIPE.schedule.turn_steps),
-        ("turns", "TURN_SECONDS", RECIPE.schedule.turn_interval_seconds),
-        ("plateau", "GAIN", RECIPE.stopping.gain),
-        ("policy", "NORM_LIMIT_MEDIANS", RECIPE.weighing.norm_limit_medians),
-        ("statistics", "SMOOTHING", RECIPE.weighing.smoothing),
-        ("aggregation.fleet_step", "SMOOTHING", 0.9),
-        ("pacing.period", "SECONDS_MAX", RECIPE.sending.period_seconds_max),
-        ("policy", "FLUSH_FACTOR", 2.0),
-        ("aggregation.momentum", "DEEP_STEPS", 50),
-    ],
-)
-def test_a_constant_of_an_earlier_release_can_still_be_imported(module, name, value):
-    found = import_module(f"hetertrain.core.{module}")
-
-    assert getattr(found, name) == value
-    assert not hasattr(found, f"{name}_OTHER")

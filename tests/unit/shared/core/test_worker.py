@@ -13,14 +13,10 @@ from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import Tick
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import Outcome, Pull, Reason, Receipt, Sync, Trained, Verdict
-from hetertrain.core.node.worker import (
-    Invited,
-    NotStored,
-    Progress,
-    State,
-    TrainerReplaced,
-    Worker,
-)
+from hetertrain.core.node.states import State
+from hetertrain.core.node.turn import Invited
+from hetertrain.core.node.unsent_work import Progress
+from hetertrain.core.node.worker import NotStored, TrainerReplaced, Worker
 from hetertrain.core.policy import HOLD_SECONDS, SYNC_PRESETS, SyncPolicy
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import TIERS

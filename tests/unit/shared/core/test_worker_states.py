@@ -16,7 +16,8 @@ from hetertrain.core.messages import Outcome, Pull, Reason, Sync, Verdict
 from hetertrain.core.node import worker as worker_module
 from hetertrain.core.node.states import TRANSITIONS, Cause, Duty, State, after
 from hetertrain.core.node.trainer_slot import Activity, Presence, TrainerSlot
-from hetertrain.core.node.worker import Dismissed, Event, Invited, TrainerReplaced, Worker
+from hetertrain.core.node.turn import Invited
+from hetertrain.core.node.worker import Dismissed, Event, TrainerReplaced, Worker
 from hetertrain.core.policy import HOLD_SECONDS, SYNC_PRESETS, SyncPolicy
 from hetertrain.core.tiers import TIERS
 from tests.support.builders import LAYOUT, make_config, report

@@ -14,7 +14,7 @@ from hetertrain_cloud.control.broker.first_files import DYNSEC_FILE, write_broke
 from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.operator.commands import _download
 from hetertrain_lab.page import is_page, write_page
-from hetertrain_lab.trial import deal_rows
+from hetertrain_lab.sim.dealing import deal_rows
 from tests.support.paths import ROOT
 
 ROWS = "car,x\na,1\nb,2\nc,3\n"

@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from hetertrain.codec.payload import Memory
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.node.local_model import Memory
 from hetertrain.errors import FrameError, LayoutError
 from hetertrain.transport import pipe, shared_memory
 from hetertrain.transport.pipe import AgentEnd, MemoryShared, TrainerEnd, TrainerReady

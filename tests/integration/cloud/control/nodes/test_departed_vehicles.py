@@ -2,7 +2,8 @@
 
 from datetime import timedelta
 
-from hetertrain_cloud.control.alerts import alerts, job_alerts
+from hetertrain_cloud.control.alerts import alerts
+from hetertrain_cloud.control.alerts.jobs import job_alerts
 from hetertrain_cloud.control.db.tables import Job
 from tests.support.cloud.control import enrol, say
 

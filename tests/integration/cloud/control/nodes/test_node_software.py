@@ -27,7 +27,7 @@ import json
 from hetertrain.core.frames import pack
 from hetertrain.core.tiers import TIERS
 from hetertrain.service import first_state
-from hetertrain.wire.uplink import Uplink
+from hetertrain.wire.node.uplink import Uplink
 state = first_state(node="car", job="fleet", cell="cloud", tier="t2", role="vehicle")
 uplink = Uplink(state, TIERS["t2"])
 will = uplink.will.frame

@@ -1,4 +1,4 @@
-"""What earlier releases offered has its effect, not only its name."""
+"""Documented features that no guide uses have their effect, and not only their name."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ from collections import Counter
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 import torch
 
@@ -18,7 +16,6 @@ from hetertrain.core.messages import Outcome, Update
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.pacing.clocks import Clocks
 from hetertrain.core.policy import HOLD_SECONDS
-from hetertrain.tables import iter_table
 from hetertrain.task import build_model
 from hetertrain.transport import mqtt
 from hetertrain.transport.rate_limit import LimitedConnection
@@ -90,7 +87,7 @@ def test_a_fast_vehicle_waits_for_a_slow_one_under_ssp_only(
 def ahead() -> Clocks:
     clocks = Clocks(bound=3)
     for node in ("fast", "slow"):
-        clocks.hear(make_state(node))
+        clocks.on_heartbeat(make_state(node))
     for seq in range(4):
         assert not clocks.withholds("fast")
         clocks.count(merged("fast", seq), 0.0)
@@ -103,13 +100,13 @@ def ahead() -> Clocks:
     "happen",
     [
         lambda clocks: clocks.forget("slow"),
-        lambda clocks: clocks.hear(make_state("slow", active=0)),
+        lambda clocks: clocks.on_heartbeat(make_state("slow", active=0)),
         lambda clocks: clocks.count(refusal("slow", "non_finite"), 0.0),
     ],
 )
 def test_ssp_waits_for_no_vehicle_that_is_gone_rests_or_is_refused(ahead: Clocks, happen) -> None:
     happen(ahead)
-    ahead.hear(make_state("late"))
+    ahead.on_heartbeat(make_state("late"))
 
     assert ahead.due(1.0) == [merged("fast", 3)]
 
@@ -187,19 +184,3 @@ def test_locked_until_says_when_a_user_can_log_in_again(bench: Bench, ends_by: s
         admin.patch("/api/v1/users/a-viewer", json=change, headers={"If-Match": "*"})
     assert admin.get("/api/v1/users/a-viewer").json()["locked_until"] is None
     assert log_in(PASSWORD) == 201
-
-
-def test_iter_table_yields_every_row_and_takes_a_decimal_mark(tmp_path):
-    (file := tmp_path / "trips.csv").write_text("distance;speed\nkm;km/h\n18.334;50\n2.500;60\n")
-
-    units, *rows = iter_table(file, decimal=",")
-
-    assert [row.number("distance") for row in rows] == [18334, 2500]
-    assert units["speed"] == next(iter_table(file))["speed"] == "km/h"
-
-
-def test_iter_table_shortens_narrow_floats_only_on_request(tmp_path):
-    pq.write_table(pa.table({"x": pa.array([3.3], pa.float32())}), file := tmp_path / "t.parquet")
-
-    assert next(iter_table(file))["x"] == 3.299999952316284
-    assert next(iter_table(file, as_decimals=True)).number("x") == 3.3
