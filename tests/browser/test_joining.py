@@ -32,7 +32,7 @@ def test_a_node_joins_with_a_claim_made_here_and_both_sides_see_it(
         assert found is not None
         secret = found[0]
         fleet.run(
-            *("vehicle", "enroll", "--url", fleet.url, "--claim", secret, "--node", "car-new"),
+            *("vehicle", "enroll", "--url", fleet.url, "--token", secret, "--node", "car-new"),
             *("--directory", str(fleet.directory / "car-new")),
         )
         expect(dialog.get_by_text("car-new has joined")).to_be_visible()
@@ -44,9 +44,9 @@ def test_a_node_joins_with_a_claim_made_here_and_both_sides_see_it(
 
 
 def test_who_waits_for_approval_is_let_in(page: Page, fleet: Production) -> None:
-    secret = fleet.run("claim", "create", "--approval").strip()
+    secret = fleet.run("enrolment-token", "create", "--approval").strip()
     join = (
-        *("vehicle", "enroll", "--url", fleet.url, "--claim", secret, "--node", "waits"),
+        *("vehicle", "enroll", "--url", fleet.url, "--token", secret, "--node", "waits"),
         *("--directory", str(fleet.directory / "waits"), "--wait-seconds", "0"),
     )
     fleet.run(*join, code=11)

@@ -47,7 +47,7 @@ def test_statistics_stay_fixed_through_a_kill_and_the_release_is_accurate(fleet,
     fleet.run("publisher", "create", "anna")
     task = ("--task", f"{ordinary_models.__file__}:Loads")
     fleet.run("job", "create", "loads", str(folder / "job.toml"), *task, "--start")
-    processes.enrolled(fleet, TODAY, "edge", "stop")
+    processes.enrolled(fleet, TODAY, "gateway", "stop")
     for index, cell in enumerate(("cloud", "stop", "stop")):
         own = "--labels", f"index={index}", "--cell", cell
         processes.enrolled(fleet, TODAY, "vehicle", f"car-{index}", *own, *FLAGS)

@@ -43,7 +43,9 @@ class Depots(Production):
 
     def gateway(self, name):
         south = ("--south-port", str(self.south.port)) * (name != "roadside")
-        self.spawn(name, "edge", "--config", str(self.directory / name / "hetertrain.toml"), *south)
+        self.spawn(
+            name, "gateway", "--config", str(self.directory / name / "hetertrain.toml"), *south
+        )
 
     def kill(self, name):
         (process := self.processes.pop(name)).kill()
@@ -68,7 +70,7 @@ def fleet(tmp_path_factory):
         made.run("publisher", "create", "anna")
         made.create_job(pace_seconds=1.0)
         for gateway in sorted(set(CELLS.values())):
-            made.enrol(gateway, "edge")
+            made.enrol(gateway, "gateway")
             made.gateway(gateway)
         for car, cell in CELLS.items():
             made.enrol(car)

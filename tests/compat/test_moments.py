@@ -58,7 +58,7 @@ def test_moments_pass_a_gateway_and_survive_a_killed_cloud_beside_an_agent_of_0_
     write_data(fleet.directory / "sample")
     (options := fleet.directory / "job.toml").write_text('pacing = "fixed"\nkeep_journal = true')
     create(fleet, JOB, ADAM, str(options))
-    processes.enrolled(fleet, TODAY, "edge", "edge-1")
+    processes.enrolled(fleet, TODAY, "gateway", "edge-1")
     processes.enrolled(fleet, extract("c47eadba"), "vehicle", "old")
     processes.enrolled(fleet, TODAY, "vehicle", "direct")
     for car in BEHIND:

@@ -88,7 +88,7 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
     create(fleet, "slope", TASK)
     (fleet.directory / "record.toml").write_text('[record]\nsignals = ["Vehicle.Speed"]')
     fleet.run("job", "change", "slope", str(fleet.directory / "record.toml"))
-    processes.enrolled(fleet, old, "edge", "edge-1")
+    processes.enrolled(fleet, old, "gateway", "edge-1")
     processes.enrolled(fleet, old, "vehicle", "direct", *SLOWLY)
     cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
     for car, release in behind.items():
@@ -108,7 +108,7 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
     fleet.run("release", "create", "slope", "--watch", "error <= 0.2 for 2s", "--reports", "2")
     ask_until(lambda: is_complete(2), "good verdicts on the second release")
     for number in (2, 1):
-        fleet.run("release", "take-back", f"slope-{number}", "too slow")
+        fleet.run("release", "rollback", f"slope-{number}", "too slow")
         wait_for_release(processes, cars, number - 1)
 
     for car in behind:
@@ -161,7 +161,7 @@ def test_a_task_whose_export_fails_is_corrected_and_released_and_all_agents_foll
     options.write_text('stop_when = "score >= 0.99"')
     file.write_text(TASK + FAILS_WHEN_TRAINED)
     fleet.run("job", "create", "slope", str(options), "--task", str(file), "--start")
-    processes.enrolled(fleet, extract("2f97f46"), "edge", "edge-1")
+    processes.enrolled(fleet, extract("2f97f46"), "gateway", "edge-1")
     processes.enrolled(fleet, cars["old"], "vehicle", "old")
     cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
     processes.enrolled(fleet, TODAY, "vehicle", "behind", *cell)

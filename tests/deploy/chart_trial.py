@@ -241,8 +241,8 @@ class Trial:
 
     def add_cells(self) -> None:
         hosts = self.values["cells"]["addresses"] or [f"{{node}}.{self.namespace.name}.svc"]
-        wanted = ("--role=edge", "--uses=2", *(f"--cell-host={host}" for host in hosts))
-        claim = self.operate("claim", "create", *wanted)
+        wanted = ("--role=gateway", "--uses=2", *(f"--shard-host={host}" for host in hosts))
+        claim = self.operate("enrolment-token", "create", *wanted)
         self.namespace.create_secret("hetertrain-cell-claim", {"claim": claim})
         self.scale_cells(len(CELLS))
 
@@ -254,13 +254,13 @@ class Trial:
         """Start a vehicle for each cell, and one at the cloud's broker."""
         self.operate("publisher", "create", "admin")
         self.operate("job", "create", JOB, "/secret/job.toml", "--start")
-        claim = self.operate("claim", "create", "--role=vehicle", "--uses=3")
+        claim = self.operate("enrolment-token", "create", "--role=vehicle", "--uses=3")
         self.namespace.create_secret("vehicles", {"claim": claim})
         in_cells = self.namespace.execute("operator", "python3", "-c", FAVOURITES, *CELLS).split()
         self.vehicles = [*in_cells, "car-direct"]
         for index, name in enumerate(self.vehicles):
             script = (
-                f"hetertrain vehicle enroll --url {self.url} --claim-file /secret/claim "
+                f"hetertrain vehicle enroll --url {self.url} --token-file /secret/claim "
                 f"--node {name} --directory /data/node; "
                 "exec hetertrain vehicle --config /data/node/hetertrain.toml --log-json "
                 f"--log-level debug --step-seconds-min 0.5 --labels index={index} --labels of=3"

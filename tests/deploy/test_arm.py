@@ -115,9 +115,9 @@ def create_job(fleet: Production, share: Path) -> None:
 
 
 def enrol(guest: Guest, fleet: Production) -> None:
-    (guest.share / "claim").write_text(fleet.run("claim", "create"))
+    (guest.share / "claim").write_text(fleet.run("enrolment-token", "create"))
     guest.run("install -o hetertrain /mnt/claim /mnt/car.dbc /var/lib/car", "the vehicle's files")
-    command = f"enroll --url {fleet.url} --claim-file claim --node car-1 --directory ."
+    command = f"enroll --url {fleet.url} --token-file claim --node car-1 --directory ."
     guest.finish(guest.start_vehicle(command), "the enrolment")
     guest.run(f"echo {shlex.quote(SETTINGS)} >> /var/lib/car/hetertrain.toml", "the settings")
 

@@ -49,10 +49,11 @@ def install(machine: Machine, fleet: Production, role: str, node: str, **setting
     """Enrol a node as its unit's user, and start its unit; return the unit's name."""
     unit, home = f"hetertrain-{role}", f"/var/lib/hetertrain-{role}"
     machine.run("install", "-d", "-o", "hetertrain", "-g", "hetertrain", "-m", "0700", home)
-    claim = fleet.run("claim", "create", "--role", role).strip()
+    part = "gateway" if role == "edge" else role
+    claim = fleet.run("enrolment-token", "create", "--role", part).strip()
     machine.run(
-        *("runuser", "-u", "hetertrain", "--", PROGRAM, role, "enroll", "--url", fleet.url),
-        *("--claim", claim, "--node", node, "--directory", home),
+        *("runuser", "-u", "hetertrain", "--", PROGRAM, part, "enroll", "--url", fleet.url),
+        *("--token", claim, "--node", node, "--directory", home),
     )
     environment = machine.root / "etc" / "hetertrain" / f"{role}.env"
     environment.parent.mkdir(exist_ok=True)

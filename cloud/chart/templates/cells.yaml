@@ -71,8 +71,7 @@ spec:
       containers:
         - name: cell
           {{- include "hetertrain.container" (list . "hetertrain" $own.resources) | nindent 10 }}
-          # Older images know `shard` only by this name.
-          args: [cell, --config, /etc/hetertrain/cell.toml, --log-json]
+          args: [shard, --config, /etc/hetertrain/cell.toml, --log-json]
           env: {{- include "hetertrain.env" (list . "cell" $ours $own.settings) | nindent 12 }}
           ports:
             - {name: mqtts, containerPort: 8883}

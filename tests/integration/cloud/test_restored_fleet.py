@@ -53,7 +53,7 @@ def test_training_and_the_fleet_resume_after_a_restore(fleet: Production, postgr
     fleet.create_stepping_job(
         sync_seconds=4.0, pace_seconds=0.5, pacing="adaptive", evaluate_on_nodes=True
     )
-    fleet.spawn("edge-1", "edge", "--config", str(fleet.enrol("edge-1", "edge")))
+    fleet.spawn("edge-1", "gateway", "--config", str(fleet.enrol("edge-1", "gateway")))
     for index, cell in enumerate(("cloud", "edge-1")):
         fleet.enrol(f"car-{index}")
         fleet.stepping_node(f"car-{index}", "--cell", cell)

@@ -82,7 +82,7 @@ def left_by_a_kill(centre: Centre, job: str) -> Path:
 
 
 def gateways(centre: Centre) -> dict[str, bool]:
-    cells = centre.json("cell", "list")
+    cells = centre.json("shard", "list")
     return {each["job"]: each["is_up"] for cell in cells for each in cell["gateways"]}
 
 
@@ -98,6 +98,6 @@ def test_a_cell_that_cannot_count_its_backlog_does_not_pass_for_drained(centre: 
     centre.cell(CELL)
     wait_until(lambda: centre.events(CELL, "process_failed"), "its gateway's failure")
     centre.processes[CELL].terminate()
-    wait_until(lambda: centre.json("cell", "show", CELL)["state"] == "draining", "the drain")
+    wait_until(lambda: centre.json("shard", "show", CELL)["state"] == "draining", "the drain")
     assert stop(centre) == TransportError.exit_code
-    centre.run("cell", "remove", CELL, code=11)
+    centre.run("shard", "remove", CELL, code=11)

@@ -91,7 +91,7 @@ def test_each_update_counts_once_though_a_cell_is_killed_and_the_other_drained(
     # The other drains, and ends with nothing left; vehicles fall back to the cloud's broker.
     centre.processes["cell-1"].terminate()
     assert centre.processes["cell-1"].wait(WAIT_SECONDS) == 0, centre.logs("cell-1")
-    assert centre.json("cell", "show", "cell-1")["state"] == "drained"
+    assert centre.json("shard", "show", "cell-1")["state"] == "drained"
     centre.works_in(second, "cloud")
 
     # The killed one returns with its backlog, and takes the vehicles again.
@@ -113,15 +113,15 @@ def test_a_cell_follows_jobs_and_orders_and_restarts_without_the_control_plane(
     centre: Centre,
 ) -> None:
     def gateways() -> dict[str, bool]:
-        cells = centre.json("cell", "list")
+        cells = centre.json("shard", "list")
         return {each["job"]: each["is_up"] for cell in cells for each in cell["gateways"]}
 
     centre.create_job("north", eligible_labels={"region": "north"})
     centre.cell("cell-0")
     wait_until(lambda: gateways() == {"none": True, "north": True}, "a gateway for the job")
-    centre.run("cell", "remove", "cell-0", code=11)
+    centre.run("shard", "remove", "cell-0", code=11)
     for order, state in (("drain", "drained"), ("resume", "serving")):
-        centre.run("cell", order, "cell-0")
+        centre.run("shard", order, "cell-0")
         wait_until(lambda state=state: centre.probe("cell-0").get("state") == state, state)
 
     centre.run("job", "stop", "north")

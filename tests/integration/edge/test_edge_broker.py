@@ -46,9 +46,9 @@ class Cell(Production):
     def fill(self) -> None:
         south = ("--south-host", "localhost", "--south-port", str(self.south.port))
         own = self.enrol("edge-1-own")
-        config = str(self.enrol("edge-1", "edge"))
+        config = str(self.enrol("edge-1", "gateway"))
         work = ("--own-work-config", str(own), "--task", self.task)
-        self.spawn("edge-1", "edge", "--config", config, *south, *work)
+        self.spawn("edge-1", "gateway", "--config", config, *south, *work)
         self.enrol("car-1")
         self.stepping_node("car-1", "--cell", "edge-1", "--broker-port", str(self.south.port))
         self.enrol("hostile")

@@ -64,7 +64,7 @@ class Site:
             "--local-after-seconds",
             "1",
         )
-        self.spawn("edge-1", "edge", "--node", "edge-1", *own)
+        self.spawn("edge-1", "gateway", "--node", "edge-1", *own)
 
     def spawn(self, name: str, *command: str) -> None:
         log = (self.directory / f"{name}.log").open("ab")

@@ -45,7 +45,7 @@ def test_a_packaged_private_job_ends_in_a_release_with_its_metric(fleet) -> None
         'token_file = "trustee/key-holder/cloud.token"\nindependent = true\n'
     )
     fleet.run("publisher", "create", "anna")
-    secret = fleet.run("claim", "create", "--uses", "2").strip()
+    secret = fleet.run("enrolment-token", "create", "--uses", "2").strip()
     configs = {car: ("--config", str(fleet.join(car, secret))) for car in CARS}
     states = {car: folder / car / "state" / car for car in CARS}
     for path in (folder / "sample", *(state / "data" for state in states.values())):
@@ -56,7 +56,9 @@ def test_a_packaged_private_job_ends_in_a_release_with_its_metric(fleet) -> None
     task = ("--task", str(folder / "slope.py"), "--sample", str(folder / "sample"))
     bounds = ("--bounds", f"0:{2 * rows}")
     fleet.run("job", "create", "slope", str(folder / "job.toml"), *task, *bounds, "--start")
-    fleet.spawn("stop", "edge", "--config", str(fleet.enrol("stop", "edge")), "--job", "slope")
+    fleet.spawn(
+        "stop", "gateway", "--config", str(fleet.enrol("stop", "gateway")), "--job", "slope"
+    )
     pin = ("--key-holder-fingerprint", fingerprint, "--max-epsilon", "100")
     for car, more in zip(CARS, ((), ("--cell", "stop")), strict=True):
         fleet.spawn(car, "vehicle", *configs[car], *pin, *more)

@@ -83,14 +83,14 @@ def test_nodes_follow_to_a_hosted_broker_on_one_port(tmp_path, monkeypatch):
     with ExitStack() as stack:
         stack.callback(fleet.stop)
         fleet.start()
-        car, edge = fleet.enrol("car"), fleet.enrol("edge", "edge")
+        car, edge = fleet.enrol("car"), fleet.enrol("edge", "gateway")
         parked = shutil.copytree(car.parent, tmp_path / "parked")
         port = move(fleet, stack)
         fleet.url = f"https://127.0.0.1:{port}"
         settings = load(VehicleSettings, {"control_url": fleet.url}, car).settings
         assert f"advertises the broker localhost:{port}, but" in check_advertised(settings).found
 
-        fleet.spawn("edge", "edge", "--config", str(edge), "--job", "fleet")
+        fleet.spawn("edge", "gateway", "--config", str(edge), "--job", "fleet")
         fleet.stepping_node("car", "--cell", "edge")
         fleet.create_stepping_job()
         wait_until(lambda: "broker_moved" in fleet.logs("edge"), "the gateway's move")

@@ -65,12 +65,12 @@ def test_a_private_job_survives_kills_and_ends_in_a_release(tpm, fleet: Producti
         'token_file = "trustee/key-holder/cloud.token"\nindependent = true\n'
     )
     fleet.run("publisher", "create", "anna")
-    secret = fleet.run("claim", "create", "--uses", "2").strip()
+    secret = fleet.run("enrolment-token", "create", "--uses", "2").strip()
     fleet.environment |= tpm.variables
     pinned = ("--config", str(fleet.join("pinned", secret, "vehicle", "--tpm")))
     own = ("--config", str(fleet.join("own", secret)))
     pinned += ("--key-holder-fingerprint", fingerprint, "--max-epsilon", "8")
-    gateway = fleet.enrol("stop", "edge")
+    gateway = fleet.enrol("stop", "gateway")
     for path in (
         folder / "sample",
         *(folder / c / "state" / c / "data" for c in ("pinned", "own")),
@@ -86,7 +86,7 @@ def test_a_private_job_survives_kills_and_ends_in_a_release(tpm, fleet: Producti
     wait_until(lambda: "report_offered" in fleet.logs("pinned"), "the first report")
     kill("pinned")
     kill("trustee")
-    start("stop", "edge", "--config", str(gateway), "--job", "slope")
+    start("stop", "gateway", "--config", str(gateway), "--job", "slope")
     start("own", "vehicle", *own, *task, "--job", "slope", "--cell", "stop")
     start("pinned")
     wait_until(lambda: "key_holder_unavailable" in fleet.logs("cloud"), "a full batch")

@@ -59,7 +59,7 @@ def fleet(production: Production) -> Production:
     production.create_job(
         sync_seconds=4.0, pace_seconds=1.0, pacing="adaptive", evaluate_on_nodes=True
     )
-    production.spawn("edge-1", "edge", "--config", str(production.enrol("edge-1", "edge")))
+    production.spawn("edge-1", "gateway", "--config", str(production.enrol("edge-1", "gateway")))
     for node in ("car-0", "car-1", "hostile"):
         production.enrol(node)
     production.vehicle("car-0", 0, 1, "--cell", "cloud", "--step-seconds-min=0.25", "--share-log")
@@ -114,7 +114,7 @@ def test_a_job_is_paused_rolled_back_and_goes_on(fleet: Production) -> None:
     paused_at = fleet.version()
     kept = kept_versions(fleet)
 
-    fleet.run("version", "promote", "fleet", str(kept[0]))
+    fleet.run("version", "keep", "fleet", str(kept[0]))
     fleet.run("version", "rollback", "fleet", str(kept[0]))
     fleet.run("job", "start", "fleet")
     wait_until(lambda: fleet.version() >= paused_at + 2, "versions after the rollback")
@@ -277,7 +277,7 @@ def test_a_wrong_authority_is_noticed_before_anything_is_said(
 ) -> None:
     claim = "htc.0.0." + "0" * 64
     production.run(
-        *("vehicle", "enroll", "--url", production.url, "--claim", claim),
+        *("vehicle", "enroll", "--url", production.url, "--token", claim),
         *("--node", "car-9", "--directory", str(tmp_path)),
         code=10,
     )

@@ -100,9 +100,9 @@ def start_gateway(fleet: Asked, stack: ExitStack) -> int:
     south = shipped_cell_mosquitto(files, checks_revocations=False)
     south.start()
     stack.callback(south.stop)
-    settings = str(fleet.enrol("edge-1", "edge", "--label", "is=gateway"))
+    settings = str(fleet.enrol("edge-1", "gateway", "--label", "is=gateway"))
     where = ("--south-host", "localhost", "--south-port", str(south.port))
-    fleet.spawn("edge-1", "edge", "--config", settings, *where)
+    fleet.spawn("edge-1", "gateway", "--config", settings, *where)
     return south.port
 
 
@@ -110,14 +110,14 @@ def test_a_question_reaches_every_kind_of_vehicle_and_survives_a_killed_cloud(fl
     with ExitStack() as stack:
         pin, south_port = start_key_holder(fleet), start_gateway(fleet, stack)
         fleet.cell("cell-0")
-        claim = fleet.run("claim", "create", "--uses", "21").strip()
+        claim = fleet.run("enrolment-token", "create", "--uses", "21").strip()
         agents = {node: fleet.settings_of(node, claim) for node in AGENTS}
         for node in LIGHT:
             pinned = fleet.settings_of(node, claim, key_holder_fingerprint=pin, max_epsilon=60.0)
             fleet.light(pinned, stack)
         question = ("trips.csv", "--column", "metres=0:2000", "--bins", "4", "--epsilon", "50")
         fleet.run("stats", *question, "--key-holder", "trustee", "--name", "q", "--no-wait")
-        wait_until(lambda: fleet.json("question", "show", "q")["answered"] == 18, "18 answers")
+        wait_until(lambda: fleet.json("query", "show", "q")["answered"] == 18, "18 answers")
 
         started = fleet.events("cloud", "process_started")
         os.kill(next(each["pid"] for each in started if "control" in each["process"]), 9)
@@ -134,7 +134,7 @@ def test_a_question_reaches_every_kind_of_vehicle_and_survives_a_killed_cloud(fl
             settings = str(fleet.directory / node / "hetertrain.toml")
             fleet.spawn(node, "vehicle", "--config", settings, *owner, *place)
         plot = fleet.directory / "plot.svg"
-        shown = fleet.json("question", "show", "q", "--wait", "--plot", str(plot))
+        shown = fleet.json("query", "show", "q", "--wait", "--plot", str(plot))
 
         assert (shown["state"], shown["answered"], shown["key_holder"]) == ("done", 21, "trustee")
         assert shown["result"][0]["mean"]["value"] == pytest.approx(500, abs=150)

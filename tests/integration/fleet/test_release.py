@@ -75,7 +75,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     try:
         made.start()
         made.run("publisher", "create", "anna")
-        claim = ("claim", "create", "--label", "region=north", "--uses", str(len(CARS)))
+        claim = ("enrolment-token", "create", "--label", "region=north", "--uses", str(len(CARS)))
         secret = made.run(*claim).strip()
         for car in CARS:
             settings = made.join(car, secret)
@@ -159,7 +159,7 @@ def roll_back_while_the_broker_loses_an_assignment(
     fleet.processes[car].terminate()
     fleet.processes[car].wait(WAIT_SECONDS)
     earlier = retained_assignment(fleet, car)
-    fleet.run("release", "take-back", "slope-2", "too slow")
+    fleet.run("release", "rollback", "slope-2", "too slow")
     wait_until(lambda: programs.numbers().count(1) == len(CARS) - 1, "the others' rollback")
     wait_until(lambda: retained_assignment(fleet, car) != earlier, "the parked one's assignment")
 

@@ -120,8 +120,8 @@ def test_each_acknowledged_update_of_a_fleet_on_the_road_is_in_the_model_exactly
     sys.stderr.write(f"roads: seed {SEED}\n")
     fleet.create_job(sync_seconds=10.0, cut_seconds=3.0, train_when=[RULE])
     for cell, form in zip(CELLS, FORMS, strict=True):
-        config = str(fleet.enrol(cell, "edge"))
-        fleet.spawn(cell, "edge", "--config", config, "--forward", form)
+        config = str(fleet.enrol(cell, "gateway"))
+        fleet.spawn(cell, "gateway", "--config", config, "--forward", form)
     vehicles = [Vehicle(fleet, index) for index in range(NUM_VEHICLES)]
     wait_until(lambda: len(counted(fleet)) >= NUM_VEHICLES, "the first updates")
 

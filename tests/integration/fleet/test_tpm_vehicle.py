@@ -53,9 +53,9 @@ def shown(fleet):
 
 
 def enroll(fleet, *claim):
-    secret = fleet.run("claim", "create", *claim).strip()
+    secret = fleet.run("enrolment-token", "create", *claim).strip()
     place = ("--node", "car", "--directory", str(fleet.directory / "car"))
-    words = ("vehicle", "enroll", "--tpm", "--url", fleet.url, "--claim", secret, *place)
+    words = ("vehicle", "enroll", "--tpm", "--url", fleet.url, "--token", secret, *place)
     return commands.run(words, fleet.environment)
 
 
@@ -70,7 +70,7 @@ def move_key(fleet):
     assert "stop the agent" in enroll(fleet, "--node", "car").stderr
     stop(fleet)
     assert "create an enrolment token for it" in enroll(fleet).stderr
-    assert "is for a gateway" in enroll(fleet, "--node", "car", "--role", "edge").stderr
+    assert "is for a gateway" in enroll(fleet, "--node", "car", "--role", "gateway").stderr
     assert key.read_bytes() == (old / "node.key").read_bytes()
     assert enroll(fleet, "--node", "car").returncode == 0
     after = shown(fleet)

@@ -57,7 +57,7 @@ def fleet(
         production.create_job()
         for node in ("car-1", "car-2", "revoked"):
             production.enrol(node)
-        production.enrol("edge-1", "edge")
+        production.enrol("edge-1", "gateway")
         production.run("node", "revoke", "revoked")
         yield production
     finally:

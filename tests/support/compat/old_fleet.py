@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import sqlite3
+import subprocess
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -29,8 +31,23 @@ def query(path: Path, text: str) -> list[Any]:
 class OldFleet(Production):
     """car-1 speaks to the cloud, car-2 to the gateway edge-1."""
 
+    _release: Release | None = None
+
+    def _words(self, words: tuple[str, ...]) -> Sequence[str]:
+        """Return a command line as the release that now runs the commands knows it."""
+        path = self.environment.get("PYTHONPATH", "")
+        is_old = self._release is not None and str(self._release.tree) in path
+        return self._release.words(*words) if is_old else words
+
+    def _command(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        return super()._command(*self._words(arguments))
+
+    def spawn(self, name: str, *arguments: str, pass_fds: tuple[int, ...] = ()) -> None:
+        super().spawn(name, *self._words(arguments), pass_fds=pass_fds)
+
     def start_as(self, release: Release) -> None:
         """Start the release's cloud. Until ``upgrade``, commands and nodes are that release's."""
+        self._release = release
         shutil.copy(TASK_FILE, release.tree / "lab")
         # The broker is separate, so that nodes still reach it after ``strand`` has ended the cloud.
         has_acl = (release.tree / "broker_cfg" / "mosquitto-dynamic-security.conf").exists()
@@ -54,15 +71,17 @@ class OldFleet(Production):
         self.has_releases = any(release.tree.glob("shared/hetertrain/**/released.py"))
         if self.has_releases:
             self.run("publisher", "create", "anna")
-        self.claim = self.run("claim", "create", "--label", "region=north", "--uses", "9").strip()
+        self.claim = self.run(
+            "enrolment-token", "create", "--label", "region=north", "--uses", "9"
+        ).strip()
         for node in ("car-1", "car-2", "car-3"):
             self.join(node, self.claim)
-        self.enrol("edge-1", "edge")
+        self.enrol("edge-1", "gateway")
         self.run("node", "revoke", "car-3")
 
     def start_gateway(self, form: str) -> None:
         config = str(self.directory / "edge-1" / "hetertrain.toml")
-        self.spawn("edge-1", "edge", "--config", config, "--job", "fleet", "--forward", form)
+        self.spawn("edge-1", "gateway", "--config", config, "--job", "fleet", "--forward", form)
 
     def start_vehicles(self) -> None:
         for node, cell in (("car-1", "cloud"), ("car-2", "edge-1")):

@@ -47,12 +47,17 @@ class Processes:
         self, fleet: Production, release: Release, role: str, node: str, *more: str
     ) -> None:
         """Enrol and start a node, both with its own release."""
-        claim, folder = fleet.run("claim", "create", "--role", role).strip(), self.directory / node
-        where = ("--url", fleet.url, "--claim", claim, "--node", node, "--directory", folder)
-        release.forked("-m", "hetertrain", role, "enroll", *where)
+        claim, folder = (
+            fleet.run("enrolment-token", "create", "--role", role).strip(),
+            self.directory / node,
+        )
+        where = ("--url", fleet.url, "--token", claim, "--node", node, "--directory", str(folder))
+        release.forked("-m", "hetertrain", *release.words(role, "enroll", *where))
         write_data(folder / "state" / node / "data")
         settings = folder / "hetertrain.toml"
-        self.start(node, release, "-m", "hetertrain", role, "--config", settings, *more)
+        self.start(
+            node, release, "-m", "hetertrain", *release.words(role), "--config", settings, *more
+        )
 
     def log(self, name: str) -> str:
         text = (self.directory / f"{name}.log").read_text()

@@ -21,6 +21,13 @@ from tests.support.paths import PARTS, ROOT
 from tests.support.processes import commands
 from tests.support.waiting import WAIT_SECONDS
 
+_EARLIER_WORDS = {
+    "enrolment-token": "claim",
+    "gateway": "edge",
+    "--token": "--claim",
+}
+"""The words that the tests need, as the releases without ``enrolment-token`` know them."""
+
 
 @dataclass(frozen=True)
 class Release:
@@ -33,6 +40,13 @@ class Release:
         path = os.pathsep.join(map(str, (*(self.tree / part for part in PARTS), SITE)))
         # Without cached bytecode, each of its processes would compile the source again.
         return {**base, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""}
+
+    def words(self, *words: str) -> list[str]:
+        """Return a command line of today under the names that this release knows."""
+        page = self.tree / "docs" / "reference" / "cli.md"
+        if page.exists() and "enrolment-token" in page.read_text():
+            return list(words)
+        return [_EARLIER_WORDS.get(word, word) for word in words]
 
     def command(self, *arguments: str) -> list[str]:
         """Return ``hetertrain ARGUMENTS``, to be started in ``environment()``."""

@@ -41,11 +41,11 @@ class Centre(Production):
     def cell(self, name: str) -> None:
         claim = self.directory / "claim"
         if not claim.exists():
-            wanted = ("--role", "edge", "--uses", "9", "--cell-host", "127.0.0.0/24")
-            claim.write_text(self.run("claim", "create", *wanted))
+            wanted = ("--role", "gateway", "--uses", "9", "--shard-host", "127.0.0.0/24")
+            claim.write_text(self.run("enrolment-token", "create", *wanted))
         port, probes = self.ports.setdefault(name, (reserve_port(), reserve_port()))
         self.spawn(
-            *(name, "cell", "--node", name, "--control-url", self.url, "--log-json"),
+            *(name, "shard", "--node", name, "--control-url", self.url, "--log-json"),
             *("--claim-file", str(claim), "--state-directory", str(self.directory / "volumes")),
             *("--advertised-host", HOSTS[name], "--listen-host", HOSTS[name]),
             *("--listen-port", str(port), "--probe-port", str(probes)),

@@ -35,7 +35,7 @@ from pathlib import Path
 
 OBJECTS_PER_COLLECTION = 20_000
 """With Python's default, garbage collection takes up to a fifth of exports and of SQL."""
-_WITH_CHILDREN = {"cloud", "cell", "demo", "edge", "vehicle", "try", "--task"}
+_WITH_CHILDREN = {"cloud", "shard", "demo", "edge", "gateway", "vehicle", "try", "--task"}
 """A command with one of these arguments gets a server for its own children."""
 _WITH_GRANDCHILDREN = {"cloud", "edge"}
 """The children of these commands, such as aggregators, also get a server for their own children."""

@@ -218,13 +218,15 @@ class Production:
 
     def enrol(self, node: str, role: str = "vehicle", *claim: str) -> Path:
         """Enrol a node; return its settings file."""
-        return self.join(node, self.run("claim", "create", "--role", role, *claim).strip(), role)
+        return self.join(
+            node, self.run("enrolment-token", "create", "--role", role, *claim).strip(), role
+        )
 
     def join(self, node: str, secret: str, role: str = "vehicle", *flags: str) -> Path:
         """Enrol a node with a claim; return its settings file."""
         directory = self.directory / node
         self.run(
-            *(role, "enroll", "--url", self.url, "--claim", secret),
+            *(role, "enroll", "--url", self.url, "--token", secret),
             *("--node", node, "--directory", str(directory), *flags),
         )
         return directory / "hetertrain.toml"

@@ -94,7 +94,7 @@ def all_ranks_raise_what_one_of_them_meets_in_planning():
 
 
 def site_plan_prints_json_on_rank_zero_only():
-    words = ["site", "plan", f"{__name__}:parts", "--memory-mib", "0.14", "--json"]
+    words = ["multi-machine", "plan", f"{__name__}:parts", "--memory-mib", "0.14", "--json"]
     with mock.patch.object(dist, "destroy_process_group"), redirect_stdout(io.StringIO()) as text:
         assert cli.main(words) == 0
     if dist.get_rank():

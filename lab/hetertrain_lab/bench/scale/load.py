@@ -104,7 +104,7 @@ def bear(bench: Bench, nodes: Nodes, *, makes_versions: bool = True) -> dict[str
             running(directory, "aggregator", initial_model=initial, **rules, **settings)
         )
         if nodes.cell != topics.CLOUD_CELL:
-            part = ends.enter_context(running(directory, "edge", node=nodes.cell, **settings))
+            part = ends.enter_context(running(directory, "gateway", node=nodes.cell, **settings))
         counter = ends.enter_context(loading(broker.port, nodes))
         time.sleep(WARM_UP_SECONDS)
         before = counter.value, cpu_seconds(part), time.monotonic()

@@ -25,7 +25,7 @@ def fleet(request, tmp_path_factory) -> Iterator[Production]:
         made.create_stepping_job()
         for node in ("hostile", "car-0"):
             made.enrol(node)
-        made.spawn("edge-1", "edge", "--config", str(made.enrol("edge-1", "edge")))
+        made.spawn("edge-1", "gateway", "--config", str(made.enrol("edge-1", "gateway")))
         made.stepping_node("car-0", "--cell", "edge-1", "--share-log")
         made.steps.until(made.contributors, "an update")
         assert not any("access_denied" in made.logs(name) for name in made.processes)

@@ -164,7 +164,7 @@ def test_a_fleet_with_dots_enrols_trains_and_loses_a_revoked_vehicle(site: Site)
     task.write_text(TASK)
     sample = str(site.directory / "sample")
     site.run("job", "create", JOB, "--task", str(task), "--sample", sample, "--start")
-    site.spawn("edge.1", "edge", "--config", str(site.enrol("edge.1", "edge")), "--job", JOB)
+    site.spawn("edge.1", "gateway", "--config", str(site.enrol("edge.1", "gateway")), "--job", JOB)
 
     wait_until(lambda: {"car.2", "van.1"} <= fleet_of(site, JOB), "updates of both vehicles")
 

@@ -97,7 +97,7 @@ def test_enrolment_links_the_data_once_and_replaces_nothing(monkeypatch, capsys)
     place = Path("car/state/car/data")
     enrol = MagicMock(return_value=Enrolled("car", (), Path("car/hetertrain.toml"), place))
     monkeypatch.setattr("hetertrain.identity.enrolment.enrol", enrol)
-    words = ["vehicle", "enroll", "--url=u", "--claim=c", "--node=car", "--directory=car", "--data"]
+    words = ["vehicle", "enroll", "--url=u", "--token=c", "--node=car", "--directory=car", "--data"]
     assert cli.main([*words, "trips"]) == SettingsError.exit_code
     enrol.assert_not_called()
     Path("trips").mkdir()

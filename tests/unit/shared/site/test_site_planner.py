@@ -270,7 +270,7 @@ def test_the_table_says_when_no_pipeline_pays(capsys) -> None:
 
 def test_the_command_asks_for_torchrun(monkeypatch, capsys) -> None:
     monkeypatch.delenv("RANK", raising=False)
-    assert cli.main(["site", "plan", "depot.py:parts"]) == SettingsError.exit_code
+    assert cli.main(["multi-machine", "plan", "depot.py:parts"]) == SettingsError.exit_code
     assert "-m hetertrain multi-machine plan depot.py:parts" in capsys.readouterr().err
 
 
@@ -290,6 +290,6 @@ def test_the_command_names_what_is_wrong_with_its_function(
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("RANK", "0")
-    assert cli.main(["site", "plan", reference]) == error.exit_code
+    assert cli.main(["multi-machine", "plan", reference]) == error.exit_code
     sys.modules.pop("planned_depot", None)
     assert said in capsys.readouterr().err

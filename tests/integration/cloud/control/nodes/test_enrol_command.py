@@ -35,7 +35,7 @@ def enrol(bench, tmp_path, monkeypatch):
     def run(node, *flags, folder="unit", suffix="", **claim):
         token = bench.claim(admin, node=node, **claim) + suffix
         place = ["--url=https://cloud.invalid", f"--directory={tmp_path / folder}"]
-        return main(["vehicle", "enroll", f"--node={node}", f"--claim={token}", *place, *flags])
+        return main(["vehicle", "enroll", f"--node={node}", f"--token={token}", *place, *flags])
 
     return run
 
@@ -73,7 +73,7 @@ def test_only_a_server_of_the_pinned_ca_receives_a_secret(command, offered, tmp_
     pin = cas["fleet"].fingerprint()
     colons = bytes.fromhex(pin).hex(":").upper()
     words = {
-        "enroll": f"vehicle enroll --node car --directory car --claim htc.1.{SECRET}.{pin}",
+        "enroll": f"vehicle enroll --node car --directory car --token htc.1.{SECRET}.{pin}",
         "login": f"login --name a --password-file password --authority-fingerprint {colons}",
     }[command].split()
 

@@ -379,11 +379,11 @@ def test_the_commands_show_errors_first_and_then_progress_a_result_and_a_plot(
     for text in ("the cloud is trusted", "95 % interval", "█", "Vehicles weigh equally"):
         assert text in out
     assert "<b>, clamped to 0 to 1" in ElementTree.parse(plot).getroot().itertext()
-    assert main(["question", "show", "q", "--json", "--plot", str(plot)]) == 0
+    assert main(["query", "show", "q", "--json", "--plot", str(plot)]) == 0
     assert json.loads(capsys.readouterr().out)["result"][1]["vehicles"]["value"] < 5
-    assert main(["question", "list"]) == 0
+    assert main(["query", "list"]) == 0
     assert "metres, <b>" in capsys.readouterr().out
     fleet.ask(name="r")
-    assert main(["question", "cancel", "r"]) == 0
-    assert main(["question", "show", "r", "--wait"]) == ControlError.exit_code
+    assert main(["query", "cancel", "r"]) == 0
+    assert main(["query", "show", "r", "--wait"]) == ControlError.exit_code
     assert "r has no result: it was cancelled" in capsys.readouterr().err
