@@ -34,12 +34,11 @@ LIBRARIES = """
     torch.export._trace torch.export._unlift torch.export._patches torch.fx.experimental.validator
     torch.onnx._internal.exporter._compat onnxscript.function_libs.torch_lib.ops
 """
-# Released import paths stay valid, so the oldest name of a module works for every release.
 OWN_MODULES = """
-    hetertrain.cli hetertrain.logging hetertrain.enrolment hetertrain.client hetertrain_lab.driving
-    hetertrain_cloud.control.supervisor hetertrain_cloud.control.service hetertrain_cloud.service
-    hetertrain_edge.service hetertrain_vehicle.agent hetertrain_vehicle.trainer_process
-    hetertrain_vehicle.trainer
+    hetertrain.cli hetertrain.logging hetertrain.identity.enrolment hetertrain.client
+    hetertrain_lab.driving hetertrain_cloud.server.supervisor hetertrain_cloud.server.service
+    hetertrain_cloud.aggregator.service hetertrain_edge.service hetertrain_vehicle.agent
+    hetertrain_vehicle.training.trainer_process hetertrain_vehicle.training.trainer
 """
 QUERY_PAUSE_SECONDS = 0.15
 """About as long as a process takes to start, so that waits do not ask the cloud more often."""
@@ -133,15 +132,22 @@ def server_for(environment: Mapping[str, str] = os.environ) -> socket.socket | N
 @cache
 def _server(tree: Path) -> socket.socket:
     """Start the server for today's code or a release's; it ends when its socket closes."""
-    environment = _ENVIRONMENT
+    environment, modules = _ENVIRONMENT, OWN_MODULES.split()
     if tree != ROOT:
         path = os.pathsep.join(map(str, (*(tree / part for part in PARTS), SITE)))
         environment = environment | {"PYTHONPATH": path}
-    arguments = ["-P", fork_server.__file__, *OWN_MODULES.split()]
+        # An earlier release has some of the modules elsewhere, and imports those when needed.
+        modules = [name for name in modules if _has_module(tree, name)]
+    arguments = ["-P", fork_server.__file__, *modules]
     with _connected() as (ours, theirs), Path(os.devnull).open("wb") as nowhere:
         streams = fork_server.streams(theirs.fileno(), nowhere.fileno(), -1)
         fork_server.start(_library_server(), arguments, environment, ROOT, streams)
     return ours
+
+
+def _has_module(tree: Path, name: str) -> bool:
+    paths = (tree.joinpath(part, *name.split(".")) for part in PARTS)
+    return any(path.is_dir() or path.with_suffix(".py").exists() for path in paths)
 
 
 @cache

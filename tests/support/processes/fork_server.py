@@ -37,7 +37,7 @@ OBJECTS_PER_COLLECTION = 20_000
 """With Python's default, garbage collection takes up to a fifth of exports and of SQL."""
 _WITH_CHILDREN = {"cloud", "shard", "demo", "edge", "gateway", "vehicle", "try", "--task"}
 """A command with one of these arguments gets a server for its own children."""
-_WITH_GRANDCHILDREN = {"cloud", "edge"}
+_WITH_GRANDCHILDREN = {"cloud", "edge", "gateway"}
 """The children of these commands, such as aggregators, also get a server for their own children."""
 _TASK_PROGRAMS = ("hetertrain.startup", "hetertrain.ota.task_process", "from hetertrain.startup ")
 # In a server that was itself forked, os.execv is already replaced.
