@@ -48,7 +48,7 @@ def _checks(settings: Any) -> Sequence[Check]:
 
 
 COMMANDS = (
-    enrol_command("edge"),
+    enrol_command("gateway"),
     Command(
         name="gateway",
         help="run a gateway until stopped",

@@ -20,7 +20,6 @@ from pydantic import Field
 
 import hetertrain_lab
 from hetertrain.cli import PARAMETERS, Command
-from hetertrain.cli.renamed import add_argument
 from hetertrain.cli.table import PIPED_COLUMNS, print_json, stdout_console
 from hetertrain.config import Settings
 from hetertrain.errors import SettingsError
@@ -62,8 +61,7 @@ def add_demo_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="number of vehicles (12; with a console: 10, half for each job)",
     )
-    add_argument(
-        parser,
+    parser.add_argument(
         "--gateways",
         dest="edges",
         type=_at_least(0),

@@ -109,7 +109,11 @@ def commands() -> Tree:
     with patch.object(argparse.ArgumentParser, "parse_args", lambda parser, _words: parser):
         parser = cli._parse(["completion"], cli.installed_commands())
     shown = {*cli.installed_commands(), "config", "completion", "--version"}
-    return {f"hetertrain {name}": tree for name, tree in arguments(parser).items() if name in shown}
+    tree = arguments(parser)
+    for name in shown - tree.keys():
+        group, word = name.split()
+        tree[name] = tree[group].pop(word)
+    return {f"hetertrain {name}": tree[name] for name in sorted(shown)}
 
 
 def arguments(parser: argparse.ArgumentParser) -> Tree:

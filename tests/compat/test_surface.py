@@ -12,7 +12,7 @@ from pydantic import create_model
 from tests.compat.surface import Tree, arguments, breaks, parameters, shape, surface
 
 SNAPSHOT = Path(__file__).with_name("surface.json")
-ACCEPTED: list[str] = []
+ACCEPTED: list[str] = ["removed: hetertrain config show argument 0 =cell"]
 """The intended breaks. Each has an upgrade step in the changelog."""
 
 

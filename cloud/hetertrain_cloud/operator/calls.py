@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 from pydantic import BaseModel
 
 from hetertrain.cli import Command
-from hetertrain.cli.renamed import add_argument
 from hetertrain.cli.table import build_table, stdout_console
 from hetertrain.cli.table import print_json as print_json
 from hetertrain.errors import ControlError, SettingsError
@@ -49,7 +48,7 @@ def command(name: str, text: str, run: Run, *arguments: Argument, is_list: bool 
 
     def add(parser: argparse.ArgumentParser) -> None:
         for names, options in arguments:
-            add_argument(parser, *names, **options)
+            parser.add_argument(*names, **options)
         parser.add_argument("--url", help=f"the control plane (else {URL_VARIABLE}, else login)")
         parser.add_argument("--json", action="store_true", help="print JSON")
         if is_list:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hetertrain.cli import PARAMETERS, Command, KeyValues
-from hetertrain.cli.renamed import old_name
+from hetertrain.cli.command import api_name
 from hetertrain.core.messages import Reason
 from hetertrain.storage.outputs import check_file
 from hetertrain.text import many, printable
@@ -181,7 +181,7 @@ NAME = argument("name", help="the name")
 LABELS = argument(
     "--label", dest="labels", action=KeyValues, default={}, metavar="KEY=VALUE", help="a label"
 )
-ROLE = {"type": old_name, "choices": ("vehicle", "edge"), "metavar": "{vehicle,gateway}"}
+ROLE = {"type": api_name, "choices": ("vehicle", "gateway", "edge"), "metavar": "{vehicle,gateway}"}
 """The API calls a gateway's role "edge"."""
 KIND = argument("--role", **ROLE, help="filter by role")
 USER_ROLES = ("viewer", "operator", "releaser", "admin")
@@ -549,7 +549,7 @@ COMMANDS = (
         "list audit entries, newest first",
         routes.list_entries,
         rows.audit_row,
-        argument("--kind", type=old_name, help="filter by kind, such as job or enrolment-token"),
+        argument("--kind", type=api_name, help="filter by kind, such as job or enrolment-token"),
         argument("--object", help="filter by object name"),
         argument("--actor", help="filter by user"),
         argument(

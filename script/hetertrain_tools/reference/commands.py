@@ -10,8 +10,8 @@ from pathlib import PurePath
 
 from hetertrain import config
 from hetertrain.cli import Command, KeyValues, installed_commands
-from hetertrain.cli.parser import build_parser, current_parsers
-from hetertrain.cli.renamed import OLD_COMMANDS
+from hetertrain.cli.command import SECOND_NAMES
+from hetertrain.cli.parser import build_parser, command_parsers
 from hetertrain_tools.reference.markdown import code, codes, link, sentence, table
 from hetertrain_tools.reference.repeats import Repeats
 
@@ -31,7 +31,8 @@ SPELT_OUT_MAX = 3
 def page() -> Iterator[str]:
     """Yield the page's blocks."""
     commands = installed_commands()
-    parsers = dict(sorted(_parsers(build_parser(commands)), key=lambda item: item[0].split()))
+    found = command_parsers(build_parser(commands))
+    parsers = {name: found[name] for name in sorted(found, key=str.split)}
     actions = {name: _own(parser, commands.get(name)) for name, parser in parsers.items()}
     counts = Counter(_row(a) for own in actions.values() for a in own if _is_optional_flag(a))
     everywhere = [row for row, count in counts.items() if count == len(actions)]
@@ -64,18 +65,6 @@ def page() -> Iterator[str]:
                 yield f"See {link(earlier)} for {', '.join(repeated)}."
 
 
-def _parsers(
-    parser: argparse.ArgumentParser, name: str = ""
-) -> Iterator[tuple[str, argparse.ArgumentParser]]:
-    """Yield each command's name and parser."""
-    below = [each for each in parser._actions if isinstance(each, argparse._SubParsersAction)]
-    if not below:
-        yield name, parser
-    for action in below:
-        for word, each in current_parsers(action).items():
-            yield from _parsers(each, f"{name} {word}".strip())
-
-
 def _own(parser: argparse.ArgumentParser, command: Command | None) -> list[argparse.Action]:
     """Return the visible arguments that are not settings, positional ones first."""
     settings = command.settings().model_fields if command and command.settings else {}
@@ -83,7 +72,9 @@ def _own(parser: argparse.ArgumentParser, command: Command | None) -> list[argpa
     own = [
         each
         for each in parser._actions
-        if each.help != argparse.SUPPRESS and flags.isdisjoint(each.option_strings)
+        if each.help != argparse.SUPPRESS
+        and flags.isdisjoint(each.option_strings)
+        and each.nargs != argparse.PARSER
     ]
     return sorted(own, key=lambda each: bool(each.option_strings))
 
@@ -149,8 +140,8 @@ def _row(action: argparse.Action) -> tuple[str, str]:
     # Some versions of Python append the default to the help of a --x/--no-x flag.
     text = (action.help or "").removesuffix(" (default: %(default)s)") % vars(action)
     facts = [sentence(text)]
-    # Choices that include earlier names are listed by the argument's own help or metavar.
-    if action.choices and OLD_COMMANDS.keys().isdisjoint(action.choices):
+    # Choices that include a second name are listed by the argument's own help or metavar.
+    if action.choices and SECOND_NAMES.keys().isdisjoint(action.choices):
         facts.append(f"One of {codes(action.choices)}.")
     default = action.default
     is_shown = isinstance(default, str | int | float | PurePath) and not isinstance(default, bool)

@@ -18,13 +18,12 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 
 from hetertrain import config
-from hetertrain.cli.command import PARAMETERS, Command, KeyValues
+from hetertrain.cli.command import PARAMETERS, SECOND_NAMES, Command, KeyValues, api_name
 from hetertrain.cli.enrol import enrol_command
 from hetertrain.cli.overview import BUILT_IN, explain, members
 from hetertrain.cli.parser import build_parser
 from hetertrain.cli.parts import all_commands, installed_commands
 from hetertrain.cli.portable import check_system
-from hetertrain.cli.renamed import current_words, old_name
 from hetertrain.errors import HetertrainError
 from hetertrain.startup import large_imports
 from hetertrain.text import printable
@@ -48,7 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
     try:
         try:
-            return _run(current_words(list(sys.argv[1:] if argv is None else argv)))
+            return _run(list(sys.argv[1:] if argv is None else argv))
         finally:
             if sys.stdout is not None:
                 sys.stdout.flush()
@@ -73,14 +72,16 @@ def _has_lost_reader(error: OSError) -> bool:
 
 
 def _run(words: list[str]) -> int:
+    if words:
+        words[0] = SECOND_NAMES.get(words[0], words[0])
     commands = _commands_for(words)
     namespace = argparse.Namespace(log_level="info")
     try:
         _check_system_early(words, commands)
-        if not _is_runnable(words, commands):
+        if _command_of(words, commands) is None:
             sys.stdout.write(explain(words, commands))
             return 0
-        namespace = _parse(_join(words, commands), commands)
+        namespace = _parse(words, commands)
         check_system(namespace.command, words)
         _load_settings(namespace, commands)
         from hetertrain import logging  # Help and errors do not wait for its library.
@@ -104,11 +105,11 @@ def _check_system_early(words: list[str], installed: Mapping[str, Command]) -> N
     """
     if sys.platform == "linux" or not words:
         return
-    known = installed if _is_runnable(words, installed) else all_commands()
-    name = _join(words, known)[0]
+    name = _command_of(words, installed) or _command_of(words, all_commands())
+    if name is None or name.startswith("-") or name in BUILT_IN:
+        return
     has_help = name in installed or bool(members(name, installed))
-    shows_help = has_help and not {"-h", "--help"}.isdisjoint(words)
-    if name in known and _is_runnable(words, known) and not shows_help:
+    if not has_help or {"-h", "--help"}.isdisjoint(words):
         check_system(name, words)
 
 
@@ -117,8 +118,8 @@ def _commands_for(words: list[str]) -> dict[str, Command]:
     or a gateway does not keep the cloud's modules in memory.
     """
     # The gateway's part is named after its extra, edge. Its group also has an operator's command.
-    own = installed_commands(old_name(words[0])) if words else {}
-    if words and words[0] in own and _is_runnable(words, own) and words[1:2] not in _HELP:
+    own = installed_commands(api_name(words[0])) if words else {}
+    if words and words[0] in own and _command_of(words, own) and words[1:2] not in _HELP:
         return own
     _import_parts()
     return installed_commands()
@@ -131,24 +132,18 @@ def _import_parts() -> None:
         installed_commands()
 
 
-def _is_runnable(words: list[str], commands: Mapping[str, Command]) -> bool:
-    """Tell whether the parser takes these words: they name neither a group nor anything unknown."""
+def _command_of(words: list[str], commands: Mapping[str, Command]) -> str | None:
+    """Return the command or top-level flag that the words name; None for a group or a mistake."""
     first, second = (*words, "", "")[:2]
     if first.startswith("-") or first in BUILT_IN:
-        return words != ["config"]
-    if members(first, commands) and second and not second.startswith("-"):
-        return f"{first} {second}" in commands
-    return first in commands
-
-
-def _join(words: list[str], commands: Mapping[str, Command]) -> list[str]:
-    """Make the words of a command of two words one."""
-    pair = " ".join(words[:2])
-    return [pair, *words[2:]] if pair in commands else words
+        return None if words == ["config"] else first
+    is_pair = members(first, commands) and second and not second.startswith("-")
+    name = f"{first} {second}" if is_pair else first
+    return name if name in commands else None
 
 
 def _parse(words: list[str], commands: Mapping[str, Command]) -> argparse.Namespace:
-    used = None if words[0] == "completion" else words[0]
+    used = None if words[0] == "completion" else _command_of(words, commands)
     return build_parser(commands, used).parse_args(words)
 
 

@@ -7,7 +7,6 @@ from dataclasses import asdict, dataclass
 from math import ceil
 from typing import TYPE_CHECKING
 
-from hetertrain.cli.renamed import add_argument
 from hetertrain.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -35,8 +34,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, (kind, _, _, text) in _NUMBERS.items():
         unit = "N" if kind is int else name.rpartition("_")[2].upper()
         parser.add_argument(_flag(name), type=kind, metavar=unit, help=text)
-    add_argument(
-        parser,
+    parser.add_argument(
         "--vehicle-bandwidth-class",
         dest="vehicle_tier",
         metavar="CLASS",

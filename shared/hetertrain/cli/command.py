@@ -9,6 +9,15 @@ from typing import Any
 
 from hetertrain import config
 
+SECOND_NAMES = {"edge": "gateway"}
+"""The commands that also run under the name of their role."""
+_API_NAMES = {"enrolment-token": "claim", "gateway": "edge", "query": "question", "shard": "cell"}
+
+
+def api_name(word: str) -> str:
+    """Return what the API and the settings call the thing that a command's first word names."""
+    return _API_NAMES.get(word, word)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:

@@ -8,8 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from hetertrain import config
-from hetertrain.cli.command import Command
-from hetertrain.cli.renamed import old_name
+from hetertrain.cli.command import SECOND_NAMES, Command, api_name
 from hetertrain.cli.table import build_table, print_json, stdout_console
 
 Parts = Mapping[str, Callable[[], type[config.Settings]]]
@@ -25,7 +24,9 @@ def add_arguments(parser: argparse.ArgumentParser, commands: Mapping[str, Comman
     parser.add_argument(
         "part",
         nargs="?",
-        choices=sorted({*parts, *map(old_name, parts)}),
+        choices=sorted(
+            [*parts, *(second for second, name in SECOND_NAMES.items() if name in parts)]
+        ),
         metavar="PART",
         help=f"show only this part: {', '.join(sorted(parts))}",
     )
@@ -35,12 +36,13 @@ def add_arguments(parser: argparse.ArgumentParser, commands: Mapping[str, Comman
 
 
 def _run(installed: Parts, namespace: argparse.Namespace) -> int:
-    parts = {n: c() for n, c in installed.items() if namespace.part in (None, n, old_name(n))}
+    wanted = SECOND_NAMES.get(namespace.part, namespace.part)
+    parts = {n: c() for n, c in installed.items() if wanted in (None, n)}
     found = {name: config.given(part, {}, namespace.config) for name, part in parts.items()}
     config.warn(warning for each in found.values() for warning in each.warnings)
     rows = {name: _origins(part, found[name]) for name, part in parts.items()}
     if namespace.json:
-        print_json({old_name(name): settings for name, settings in rows.items()})
+        print_json({api_name(name): settings for name, settings in rows.items()})
     else:
         _print_origins(rows)
     return 0

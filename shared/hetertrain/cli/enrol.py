@@ -8,26 +8,23 @@ import sys
 from pathlib import Path
 
 from hetertrain import config
-from hetertrain.cli.command import Command
-from hetertrain.cli.renamed import add_argument, current_words, old_name
+from hetertrain.cli.command import Command, api_name
 from hetertrain.errors import SettingsError, StoreError
 
 
-def enrol_command(role: str) -> Command:
-    """Return the command by which a node of a role joins a fleet."""
+def enrol_command(part: str) -> Command:
+    """Return the command by which a vehicle or a gateway joins a fleet."""
 
     def add(parser: argparse.ArgumentParser) -> None:
         parser.add_argument("--url", required=True, help="the control plane, https://HOST:PORT")
         claim = parser.add_mutually_exclusive_group(required=True)
-        add_argument(
-            claim,
+        claim.add_argument(
             "--token",
             dest="claim",
             metavar="TOKEN",
             help="the enrolment token, which is invalid after its last use",
         )
-        add_argument(
-            claim,
+        claim.add_argument(
             "--token-file",
             dest="claim_file",
             metavar="FILE",
@@ -36,7 +33,7 @@ def enrol_command(role: str) -> Command:
         )
         parser.add_argument("--node", required=True, help="this node's name")
         default = "by default, the cloud assigns jobs"
-        if role != "vehicle":
+        if part != "vehicle":
             default = "required if there are several"
         parser.add_argument("--job", help=f"the job to work on; {default}")
         parser.add_argument(
@@ -45,7 +42,7 @@ def enrol_command(role: str) -> Command:
         parser.add_argument(
             "--wait-seconds", type=float, default=600.0, help="how long to wait for approval (600)"
         )
-        if role == "vehicle":
+        if part == "vehicle":
             parser.add_argument(
                 "--data", type=Path, metavar="DIR", help="link the data directory to this folder"
             )
@@ -61,7 +58,6 @@ def enrol_command(role: str) -> Command:
             )
         parser.add_argument("--start", action="store_true", help="then run until stopped")
 
-    (part,) = current_words([role])
     return Command(
         name=f"{part} enroll", help=f"join a fleet as a {part}", run=run_enrol, add_arguments=add
     )
@@ -87,7 +83,7 @@ def run_enrol(arguments: argparse.Namespace) -> int:
         wait_seconds=arguments.wait_seconds,
         on_waiting=_say_waiting,
         in_tpm=getattr(arguments, "tpm", False),
-        role=old_name(part),
+        role=api_name(part),
         replaces_fleet_key=getattr(arguments, "replace_fleet_key", False),
     )
     jobs = ", ".join(enrolled.jobs) or "none yet"

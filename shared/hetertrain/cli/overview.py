@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from hetertrain.cli.command import Command
 from hetertrain.cli.parts import parts
-from hetertrain.cli.renamed import OLD_COMMANDS
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain.text import printable, suggestion
 
@@ -50,8 +49,20 @@ SECTIONS = {
 }
 """The first words of commands by who uses them. Related ones share a line, but each has its own
 text, because an installation may lack the others."""
-SYNONYMS = {"depot": "shard"}
-"""The command for a thing that the manual calls by another word."""
+SYNONYMS = {
+    "cell": "shard",
+    "claim": "enrolment-token",
+    "depot": "shard",
+    "question": "query",
+    "release field": "monitor",
+    "release take-back": "rollback",
+    "site": "multi-machine",
+    "version promote": "keep",
+    "--cell-host": "--shard-host",
+    "--edges": "--gateways",
+    "--vehicle-tier": "--vehicle-bandwidth-class",
+}
+"""The word that an error suggests where the manual or the API calls a thing by another one."""
 
 
 def top_help(commands: Mapping[str, Command]) -> str:
@@ -93,24 +104,14 @@ def explain(words: list[str], commands: Mapping[str, Command]) -> str:
             f"More: hetertrain {group} COMMAND --help\n"
         )
     if below:
-        hint = suggestion(rest[0], below) or _renamed_hint(f"{group} {rest[0]}", commands)
+        hint = suggestion(SYNONYMS.get(f"{group} {rest[0]}", rest[0]), below) or "."
         raise SettingsError(
             f"unknown command {group} {printable(rest[0])}{hint} "
             f"The commands of {group} are {', '.join(below)}"
         )
     firsts = {name.partition(" ")[0] for name in (*commands, *BUILT_IN)}
-    hint = suggestion(SYNONYMS.get(group, group), firsts) or _renamed_hint(group, firsts)
+    hint = suggestion(SYNONYMS.get(group, group), firsts) or "."
     raise SettingsError(f"unknown command {printable(group)}{hint} See hetertrain --help")
-
-
-def _renamed_hint(name: str, installed: Collection[str]) -> str:
-    """Suggest today's name for a misspelt earlier one, or else end the sentence."""
-    group, _, word = name.rpartition(" ")
-    for old, new in OLD_COMMANDS.items():
-        old_group, _, old_word = old.rpartition(" ")
-        if old_group == group and new in installed and suggestion(word, [old_word]):
-            return f": did you mean {new.rpartition(' ')[2]}?"
-    return "."
 
 
 def _check_installed(words: list[str], *, is_group_here: bool) -> None:

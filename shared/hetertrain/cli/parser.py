@@ -1,4 +1,4 @@
-"""Builds the ``argparse`` parser, with one subparser for each command's whole name."""
+"""Builds the ``argparse`` parser, with a level of subparsers for each word of a command."""
 
 from __future__ import annotations
 
@@ -6,12 +6,11 @@ import argparse
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from hetertrain import __version__, config
-from hetertrain.cli.command import Command
-from hetertrain.cli.overview import BUILT_IN, listed, members, top_help
-from hetertrain.cli.renamed import current_words, old_name
+from hetertrain.cli.command import SECOND_NAMES, Command
+from hetertrain.cli.overview import BUILT_IN, SYNONYMS, listed, members, top_help
 
 
 class _TopParser(argparse.ArgumentParser):
@@ -19,6 +18,11 @@ class _TopParser(argparse.ArgumentParser):
 
     def format_help(self) -> str:
         return top_help(self.commands)
+
+    def error(self, message: str) -> NoReturn:
+        flags = (word.partition("=")[0] for word in message.split() if word.startswith("--"))
+        meant = next(filter(None, map(SYNONYMS.get, flags)), None)
+        super().error(f"{message}: did you mean {meant}?" if meant else message)
 
 
 def build_parser(
@@ -33,36 +37,61 @@ def build_parser(
     )
     parser.commands = commands
     parser.add_argument("--version", action="version", version=f"hetertrain {__version__}")
-    subparsers = parser.add_subparsers(
-        dest="command", metavar="COMMAND", required=True, parser_class=argparse.ArgumentParser
-    )
-    for name, command in commands.items():
-        if used in (None, name):
-            _add_command(subparsers, command, commands)
+    groups = {"": _add_subparsers(parser)}
+    # A command that is also a group, such as vehicle, sorts before its members.
+    for name in sorted(commands.keys() if used is None else commands.keys() & {used}):
+        group, _, word = name.rpartition(" ")
+        if group not in groups:
+            above = groups[""].choices.get(group) or _add_parser(
+                groups[""], group, ", ".join(members(group, commands))
+            )
+            groups[group] = _add_subparsers(above)
+        _declare(_add_parser(groups[group], word, commands[name].help), commands[name], commands)
     if used in (None, "config"):
-        _add_config(subparsers, commands)
+        _add_config(groups[""], commands)
     if used in (None, "completion"):
-        _add_completion(subparsers)
+        _add_completion(groups[""], parser)
     return parser
 
 
-def current_parsers(subparsers: Any) -> dict[str, argparse.ArgumentParser]:
-    """Return the parser of each command, without the earlier names."""
-    named = subparsers.choices.items()
-    return {name: each for name, each in named if current_words(name.split()) == name.split()}
+def command_parsers(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    """Return the parser of each command that can be run, by the command's whole name."""
+    found = {parser.prog.partition(" ")[2]: parser} if parser.get_default("run") else {}
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for below in action.choices.values():
+                found |= command_parsers(below)
+    return found
 
 
-def _add_command(subparsers: Any, command: Command, commands: Mapping[str, Command]) -> None:
-    name, description = command.name, command.help
-    if below := members(name, commands):
-        description += f"\n\ncommands (hetertrain {name} COMMAND):\n{listed(below)}"
-    parser = subparsers.add_parser(
-        name,
-        aliases=sorted({old_name(name)} - {name}),
-        help=command.help,
-        description=description,
+def _add_subparsers(parser: argparse.ArgumentParser) -> Any:
+    return parser.add_subparsers(
+        prog=parser.prog,
+        metavar="COMMAND",
+        help="the command to run",
+        required=parser.get_default("run") is None,
+        parser_class=argparse.ArgumentParser,
+    )
+
+
+def _add_parser(subparsers: Any, word: str, text: str) -> argparse.ArgumentParser:
+    parser: argparse.ArgumentParser = subparsers.add_parser(
+        word,
+        aliases=[second for second, first in SECOND_NAMES.items() if first == word],
+        help=text,
+        description=text,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
+    return parser
+
+
+def _declare(
+    parser: argparse.ArgumentParser, command: Command, commands: Mapping[str, Command]
+) -> None:
+    name = command.name
+    if below := members(name, commands):
+        heading = f"commands (hetertrain {name} COMMAND):"
+        parser.description = f"{command.help}\n\n{heading}\n{listed(below)}"
     if command.add_arguments is not None:
         command.add_arguments(parser)
     if command.settings is not None:
@@ -75,7 +104,7 @@ def _add_command(subparsers: Any, command: Command, commands: Mapping[str, Comma
         settings = parser.add_argument_group("settings", note)
         config.add_flags(settings, command.settings(), command.shown_settings)
     _add_common(parser)
-    parser.set_defaults(run=command.run)
+    parser.set_defaults(command=name, run=command.run)
 
 
 def _add_common(parser: argparse.ArgumentParser) -> None:
@@ -88,25 +117,28 @@ def _add_config(subparsers: Any, commands: Mapping[str, Command]) -> None:
     from hetertrain.cli import config_show
 
     text = BUILT_IN["config"]
-    parser = subparsers.add_parser("config", help=text, description=text)
-    actions = parser.add_subparsers(dest="action", metavar="show", required=True)
-    show = actions.add_parser("show", help=text, description=text)
+    show = _add_parser(_add_subparsers(_add_parser(subparsers, "config", text)), "show", text)
+    show.set_defaults(command="config")
     config_show.add_arguments(show, commands)
     _add_common(show)
 
 
-def _add_completion(subparsers: Any) -> None:
-    text = BUILT_IN["completion"]
-    parser = subparsers.add_parser("completion", help=text, description=text)
+def _add_completion(subparsers: Any, top: argparse.ArgumentParser) -> None:
+    parser = _add_parser(subparsers, "completion", BUILT_IN["completion"])
     parser.add_argument("shell", choices=("bash", "zsh"), help="eval its output in your profile")
     _add_common(parser)
 
     def run(namespace: argparse.Namespace) -> int:
-        from hetertrain.cli.completion import bash_completion
+        import shtab
 
-        if namespace.shell == "zsh":
-            sys.stdout.write("autoload -U +X bashcompinit && bashcompinit\n")
-        sys.stdout.write(bash_completion(current_parsers(subparsers)))
+        for each in command_parsers(top).values():
+            for action in each._actions:
+                # Many paths are declared as text, so any free value may be a file.
+                if action.nargs != 0 and not action.choices:
+                    vars(action)["complete"] = shtab.FILE
+        sys.stdout.write(shtab.complete(top, namespace.shell) + "\n")
+        if namespace.shell == "bash":  # Without -o default, --config=FILE is not completed.
+            sys.stdout.write("complete -o default -F _shtab_hetertrain hetertrain\n")
         return 0
 
-    parser.set_defaults(run=run)
+    parser.set_defaults(command="completion", run=run)

@@ -20,7 +20,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import NameOID
 
-from hetertrain.cli.renamed import current_words
+from hetertrain.cli.command import SECOND_NAMES
 from hetertrain.config import read_text
 from hetertrain.doctor.checks_link import NETWORK_SECONDS_MAX, check_advertised
 from hetertrain.doctor.run import (
@@ -164,7 +164,8 @@ def check_certificate(settings: BrokerSettings, node: str) -> Finding:
     """Look whether our certificate is good: key, dates, authority, name and role."""
     if settings.tls_certificate_file is None and settings.tls_key_file is None:
         return skipped("not used: tls_certificate_file is not set")
-    again = f"enroll again: hetertrain {current_words([settings.section])[0]} enroll"
+    part = SECOND_NAMES.get(settings.section, settings.section)
+    again = f"enroll again: hetertrain {part} enroll"
     if settings.tls_certificate_file is None or settings.tls_key_file is None:
         return failed(
             "only one of tls_certificate_file and tls_key_file is set", "set both, or neither"

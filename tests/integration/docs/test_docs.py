@@ -233,7 +233,7 @@ def test_each_command_of_production_by_hand_exists_with_its_flags() -> None:
     commands = cli.installed_commands()
     lines = (shlex.split(line.partition(" > ")[0]) for line in production_lines())
     ours = [words[1:] for words in lines if words[0] == "hetertrain"]
-    parsed = {cli._parse(cli._join(words, commands), commands).command for words in ours}
+    parsed = {cli._parse(words, commands).command for words in ours}
     assert parsed >= {"broker files", "cloud", "login", "job create", "vehicle enroll", "vehicle"}
 
 

@@ -47,7 +47,7 @@ def test_each_command_exists_with_its_flags(page):
     commands = cli.installed_commands()
     lines = (shlex.split(line.partition(" > ")[0]) for line in Page(page).commands)
     ours = [words[1:] for words in lines if words[0] == "hetertrain"]
-    parsed = {cli._parse(cli._join(words, commands), commands).command for words in ours}
+    parsed = {cli._parse(words, commands).command for words in ours}
     assert parsed & {"job create", "release create"}
 
 

@@ -213,7 +213,7 @@ def parsed(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str
                     value = each.get("value", "$(POD_NAME)")
                     pod_name = f"{workload['metadata']['name']}-0"
                     patch.setenv(each["name"], value.replace("$(POD_NAME)", pod_name))
-                arguments = cli._parse(cli._join(cli.current_words(words), commands), commands)
+                arguments = cli._parse(words, commands)
                 cli._load_settings(arguments, commands)
             mounts = [mount["mountPath"] for mount in container["volumeMounts"]]
             for each in container["env"]:

@@ -26,7 +26,7 @@ def test_each_command_of_a_guide_exists_with_its_flags(guide):
         words = shlex.split(re.split(r" [>&|]", line)[0], comments=True)[2:]
         words = ["1" if word == "VERSION" else word for word in words]
         if words != ["--version"]:
-            assert cli._parse(cli._join(words, commands), commands).command, line
+            assert cli._parse(words, commands).command, line
 
 
 @pytest.mark.parametrize(

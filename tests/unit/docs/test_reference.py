@@ -16,7 +16,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from hetertrain.cli import installed_commands
-from hetertrain.cli.parser import build_parser
+from hetertrain.cli.parser import build_parser, command_parsers
 from hetertrain_tools.reference import (
     NOTICE,
     commands,
@@ -112,7 +112,7 @@ def test_each_command_names_all_its_arguments_although_its_synopsis_is_short() -
     page = "\n\n".join(commands.page())
     sections = dict(re.findall(r"(?ms)^###? ([^\n]+)\n(.*?)(?=^#|\Z)", page))
     installed = installed_commands()
-    for name, parser in commands._parsers(build_parser(installed)):
+    for name, parser in command_parsers(build_parser(installed)).items():
         shown = set(re.findall(r"[\w.:-]+", sections[name])) | {"-h", "--log-level", "--log-json"}
         for action in commands._own(parser, installed.get(name)):
             assert commands._usage(action).split()[0] in shown, name

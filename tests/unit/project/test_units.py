@@ -23,7 +23,7 @@ UNITS = {
     part: ROOT / folder / "systemd" / f"hetertrain-{part}.service"
     for part, folder in (("vehicle", "vehicle"), ("edge", "edge"), ("depot", "edge"))
 }
-COMMANDS = {"vehicle": ["vehicle"], "edge": ["edge"], "depot": ["shard", "--depot"]}
+COMMANDS = {"vehicle": ["vehicle"], "edge": ["gateway"], "depot": ["shard", "--depot"]}
 INSTALLED = "/opt/hetertrain/bin/hetertrain"
 STOP_SECONDS = 5.0
 """What a connection takes to say goodbye, by its default."""
@@ -41,7 +41,7 @@ def read(part: str) -> dict[str, str]:
 @pytest.mark.parametrize("part", UNITS)
 def test_a_unit_starts_its_part_again_for_ever_and_lets_it_end_in_peace(part: str) -> None:
     unit = read(part)
-    assert cli.current_words(COMMANDS[part])[0] in cli.installed_commands()
+    assert COMMANDS[part][0] in cli.installed_commands()
     home = f"/var/lib/{unit['StateDirectory']}"
     flags = ["--config", f"{home}/hetertrain.toml", "--log-json"]
     assert unit["ExecStart"].split() == [INSTALLED, *COMMANDS[part], *flags]

@@ -8,7 +8,7 @@ import pytest
 
 from hetertrain.cli import installed_commands
 from hetertrain.cli.overview import top_help
-from hetertrain.cli.parser import build_parser, current_parsers
+from hetertrain.cli.parser import build_parser, command_parsers
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
 from tests.support.paths import ROOT
 
@@ -22,7 +22,7 @@ IDENTIFIERS = re.compile(r"`[^`]*`|--[\w-]+( [A-Z_]+\b)?|claims:\w+|\b[A-Z_]{2,}
 
 def helps() -> str:
     commands = installed_commands()
-    parsers = current_parsers(build_parser(commands)._subparsers._group_actions[0]).values()
+    parsers = command_parsers(build_parser(commands)).values()
     texts = {a.help for p in parsers for a in p._actions if a.dest != "sso_groups_claim"}
     return "\n".join([top_help(commands), *(p.description for p in parsers), *filter(None, texts)])
 

@@ -37,7 +37,7 @@ def printed_commands(capsys) -> list[list[str]]:
 def test_new_writes_the_same_sample_each_time_and_prints_commands_that_parse(capsys) -> None:
     assert cli.main(["new", "my tasks/fuel-2"]) == 0
     printed, commands = printed_commands(capsys), cli.installed_commands()
-    tried, created, released = (cli._parse(cli._join(w, commands), commands) for w in printed)
+    tried, created, released = (cli._parse(w, commands) for w in printed)
     assert all(Path(path).exists() for path in (tried.task, tried.data, created.sample))
     assert created.name == released.job == "fuel-2"
     assert 'JOB = "fuel-2"' in Path("my tasks/fuel-2/predict.py").read_text()
@@ -156,7 +156,7 @@ def test_a_release_waits_for_the_jobs_end(answers, seconds, error, said, monkeyp
     Keys.here().add("admin")
     commands = cli.installed_commands()
     arguments: Namespace = cli._parse(
-        ["release create", "j", f"--wait-seconds={seconds}"], commands
+        ["release", "create", "j", f"--wait-seconds={seconds}"], commands
     )
     client = MagicMock(**{"get.side_effect": answers, "post.side_effect": LookupError("released")})
     with pytest.raises(error, match=said):
@@ -167,7 +167,7 @@ def test_a_release_waits_for_the_jobs_end(answers, seconds, error, said, monkeyp
 def test_a_release_shows_that_it_waits_for_the_job_and_for_the_export(monkeypatch, capsys) -> None:
     monkeypatch.setattr(publishing, "POLL_SECONDS", 0)
     Keys.here().add("admin")
-    arguments = cli._parse(["release create", "j", "--wait-seconds=9"], cli.installed_commands())
+    arguments = cli._parse(["release", "create", "j", "--wait-seconds=9"], cli.installed_commands())
     release = {"name": "j-1", "version": 1, "state": "exporting", "origin": {}}
     answers = [job("completed"), release | {"state": "failed", "reason": "no memory"}]
     client = MagicMock(**{"get.side_effect": answers, "post.return_value": release})

@@ -162,14 +162,21 @@ def test_a_shell_completes_commands_of_two_words_and_their_flags(
 
     def complete(*words: str) -> set[str]:
         line = " ".join(f"'{word}'" for word in words)
-        code = f"{script}\nCOMP_WORDS=({line}); COMP_CWORD={len(words) - 1}; _hetertrain\n"
+        code = f"{script}\nCOMP_WORDS=({line}); COMP_CWORD={len(words) - 1}; _shtab_hetertrain\n"
         code += 'printf "%s\\n" "${COMPREPLY[@]}"'
-        done = subprocess.run(["bash", "-c", code], capture_output=True, text=True, check=True)
+        done = subprocess.run(["bash"], input=code, capture_output=True, text=True, check=True)
         return set(done.stdout.split())
 
     assert "node" in complete("hetertrain", "no")
     assert complete("hetertrain", "node", "ap") == {"approve"}
     assert "--state" in complete("hetertrain", "node", "list", "--st")
+    assert complete("hetertrain", "vehicle", "enr") == {"enroll"}
+    assert "--node" in complete("hetertrain", "vehicle", "--no")
+    assert complete("hetertrain", "vehicle", "enroll", "--tok") == {"--token", "--token-file"}
+    assert complete("hetertrain", "job", "list", "--log-level", "d") == {"debug"}
+    assert complete("hetertrain", "vehicle", "--config", __file__[:-1]) == {__file__}
+    assert cli.main(["completion", "zsh"]) == 0
+    assert capsys.readouterr().out.startswith("#compdef hetertrain")
 
 
 def test_help_imports_neither_torch_nor_an_mqtt_client() -> None:

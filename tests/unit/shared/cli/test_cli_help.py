@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from hetertrain import cli
-from hetertrain.cli.parser import build_parser
+from hetertrain.cli.parser import build_parser, command_parsers
 from hetertrain.config import is_secret
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain_cloud.control.users import ROLES
@@ -67,10 +67,9 @@ def test_a_group_lists_its_commands(run, group: str) -> None:
 
 
 def test_every_command_has_help_for_every_argument() -> None:
-    top = build_parser(COMMANDS)
-    (subparsers,) = (a for a in top._actions if isinstance(a, argparse._SubParsersAction))
+    parsers = command_parsers(build_parser(COMMANDS))
     for name in COMMANDS:
-        parser = subparsers.choices[name]
+        parser = parsers[name]
         assert parser.format_help().startswith(f"usage: hetertrain {name}")
         assert [action.dest for action in parser._actions if not action.help] == [], name
 
@@ -124,7 +123,7 @@ def test_only_a_part_itself_lists_all_its_settings_but_its_commands_accept_them(
     command = COMMANDS[name]
     fields = {n: info for n, info in command.settings().model_fields.items() if not is_secret(info)}
     assert [each for each in command.shown_settings if not fnmatch.filter(fields, each)] == []
-    parser = build_parser(COMMANDS, name)._subparsers._group_actions[0].choices[name]
+    parser = command_parsers(build_parser(COMMANDS, name))[name]
     accepted = {action.dest: action.help != argparse.SUPPRESS for action in parser._actions}
     assert 0 < sum(accepted[field] for field in fields) < min(len(fields), 15)
 
@@ -147,7 +146,7 @@ def test_choices_are_listed(run) -> None:
     assert set(re.findall(r"\w+:(?:read|write)", run("token create --help").out)) == ROLES["admin"]
 
 
-def test_limit_acts_where_it_is_shown_and_warns_elsewhere(run, monkeypatch) -> None:
+def test_limit_acts_where_it_is_shown_and_is_refused_elsewhere(run, monkeypatch) -> None:
     def get(_path, cursor=None, limit=0, **_):
         begin = cursor or 0
         end = min(begin + limit, 3)
@@ -165,7 +164,7 @@ def test_limit_acts_where_it_is_shown_and_warns_elsewhere(run, monkeypatch) -> N
     assert "none yet" not in run("user list --limit 0").out
     assert "0 or more" in run("user list --limit -1", 2).err
     assert "--limit" not in run("node show --help").out
-    assert "--limit has no effect on node show" in run("node show car --limit 2").err
+    assert "unrecognized arguments: --limit" in run("node show car --limit 2", 2).err
 
 
 @pytest.mark.parametrize(
