@@ -8,18 +8,18 @@ reload, so whatever it answers afterwards follows the new files.
 
 from __future__ import annotations
 
-import ctypes
-import io
-import os
-import struct
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Callable
+from contextlib import ExitStack, closing
 from math import inf
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hetertrain.errors import TransportError
 from hetertrain.logging import get_logger
+
+if TYPE_CHECKING:
+    from inotify_simple import INotify
 
 CERTIFICATE_FILE, KEY_FILE = "broker.crt", "broker.key"
 ACL_FILE, STATIC_ACL_FILE = "acl", "edge-acl"
@@ -30,8 +30,6 @@ ANSWERS_WITHOUT_ACL = 3
 """A broker that has opened its key after so many requests, but never the ACL, does not use one.
 Fewer answers could all be the end of an earlier reload, which opens the key for each listener."""
 _ACLS = (ACL_FILE, STATIC_ACL_FILE)
-_IN_OPEN = 0x20
-_EVENT = struct.Struct("iIII")
 
 
 class Reload:
@@ -51,7 +49,7 @@ class Reload:
 
     def poll(self) -> bool:
         """Return whether the broker has opened its files, and otherwise ask it if that is due."""
-        opened = set(self._newly_opened())
+        opened = {event.name for event in self._events.read(timeout=0)} if self._events else set()
         self._opened |= opened
         if (KEY_FILE in opened or self._events is None) and self._request_at > -inf:
             self._answered.add(self._request_at)
@@ -68,13 +66,6 @@ class Reload:
         """Stop watching."""
         if self._events is not None:
             self._events.close()
-
-    def _newly_opened(self) -> Iterator[str]:
-        while self._events is not None and (data := self._events.read(4096)):
-            while data:
-                end = _EVENT.size + _EVENT.unpack_from(data)[-1]
-                yield os.fsdecode(data[_EVENT.size : end].rstrip(b"\0"))
-                data = data[end:]
 
 
 def reload_until_confirmed(folder: Path, request: Callable[[], object]) -> None:
@@ -94,14 +85,17 @@ def reload_until_confirmed(folder: Path, request: Callable[[], object]) -> None:
             time.sleep(POLL_SECONDS)
 
 
-def _watch(folder: Path) -> io.FileIO | None:
+def _watch(folder: Path) -> INotify | None:
     """Return the stream of a folder's inotify events. Without one, requests are only repeated."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    descriptor = libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
-    if descriptor >= 0:
-        if libc.inotify_add_watch(descriptor, os.fsencode(folder), _IN_OPEN) >= 0:
-            return io.FileIO(descriptor)
-        os.close(descriptor)
-    error, advice = os.strerror(ctypes.get_errno()), "raise the limits in /proc/sys/fs/inotify"
-    get_logger().warning("reload_not_confirmed", error=error, advice=advice)
-    return None
+    from inotify_simple import INotify, flags  # It is installed on Linux only.
+
+    try:
+        with ExitStack() as opened:
+            events = opened.enter_context(INotify())
+            events.add_watch(folder, flags.OPEN)
+            opened.pop_all()
+    except OSError as error:
+        advice = "raise the limits in /proc/sys/fs/inotify"
+        get_logger().warning("reload_not_confirmed", error=error.strerror, advice=advice)
+        return None
+    return events
