@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
 from hetertrain.errors import HetertrainError
 from hetertrain.identity.control import ControlClient
 from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
@@ -62,8 +64,7 @@ def launch(directory: Path, settings: CloudSettings) -> Iterator[Launched]:
 
         def is_serving() -> bool:
             # A cloud that has ended stays a zombie until it is waited for.
-            state = Path(f"/proc/{supervisor}/stat").read_text("ascii").rpartition(")")[2]
-            if state.split()[0] == "Z":
+            if psutil.Process(supervisor).status() == psutil.STATUS_ZOMBIE:
                 said = (directory / "cloud.log").read_text("utf-8").strip().rpartition("\n")[2]
                 raise HetertrainError(f"the cloud did not start: {said}")
             return is_open(settings.listen_port)

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import psutil
+
 WAITS_PER_RUN_MAX = 3.0
 """On an idle machine with two processors the demo's fleet waits one to two times as long as it
 runs. At four times it learns a little less in the same time, at ten times next to nothing.
@@ -93,7 +95,7 @@ def processor_seconds(pid: int) -> tuple[float, float]:
 
 
 def memory_mib(pid: int, kind: str = "VmRSS") -> float:
-    """Return how much memory a process holds, or ever held (``VmHWM``)."""
+    """Return how much memory a process holds, or ever held (``VmHWM``), which psutil omits."""
     lines = Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines()
     (line,) = (line for line in lines if line.startswith(kind))
     return int(line.split()[1]) / 1024
@@ -101,5 +103,5 @@ def memory_mib(pid: int, kind: str = "VmRSS") -> float:
 
 def cpu_seconds(pid: int) -> float:
     """Return the processor time that a process has had, in all of its threads."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    times = psutil.Process(pid).cpu_times()
+    return times.user + times.system

@@ -13,6 +13,7 @@ from multiprocessing.synchronize import Event
 from pathlib import Path
 
 import numpy as np
+import psutil
 
 import hetertrain
 from hetertrain.core.layout import Array
@@ -105,10 +106,9 @@ def _train(node: str, port: int, directory: Path, size: int, stopping: Event) ->
 
 
 def _agent_of(loop: int | None) -> int:
-    children = Path(f"/proc/{loop}/task/{loop}/children").read_text(encoding="ascii").split()
-    for child in map(int, children):
-        if b"vehicle" in Path(f"/proc/{child}/cmdline").read_bytes():
-            return child
+    for child in psutil.Process(loop).children():
+        if "vehicle" in " ".join(child.cmdline()):
+            return child.pid
     raise HetertrainError(f"the loop {loop} has no agent")
 
 

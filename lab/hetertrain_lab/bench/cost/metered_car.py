@@ -10,6 +10,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
 
+import psutil
+
 from hetertrain.errors import HetertrainError
 from hetertrain.identity.control import ControlClient
 from hetertrain.identity.enrolment import enrol
@@ -90,16 +92,9 @@ class MeteredCar:
 
 def process_tree(root: int) -> Iterator[int]:
     """Yield the ids of a process and its descendants."""
-    children: dict[int, list[int]] = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):
-            parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
-            children.setdefault(parent, []).append(int(stat.parent.name))
-    pending = [root]
-    while pending:
-        pid = pending.pop()
-        pending += children.get(pid, ())
-        yield pid
+    yield root
+    with suppress(psutil.NoSuchProcess):
+        yield from (child.pid for child in psutil.Process(root).children(recursive=True))
 
 
 def _written_bytes(root: int) -> int:
@@ -109,10 +104,9 @@ def _written_bytes(root: int) -> int:
     total = 0
     for pid in process_tree(root):
         try:
-            words = Path(f"/proc/{pid}/io").read_bytes().split()
-        except (FileNotFoundError, ProcessLookupError):
+            total += psutil.Process(pid).io_counters().write_bytes
+        except psutil.NoSuchProcess:
             continue
-        except OSError as error:
+        except (psutil.Error, OSError) as error:
             raise HetertrainError(f"cannot count the writes of process {pid}: {error}") from error
-        total += int(words[words.index(b"write_bytes:") + 1])
     return total

@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
+import psutil
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, WantedJob
@@ -130,5 +131,4 @@ def _write_bus(log: Path, dbc: Path, raw: np.ndarray) -> None:
 
 
 def _written_bytes(pid: int) -> int:
-    fields = Path(f"/proc/{pid}/io").read_text().split()
-    return int(fields[fields.index("write_bytes:") + 1])
+    return psutil.Process(pid).io_counters().write_bytes

@@ -18,6 +18,7 @@ from typing import Any
 
 import httpx2
 import numpy as np
+import psutil
 
 import hetertrain
 from hetertrain.identity.control import ControlClient
@@ -63,7 +64,7 @@ class Cloud:
         """Return the processor time of each part that runs."""
         found: Any = Counter()
         for part, pid in self.pids().items():
-            with suppress(FileNotFoundError):
+            with suppress(psutil.NoSuchProcess):
                 found[part] = cpu_seconds(pid)
         return Counter(found)
 

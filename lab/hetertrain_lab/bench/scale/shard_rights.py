@@ -14,6 +14,7 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
+import psutil
 from sqlalchemy import insert
 
 from hetertrain.core.messages import GATEWAY_ROLE
@@ -25,6 +26,7 @@ from hetertrain_cloud.control.db.tables import Cell, Node
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.scale.plane import REGIONS, full_plane
+from hetertrain_lab.demo.machine import processor_seconds
 
 VEHICLES_PER_SHARD, VEHICLES_PER_SHARD_QUICK, NUM_SHARDS = 5_000, 600, 20
 NUM_RELOADS, NUM_CHECK_INS = 3, 100
@@ -106,9 +108,9 @@ def _reload_seconds(folder: Path, acl: str) -> float:
 
 def _settled_cpu_seconds(pid: int) -> float:
     """Return a broker's CPU time once it sleeps, which it never does during a reload."""
-    process, deadline = Path("/proc", str(pid)), time.monotonic() + RELOAD_SECONDS_MAX
+    process, deadline = psutil.Process(pid), time.monotonic() + RELOAD_SECONDS_MAX
     while time.monotonic() < deadline:
         time.sleep(SETTLE_SECONDS)
-        if (process / "stat").read_text().rpartition(")")[2].split()[0] == "S":
-            return int((process / "schedstat").read_text().split()[0]) / 1e9
+        if process.status() == psutil.STATUS_SLEEPING:
+            return processor_seconds(pid)[0]
     raise TransportError(f"Mosquitto has not reloaded in {RELOAD_SECONDS_MAX:g} s")
