@@ -2,24 +2,35 @@
 
 from __future__ import annotations
 
-import codecs
 import difflib
+import json
 import math
 from collections.abc import Iterable, Sequence
 
-_SIZES = ("bytes", "kB", "MB", "GB", "TB", "PB")
 
+def encoding_of(content: bytes, *code_pages: str) -> str:
+    """Return the codec that reads a file and drops its byte order mark.
 
-def encoding_of(content: bytes) -> str:
-    """Return the Unicode codec that reads a file and drops its byte order mark."""
-    if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    # Without a mark, UTF-16 shows in the zero byte of each ASCII character.
-    if content[1:4:2] == b"\0\0":
-        return "utf-16-le"
-    return "utf-16-be" if content[0:4:2] == b"\0\0" else "utf-8-sig"
+    That is the form of Unicode that its first bytes show, or else the one of ``code_pages`` that
+    decodes it. Without code pages nothing is left to choose, and the content is not checked.
+
+    Raises:
+        UnicodeError: none of them decodes the content.
+    """
+    unicode = json.detect_encoding(content)
+    if not code_pages:
+        return unicode
+    from charset_normalizer import from_bytes  # It would add 1.4 MiB to every agent.
+
+    # The library rates samples as prose, and then takes some tables in UTF-8 for Windows-1252 or
+    # UTF-16. With empty samples it only asks which encodings decode the content, Unicode first.
+    candidates = [unicode.removesuffix("-sig"), *code_pages]
+    best = from_bytes(
+        content, steps=1, chunk_size=0, cp_isolation=candidates, preemptive_behaviour=False
+    ).best()
+    if best is None:
+        raise UnicodeError("its encoding is unknown")
+    return best.encoding if best.encoding in code_pages else unicode
 
 
 def closest(name: str, known: Iterable[str], similarity_min: float = 0.6) -> str:
@@ -53,17 +64,15 @@ def first_of(texts: Sequence[str], num_shown: int, separator: str = ", ") -> str
 
 def size(num_bytes: float | None) -> str:
     """Write a number of bytes, in powers of 1000."""
-    if num_bytes is None:
+    from humanize import naturalsize  # An idle agent never needs it.
+
+    if num_bytes is None or not math.isfinite(num_bytes):
         return "–"
-    unit = 0
-    # Three digits of 999.5 would be 1e+03.
-    while abs(num_bytes) >= 999.5 and unit < len(_SIZES) - 1:
-        num_bytes, unit = num_bytes / 1000, unit + 1
-    return f"{num_bytes:.3g} {_SIZES[unit]}" if unit else f"{num_bytes:.0f} bytes"
+    return naturalsize(round(num_bytes), format="%.3g").replace("Byte", "byte")
 
 
 def duration(seconds: float | None) -> str:
-    """Write how long something takes."""
+    """Write how long something takes. Operators act on it, so 25 hours are not "a day"."""
     if seconds is None:
         return "–"
     if seconds < 1:

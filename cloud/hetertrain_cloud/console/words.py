@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
+import humanize
+
 from hetertrain.core.tiers import TIERS
 from hetertrain.labels import label as label
 from hetertrain.text import duration as duration
@@ -47,12 +49,7 @@ def doing_tone(doing: str) -> Tone:
 
 def rate(bits_per_second: float | None) -> str:
     """Write a link's rate."""
-    if not bits_per_second:
-        return "not measured yet"
-    for unit, factor in (("Gbit/s", 1e9), ("Mbit/s", 1e6), ("kbit/s", 1e3)):
-        if bits_per_second >= 0.9995 * factor:  # Else three digits could be 1e+03.
-            return f"{bits_per_second / factor:.3g} {unit}"
-    return f"{bits_per_second:.0f} bit/s"
+    return humanize.metric(bits_per_second, "bit/s") if bits_per_second else "not measured yet"
 
 
 def percent(share: float) -> str:

@@ -14,6 +14,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
+from humanize import natural_list
 from rich import box
 from rich.console import Console
 from rich.table import Table
@@ -89,7 +90,7 @@ def verdict(report: Report) -> tuple[str, ...]:
     won = [each.name for each in others if each.error > TIE_RATIO * fleet.error]
     tied = [each.name for each in others if each.name not in lost + won]
     groups = {"more error than": lost, "about as much error as": tied, "less error than": won}
-    clauses = [f"{words} {_listed(names)}" for words, names in groups.items() if names]
+    clauses = [f"{words} {natural_list(names)}" for words, names in groups.items() if names]
     terms = (
         "Pooled training has all vehicles' data in one place, and as many steps as the fleet. "
         "A lone car has only its own data, and its share of the steps; its score is the mean of "
@@ -98,10 +99,6 @@ def verdict(report: Report) -> tuple[str, ...]:
     if len(report.runs) > 1:
         terms += " FedAvg has the same vehicles, links and time, and is uncompressed."
     return f"{fleet.name} has {', and '.join(clauses)}.", terms
-
-
-def _listed(names: list[str]) -> str:
-    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
 def show_ending(

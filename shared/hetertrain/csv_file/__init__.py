@@ -74,7 +74,7 @@ class CsvFile:
         found = {
             SEPARATORS.get(separator, repr(separator)): separator != ",",
             "decimal commas": bool(self._comma_columns),
-            f"the encoding {encoding}": encoding != "utf-8-sig",
+            f"the encoding {encoding}": encoding != "utf-8",
             "a byte order mark": self.content.has_mark,
             "lines above the header": self._header.line > 1,
             "spaces around column names": list(self.columns) != self._header.cells,

@@ -13,10 +13,12 @@ import sys
 import tarfile
 import zipfile
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
+from statistics import mode
 from typing import Any, BinaryIO
 
 from zstandard import ZstdDecompressor, ZstdError
@@ -41,7 +43,13 @@ _HOLE = bytes(256)
 """A disk block that was never written, in compressed data."""
 _NOT_NUL = re.compile(rb"[^\0]")
 _BINARY = re.compile(r"[\x01-\x08]")
-_UNDECODED = re.compile(r"[\udc80-\udcff]+")
+_CHARACTER = re.compile(rb"[\x80-\xff][\x80-\xbf]{0,3}")
+_CUT_CHARACTER = re.compile(
+    rb"([\xc2-\xde\xe2\xf0]|[\xe0-\xf4][\x80-\xbf]|[\xf0-\xf4][\x80-\xbf]{2})\Z"
+)
+"""At a file's end. Any other single byte is likelier a last letter such as é."""
+_UNDECODED = re.compile(r"(?<![\0\udc80-\udcff])[\udc80-\udcff]+(?=[^\0\udc80-\udcff])")
+"""Bytes that neither a NUL nor the file's end explains."""
 _UNDECODED_LINE = re.compile(r"(?<![^\r\n\0])[^\r\n\0\udc80-\udcff]*[\udc80-\udcff][^\r\n\0]*")
 """A line with a cut character, up to its end or a NUL."""
 
@@ -83,7 +91,7 @@ class PlainFile:
     """After the byte order mark."""
     end: int
     has_comma: bool
-    encoding = "utf-8-sig"
+    encoding = "utf-8"
 
     @property
     def has_mark(self) -> bool:
@@ -156,10 +164,10 @@ def read_content(path: Path, bytes_max: int | None) -> Content:
         data, is_cut = _read_bytes(path, bytes_max)
     except (*_STREAM_ERRORS, OverflowError, zipfile.BadZipFile, tarfile.TarError) as error:
         raise TableError(f"cannot read the table {path}: {error}") from error
-    encoding, utf8 = encoding_of(data), data
+    encoding, utf8 = "utf-8", data
     if not data.isascii() or b"\0" in data:
         try:
-            text, encoding = _decode(data, encoding)
+            text, encoding = _decode(data)
         except UnicodeError as error:
             raise not_text(path) from error
         if "\0" in text and _BINARY.search(text):
@@ -175,26 +183,37 @@ def not_text(path: Path) -> TableError:
     )
 
 
-def _decode(data: bytes, encoding: str) -> tuple[str, str]:
+def _decode(data: bytes) -> tuple[str, str]:
     """Return the text and its encoding, or raise ``UnicodeError``."""
-    if encoding != "utf-8-sig":
+    if not (encoding := encoding_of(data)).startswith("utf-8"):
         decoder = codecs.getincrementaldecoder(encoding)()
         return decoder.decode(data) + "\0" * bool(decoder.getstate()[0]), encoding
-    body = data.rstrip(b"\0")
+    # One cut character makes a whole file invalid as UTF-8, so three characters stand for it.
+    found = [encoding_of(each, "cp1252") for each in islice(_characters(data), 3)]
+    encoding = mode(each.removesuffix("-sig") for each in found or [encoding])
+    body = data.removeprefix(codecs.BOM_UTF8).rstrip(b"\0")
+    end = "\0" * data.endswith(b"\0")
     with suppress(UnicodeError):
-        return body.decode(encoding) + "\0" * (len(body) < len(data)), encoding
-    decoder = codecs.getincrementaldecoder(encoding)("surrogateescape")
-    pieces = _UNDECODED.split(text := decoder.decode(body))
-    rest = decoder.getstate()[0]  # The start of a character.
-    intact = sum(len(piece) - len(piece.encode("ascii", "ignore")) for piece in pieces)
-    # Alone, these bytes are likelier a last letter such as é than the start of a character.
-    is_letter = len(rest) == 1 and rest[0] >= 0xDF and rest not in b"\xe2\xf0"
-    if len(pieces) - 1 < intact or (len(pieces) == 1 and not is_letter):  # A few cut characters.
-        is_cut = bool(rest) or len(body) < len(data)
-        return _UNDECODED_LINE.sub("?\0", text) + "\0" * is_cut, encoding
-    if not pieces[0].isascii():
-        raise UnicodeError("two files of different encodings are joined")
-    return data.decode("cp1252"), "cp1252"
+        return body.decode(encoding) + end, encoding
+    # A logger that is restarted appends to its cut line, which may end inside a character.
+    text = body.decode(encoding, "surrogateescape")
+    if len(_UNDECODED.findall(text)) >= max(1, len(body) - len(text)):
+        raise UnicodeError("too few characters are whole")
+    return _UNDECODED_LINE.sub("?\0", text) + end, encoding
+
+
+def _characters(data: bytes) -> Iterator[bytes]:
+    """Yield the characters beyond ASCII, except those that a NUL or the file's end may have cut."""
+    end = 0
+    for block in range(0, len(data), _CHUNK_BYTES):
+        # This test is many times as fast as the search.
+        while not data[max(block, end) : block + _CHUNK_BYTES].isascii():
+            found = _CHARACTER.search(data, max(block, end))
+            assert found is not None
+            start, end = found.span()
+            is_at_nul = b"\0" in data[max(0, start - 1) : end + 1]
+            if not (is_at_nul or _CUT_CHARACTER.match(data, start)):
+                yield found[0]
 
 
 def _read_bytes(path: Path, limit: int | None) -> tuple[bytes, bool]:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from hetertrain.errors import LogError
 from hetertrain.logs.log import check_expansion
+from hetertrain.text import encoding_of
 
 CUT = "\0"
 """Ends a line that has no line end, and so may be incomplete."""
@@ -28,9 +29,8 @@ def lines_of(path: Path) -> Iterator[str]:
     rest, decoder = "", None
     for block in blocks_of(path):
         if decoder is None:  # PowerShell redirects output as UTF-16.
-            is_wide = block.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-            decoder = codecs.getincrementaldecoder("utf-16" if is_wide else "latin-1")("replace")
-        text = rest + decoder.decode(block.removeprefix(codecs.BOM_UTF8)).replace("\r", "\n")
+            decoder = codecs.getincrementaldecoder(encoding_of(block.lstrip(b"\0")))("replace")
+        text = rest + decoder.decode(block).replace("\r", "\n")
         *lines, rest = (_PADDING.sub(CUT + "\n", text) if CUT in text else text).split("\n")
         if len(rest) > _LINE_CHARACTERS_MAX:
             raise LogError("it does not consist of lines of text")

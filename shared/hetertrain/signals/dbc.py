@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hetertrain.errors import SettingsError
-from hetertrain.text import printable
+from hetertrain.text import encoding_of, printable
 
 _MULTIPLEXED = re.compile(r"^[ \t]*SG_\s+\w+\s+(?!M\b)\w+\s*:", re.MULTILINE)
 
@@ -55,11 +54,8 @@ def read_dbc(path: Path, content: bytes) -> Dbc:
 
 
 def _text(content: bytes) -> str:
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    try:
-        text = content.decode("utf-16" if is_wide else "utf-8-sig")
-    except UnicodeDecodeError:
-        text = content.decode("cp1252", "replace")
+    # Latin-1 decodes any byte, so a comment in an Asian code page does not cost the signals.
+    text = content.decode(encoding_of(content, "cp1252", "latin_1"), "replace")
     return text.replace("\r\n", "\n").replace("\r", "\n") + "\n"
 
 

@@ -59,16 +59,19 @@ def test_no_pattern_repeats_a_plain_group_possessively() -> None:
     assert faulty == []
 
 
-def test_an_agent_loads_large_libraries_only_when_it_uses_them() -> None:
+def test_an_agent_loads_large_libraries_only_when_it_uses_them(tmp_path: Path) -> None:
+    (settings := tmp_path / "settings.toml").write_text("# Köln", encoding="utf-8")
     code = (
-        "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent\n"
+        "import pathlib, sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent\n"
         "assert not {'asyncio', 'cryptography'} & sys.modules.keys()\n"
         "import hetertrain.identity.enrolment\n"
         "assert 'httpx2' not in sys.modules\n"
+        "hetertrain.config.read_text(pathlib.Path(sys.argv[1]), 'the settings')\n"
+        "assert not {'charset_normalizer', 'humanize', 'psutil'} & sys.modules.keys()\n"
         "import asyncio, rich, structlog\n"
         "asyncio.run(structlog.get_logger().ainfo('works'))"
     )
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=300)
+    subprocess.run([sys.executable, "-c", code, settings], check=True, timeout=300)
 
 
 def test_an_agent_and_a_gateway_never_import_torch_or_what_draws_tables() -> None:

@@ -61,4 +61,4 @@ def test_a_bad_initial_model_is_refused_before_it_is_uploaded(content, reason, t
 
 def test_a_figure_that_rounds_to_a_thousand_takes_the_next_unit():
     assert [size(n) for n in (999, 999_499, 999_700)] == ["999 bytes", "999 kB", "1 MB"]
-    assert [rate(n) for n in (999_400, 999_700)] == ["999 kbit/s", "1 Mbit/s"]
+    assert [rate(n) for n in (999_400, 999_700)] == ["999 kbit/s", "1.00 Mbit/s"]

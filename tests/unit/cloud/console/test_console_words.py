@@ -68,7 +68,7 @@ def test_a_name_keeps_its_spelling_at_the_start_of_a_sentence(text: str, first: 
 
 
 def test_a_tier_is_written_with_the_rate_of_its_links() -> None:
-    assert words.tier("t2") == "t2: 5 Mbit/s"
+    assert words.tier("t2") == "t2: 5.00 Mbit/s"
     assert words.tier("own") == "own"
 
 
@@ -208,7 +208,7 @@ def test_a_gateway_at_work_is_shown_with_its_cell_and_what_it_waits_for() -> Non
     }
     assert gateways.status(gateway(waiting_for="updates, 1/2 received"))["note"] == "trains too"
     assert gateways.backlog(gateway()) == "1 update, 52 kB"
-    assert gateways.uplink(gateway()) == "t3, 48 Mbit/s"
+    assert gateways.uplink(gateway()) == "t3, 48.0 Mbit/s"
     assert gateways.version(gateway()) == "17, and 3 models of its own"
 
 
