@@ -17,8 +17,8 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--confine-gateways",
         action="store_true",
-        help="let a gateway publish only to its own vehicles; gateways on this broker and their "
-        "vehicles then need version 0.8.0",
+        help="let a gateway publish only to its own vehicles; their permissions must "
+        "include the cells' inboxes",
     )
     for flag, text in (
         ("--vehicles", "vehicles to include"),

@@ -22,7 +22,7 @@ WATCHED_EXTERNALLY = (
     topics.log(_ANY),
     topics.status(_ANY, _ANY),
     topics.members(_ANY, _ANY),
-    topics.CELLS,  # A broker that refuses this predates the list: see ``own_role``.
+    topics.CELLS,
 )
 """What the control plane listens to at a broker whose rights it does not manage."""
 WATCHED = (*WATCHED_EXTERNALLY, topics.first_state(_ANY))
@@ -42,9 +42,13 @@ class Rights:
 
 
 def node_rights(node: str, role: str, jobs: list[str], inboxes: Iterable[str] = ()) -> Rights:
-    """Return all rights of a node that works on ``jobs``; see ``own_rights`` for ``inboxes``."""
-    own = own_rights(node, role, jobs, inboxes)
-    return Rights(own.publish, own.subscribe | broadcasts(role, jobs))
+    """Return all rights of a node that works on ``jobs``.
+
+    A gateway may publish to the general inboxes of the nodes in ``inboxes``, where ``+`` means all.
+    """
+    own = own_rights(node, role, jobs)
+    general = map(topics.inbox, inboxes if role == GATEWAY_ROLE else ())
+    return Rights(own.publish.union(general), own.subscribe | broadcasts(role, jobs))
 
 
 def broadcasts(role: str, jobs: Iterable[str]) -> frozenset[str]:
@@ -60,11 +64,8 @@ def broadcasts(role: str, jobs: Iterable[str]) -> frozenset[str]:
     return heard | {topics.CELLS, *(topics.presence(job, _ANY) for job in (topics.NO_JOB, *jobs))}
 
 
-def own_rights(node: str, role: str, jobs: Iterable[str], inboxes: Iterable[str] = ()) -> Rights:
-    """Return what a node may do besides hearing its jobs' ``broadcasts``.
-
-    A gateway may publish to the general inboxes of the nodes in ``inboxes``, where ``+`` means all.
-    """
+def own_rights(node: str, role: str, jobs: Iterable[str]) -> Rights:
+    """Return what a node may do besides hearing its jobs' ``broadcasts``."""
     publish = {topics.log(node), topics.files(node, _ANY), topics.probe(node, _ANY)}
     publish.add(topics.state(node, topics.NO_JOB))
     # Its own state too, to notice another process in its name.
@@ -86,7 +87,7 @@ def own_rights(node: str, role: str, jobs: Iterable[str], inboxes: Iterable[str]
             subscribe |= {topics.up(job, node, _ANY, _ANY), topics.state(_ANY, job, node)}
     if role == GATEWAY_ROLE:
         publish |= {topics.inbox(_ANY, node), topics.members(topics.NO_JOB, node)}
-        publish.update(map(topics.inbox, (node, *inboxes)))  # An older doctor tests its own.
+        publish.add(topics.inbox(node))
         subscribe.add(topics.files(_ANY, node))
     else:
         subscribe.add(topics.inbox(node, _ANY))

@@ -50,24 +50,20 @@ class FleetRights:
     """The labelled jobs of each vehicle that has any."""
     gateways: Mapping[str, Jobs] = field(default_factory=dict)
     """All jobs of each active gateway."""
-    leased: Mapping[str, list[str]] = field(default_factory=dict)
-    """By gateway, the vehicles to whose general inboxes it may publish."""
     locked_out: frozenset[str] = frozenset()
     revoked: tuple[str, ...] = ()
     """What the revocation list is made of."""
 
     @cached_property
     def urgent_digest(self) -> str:
-        """Covers all but the members of jobs and the leases, which change often."""
+        """Covers all but the members of jobs, which change often."""
         jobs = (self.open_jobs, self.labelled_jobs)
         return _digest(jobs, sorted(self.gateways.items()), sorted(self.locked_out), self.revoked)
 
     @cached_property
     def digest(self) -> str:
         """Covers everything."""
-        return _digest(
-            self.urgent_digest, sorted(self.members.items()), sorted(self.leased.items())
-        )
+        return _digest(self.urgent_digest, sorted(self.members.items()))
 
     def widened_since(self, before: FleetRights) -> set[str]:
         """Return the jobs that somebody may hear who could not ``before``."""
@@ -94,9 +90,8 @@ def cloud_acl(fleet: FleetRights | None) -> str:
     written = (*ORDERS, TOPIC, *marks, topics.state(topics.ANY))
     control = Rights(frozenset(written), frozenset((*WATCHED, RESPONSE_TOPIC)))
     users = {CONTROL: control, AGGREGATOR: aggregator_rights()}
-    leased = fleet.leased if fleet else {}
     for name, jobs in sorted(fleet.gateways.items()) if fleet else ():
-        users[name] = node_rights(name, GATEWAY_ROLE, list(jobs), leased.get(name, ()))
+        users[name] = node_rights(name, GATEWAY_ROLE, list(jobs))
     return _render(fleet, users)
 
 

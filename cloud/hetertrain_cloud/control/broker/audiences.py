@@ -13,10 +13,8 @@ from hetertrain_cloud.control.broker.access import Rights, broadcasts, own_right
 from hetertrain_cloud.control.db.tables import Job, Node
 
 
-def fleet_rights(
-    nodes: Iterable[Node], jobs: Iterable[Job], leased: Mapping[str, list[str]] | None = None
-) -> dict[str, Rights]:
-    """Return each node's rights, by its name. ``leased`` is the result of ``leases.leased``."""
+def fleet_rights(nodes: Iterable[Node], jobs: Iterable[Job]) -> dict[str, Rights]:
+    """Return each node's rights, by its name."""
     # Joining an audience ends a node's session, so the one of all nodes exists without jobs, too.
     groups: dict[str, list[Job]] = {_name({}): []}
     for job in jobs:
@@ -29,7 +27,7 @@ def fleet_rights(
             heard[node.role] = {group: broadcasts(node.role, names[group]) for group in groups}
         mine = [name for name, of in groups.items() if not (of and of[0].missing(node.labels))]
         of = (job for group in mine for job in names[group])
-        own = own_rights(node.name, node.role, of, (leased or {}).get(node.name, ()))
+        own = own_rights(node.name, node.role, of)
         shared = {f"{node.role}-{group}": heard[node.role][group] for group in mine}
         rights[node.name] = replace(own, shared=shared)
     return rights

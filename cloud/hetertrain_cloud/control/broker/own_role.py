@@ -1,4 +1,7 @@
-"""Completes the control plane's own role at a broker that an earlier release set up."""
+"""Completes the control plane's own role at a broker with dynamic security.
+
+The role is stored data: the plugin's file keeps the rules of the release that set the broker up.
+"""
 
 from __future__ import annotations
 

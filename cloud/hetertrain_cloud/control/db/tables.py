@@ -265,17 +265,6 @@ class Node(Table):
     __table_args__ = (Index("ix_node_state_name", "state", "name"),)
 
 
-class InboxLease(Table):
-    """A gateway's right to publish to a vehicle's general inbox (``control.broker.leases``)."""
-
-    __tablename__ = "inbox_lease"
-
-    gateway: Mapped[str] = mapped_column(_NAME, primary_key=True)
-    node: Mapped[str] = mapped_column(_NAME, primary_key=True)
-    granted_at: Mapped[datetime] = mapped_column(UtcTime)
-    expires_at: Mapped[datetime] = mapped_column(UtcTime)
-
-
 class BrokerGuest(Table):
     """A vehicle that a broker lists because it has been there (``control.broker.guests``)."""
 

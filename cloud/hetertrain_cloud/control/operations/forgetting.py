@@ -30,7 +30,6 @@ from hetertrain_cloud.control.db.tables import (
     BrokerGuest,
     Claim,
     ForgottenNode,
-    InboxLease,
     Job,
     Json,
     LeaderRequest,
@@ -115,7 +114,6 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
     """Take a vehicle out of jobs, releases and questions; a repeat is harmless."""
     alias = new_alias()
     transaction.execute(delete(LeaderRequest).where(LeaderRequest.node == name))
-    transaction.execute(delete(InboxLease).where(InboxLease.node == name))
     transaction.execute(delete(BrokerGuest).where(BrokerGuest.node == name))
     transaction.execute(delete(Participation).where(Participation.node == name))
     for job in transaction.scalars(select(Job).order_by(Job.name).with_for_update()):

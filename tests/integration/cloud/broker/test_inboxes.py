@@ -19,7 +19,6 @@ from hetertrain.wire.files import FileRequest
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.control.broker.acl import cloud_acl
-from hetertrain_cloud.control.broker.leases import Leases
 from hetertrain_edge.relay.cell_inboxes import CellInboxes
 from tests.support.builders import make_state
 from tests.support.cloud.control import enrol, say
@@ -77,7 +76,18 @@ def test_a_vehicle_falls_back_if_the_brokers_rights_lack_its_cells_inbox():
     assert not unpack(car.uplink.beat(1.0).send[0].frame).cell_inbox
 
 
-def test_a_gateway_uses_the_general_inbox_only_for_older_agents_or_older_rights():
+def test_a_vehicle_keeps_its_cells_inbox_at_a_broker_that_has_no_rights_for_it_yet():
+    car = vehicle("depot")
+    for _ in range(2):
+        for topic in car.uplink.subscriptions:
+            car.take(mqtt.Denied(topic, "Not authorized"), 1.0)
+        assert OF_DEPOT in car.uplink.subscriptions
+    assert unpack(car.uplink.beat(1.0).send[0].frame).cell_inbox
+    car.take(mqtt.Denied(OF_DEPOT, "Not authorized"), 2.0)
+    assert OF_DEPOT not in car.uplink.subscriptions
+
+
+def test_a_gateway_uses_the_general_inbox_only_where_the_broker_refuses_the_cells():
     sent, nodes = [], {}
     inboxes = CellInboxes(SimpleNamespace(publish=sent.extend), "depot", nodes)
 
@@ -86,12 +96,12 @@ def test_a_gateway_uses_the_general_inbox_only_for_older_agents_or_older_rights(
         return sent.pop().topic
 
     asked = FileRequest(node="car", file="a" * 64, start=0, num_bytes=1, chunk_bytes=256)
-    for is_new, expected in ((False, GENERAL), (True, OF_DEPOT)):
-        frame = pack(replace(asked, cell_inbox=is_new))
+    for hears, expected in ((False, GENERAL), (True, OF_DEPOT)):
+        frame = pack(replace(asked, cell_inbox=hears))
         inboxes.handle_south(mqtt.Received(topics.files("car", "depot"), frame), 0.0)
         assert topic() == expected
-    for is_new, expected in ((False, GENERAL), (True, OF_DEPOT)):
-        nodes["car"] = make_state("car", cell_inbox=is_new)
+    for hears, expected in ((False, GENERAL), (True, OF_DEPOT)):
+        nodes["car"] = make_state("car", cell_inbox=hears)
         assert topic() == expected
     for refused, expected in ((OF_DEPOT, GENERAL), (GENERAL, OF_DEPOT)):
         inboxes.handle_south(mqtt.Denied(f"publish on {refused}", "Not authorized"), 0.0)
@@ -106,7 +116,6 @@ def writers(bench):
 
     def find():
         plane = bench.plane
-        Leases(plane.database, plane.live).review(plane.now())
         rights = plane.rights()
         found = [
             name
@@ -119,25 +128,11 @@ def writers(bench):
     return find
 
 
-def test_no_gateway_gets_the_general_inbox_by_its_own_word_or_for_a_new_agent(bench, writers):
+def test_no_gateway_gets_the_general_inbox_by_its_own_word_or_by_its_vehicles(bench, writers):
     say(bench, "depot", role="edge", cell_inbox=True)
     (other := Depot("other")).hear(make_state("car"), bench.plane.live.clock())
     other.deliver(bench.plane.live)
     assert not writers()
-    say(bench, "car", cell="depot", cell_inbox=True)
-    assert not writers()
-
-
-@pytest.mark.parametrize(("is_new_agent", "minutes"), [(False, 7 * 24 * 60), (True, 10)])
-def test_older_nodes_get_a_lease_that_ends_after_the_vehicle_has_left(
-    bench, writers, is_new_agent, minutes
-):
-    say(bench, "depot", role="edge", cell_inbox=not is_new_agent)
-    say(bench, "car", cell="depot", cell_inbox=is_new_agent)
-    for _ in range(3):
-        assert writers() == ["depot"]
-        bench.clock.move(minutes=minutes - 1)
-    say(bench, "car")
-    assert writers() == ["depot"]
-    bench.clock.move(minutes=1)
-    assert not writers()
+    for hears in (True, False):
+        say(bench, "car", cell="depot", cell_inbox=hears)
+        assert not writers()

@@ -49,17 +49,17 @@ def test_a_shard_lists_those_that_rank_it_best_and_all_of_its_favourites():
 
 
 @pytest.mark.parametrize("broker", ["s0", "depot", "cloud"])
-def test_guests_and_older_agents_are_listed_but_only_if_they_are_members(broker):
+def test_guests_are_listed_but_only_if_they_are_members(broker):
     fleet = fleet_of(2000)
-    guest, older = [name for name in fleet.members if rank("s0", name) == 9][:2]
+    guest = next(name for name in fleet.members if rank("s0", name) == 9)
     guests = {broker: frozenset((guest, "outsider"))}
-    where = replace(WHERE, guests=guests, older=frozenset((older,)))
+    where = replace(WHERE, guests=guests)
 
     def names(where):
         is_cloud = broker == "cloud"
         return set(at_cloud(fleet, where).members) if is_cloud else listed(fleet, where, broker)
 
-    assert names(where) - names(WHERE) == {guest, older}
+    assert names(where) - names(WHERE) == {guest}
 
 
 def test_rosters_follow_shards_that_start_and_leave_as_if_they_were_computed_anew():
@@ -74,18 +74,13 @@ def test_a_depots_rights_ignore_the_rest_of_the_fleet_but_no_revocation():
     where = replace(WHERE, guests={"depot": frozenset(("car-1",))})
     kept = Rosters()
     before = kept.at_shard(fleet_of(50), where, "depot", ["depot"])
-    grown = replace(fleet_of(500), gateways={"other": ("j",)}, leased={"other": ["car-1"]})
+    grown = replace(fleet_of(500), gateways={"other": ("j",)})
     moved = replace(where, shards=SHARDS - {"s0"})
     assert kept.at_shard(grown, moved, "depot", ["depot"]).digest == before.digest
 
     after = kept.at_shard(replace(grown, locked_out=frozenset(("far",))), moved, "depot", ["depot"])
     assert after.urgent_digest != before.urgent_digest
     assert "user far\ntopic deny #" in cell_acl(after, ["depot"])
-
-
-@pytest.mark.parametrize(("software", "asks"), [("0.7.0", 0), ("other", 0), ("0.8.0.dev0", 1)])
-def test_only_agents_from_0_8_on_are_expected_to_ask(software, asks):
-    assert rosters.asks_for_admission(software) == asks
 
 
 def test_the_estimate_of_a_reload_matches_what_was_measured():

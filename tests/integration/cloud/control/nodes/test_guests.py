@@ -50,17 +50,14 @@ def test_a_depot_keeps_its_vehicles_for_months_also_one_that_joins_the_job_later
     assert listed(fleet, "depot") == ["car-1"]
 
 
-def test_the_clouds_broker_lists_those_that_stay_there_and_older_agents(fleet):
+def test_the_clouds_broker_lists_those_that_stay_there(fleet):
     state = first_state(node="car-1", job="none", cell="cloud", tier="t2", role="vehicle")
     fleet.plane.live.see(state)
     fleet.plane.live.see(replace(state, node="car-2", is_online=False))
     fleet.plane.guests.hear("cloud", ["car-1", "car-2"])
     assert listed(fleet) == []
     assert listed(fleet) == ["car-1"]
-    with fleet.plane.database.begin() as transaction:
-        transaction.get(Node, "car-2").software = "0.7.0"
-    fleet.clock.move(minutes=1)
-    assert (listed(fleet), listed(fleet, "depot")) == (["car-1", "car-2"], ["car-2"])
+    assert listed(fleet, "depot") == []
 
 
 def test_a_revoked_node_is_locked_out_until_long_after_its_certificates_have_expired(fleet):

@@ -1,0 +1,15 @@
+"""Drop the gateways' leases on vehicles' general inboxes."""
+
+from __future__ import annotations
+
+from alembic import op
+
+revision = "0033"
+down_revision = "0032"
+branch_labels = None
+depends_on = None
+
+
+def upgrade() -> None:
+    """Drop the table. It held only temporary rights, which followed from heartbeats."""
+    op.drop_table("inbox_lease")
