@@ -12,7 +12,7 @@ import pytest
 from hetertrain.text import many
 from tests.support.programs import MISSING
 
-ALLOWED = ("only root can act as other users", "only Mosquitto 2.0 has this defect")
+ALLOWED = ("only root can act as other users",)
 FILES_SHOWN = 8
 
 

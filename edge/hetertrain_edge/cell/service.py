@@ -84,9 +84,8 @@ class CellService:
         """
         self._settings, self._log = settings, get_logger(node=settings.node)
         address = (settings.listen_host, settings.listen_port)
-        credential = partial(settings.credential, gateway_name(settings.node, topics.NO_JOB))
         self._broker = Mosquitto(
-            settings.broker_directory, *address, lambda _: OPTIONS, "--listen-port", credential
+            settings.broker_directory, *address, lambda _: OPTIONS, "--listen-port"
         )
         self._owner = own_directory(settings.directory)
         self._host = host

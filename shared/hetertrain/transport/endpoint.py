@@ -8,9 +8,9 @@ from pathlib import Path
 
 SESSION_EXPIRY_SECONDS = 0
 """A session ends with its connection. The protocol requests again what a break has lost, and
-offline sessions corrupt Mosquitto 2.0 (``offline_sessions``)."""
+Mosquitto 2.0 uses freed memory after it has reloaded with an offline session."""
 KEEPALIVE_SECONDS = 29
-"""In Mosquitto's log, this value marks a client that leaves no session. Older clients send 30."""
+"""A managed broker of 0.9.0 takes this value for the mark of a client that leaves no session."""
 QUIET_KEEPALIVE_SECONDS = 121
 """This value marks such a client too. A broker notices a dead link within about three minutes."""
 

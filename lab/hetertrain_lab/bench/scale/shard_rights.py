@@ -93,7 +93,7 @@ def _reload_seconds(folder: Path, acl: str) -> float:
     (folder / ACL_FILE).write_text(acl)
     with socket.create_server((HOST, 0)) as free:
         port = free.getsockname()[1]
-    broker = Mosquitto(folder, HOST, port, lambda _: f"acl_file {ACL_FILE}\n", "a free port", dict)
+    broker = Mosquitto(folder, HOST, port, lambda _: f"acl_file {ACL_FILE}\n", "a free port")
     broker.start(time.monotonic())
     try:
         assert broker.process is not None, "it has started"

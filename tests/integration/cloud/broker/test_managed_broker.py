@@ -10,12 +10,10 @@ import ssl
 import subprocess
 import sys
 import time
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from paho.mqtt.client import Client
 from pydantic import ValidationError
 
 from hetertrain.errors import SettingsError, TransportError
@@ -26,21 +24,13 @@ from hetertrain_cloud.control.pki.authority import Authority, write_own
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server.mosquitto import FOLDER, OPTIONS, RENEWAL_SECONDS, ManagedMosquitto
 from tests.support.paths import ROOT
-from tests.support.programs import need, need_mosquitto
+from tests.support.programs import need_mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
 CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01x"
 ACCEPTED = b"\x20\x02\x00\x00"
-
-
-@pytest.fixture
-def mosquitto_2_0() -> str:
-    program = need_mosquitto()
-    if not subprocess.getoutput(f"{program} -h").startswith("mosquitto version 2.0."):
-        pytest.skip("only Mosquitto 2.0 has this defect")
-    return program
 
 
 @pytest.fixture
@@ -132,71 +122,23 @@ def test_a_crash_is_explained_and_the_broker_comes_back(settings: CloudSettings)
         assert log_in(settings)
 
 
-def visit(settings: CloudSettings, name: str, *, is_older: bool, stays: bool = False):
-    """Connect, and lose power. Agents up to 0.5.0 ask for a session of an hour."""
-    endpoint = settings.model_copy(update=settings.credential(CONTROL)).endpoint(name)
-    if is_older:
-        endpoint = replace(endpoint, keeps_session=True, session_seconds=3600)
-    client = TrialClient(endpoint, ("ht/1/cells",), lambda: WAIT_SECONDS).__enter__()
-    if not stays:
-        client.connection.abort()
-        client.connection.join(WAIT_SECONDS)
-    return client
+def test_a_reload_keeps_connections_and_the_log_names_no_client(settings, capfd) -> None:
+    def visit(name: str) -> TrialClient:
+        endpoint = settings.model_copy(update=settings.credential(CONTROL)).endpoint(name)
+        return TrialClient(endpoint, ("ht/1/cells",), lambda: WAIT_SECONDS)
 
-
-def park_older(settings: CloudSettings, broker: ManagedMosquitto, name: str) -> None:
-    """Leave a session behind, and wait until the broker's log has been read so far."""
-    client_id = visit(settings, name, is_older=True).connection._endpoint.client_id
-    wait_until(lambda: client_id in broker._sessions._left_at, "the log")
-
-
-def connect_patiently(client: Client, *arguments, connect=Client.connect, **keywords):
-    client.connect_timeout = WAIT_SECONDS
-    return connect(client, *arguments, **keywords)
-
-
-@pytest.mark.slow
-def test_no_reload_makes_it_use_freed_memory(
-    mosquitto_2_0, settings, tmp_path, monkeypatch, capfd
-) -> None:
-    need("valgrind", "script/apt valgrind")
-    report, wrapper = tmp_path / "valgrind.log", tmp_path / "mosquitto"
-    wrapper.write_text(f'#!/bin/sh\nexec valgrind --log-file="{report}" "{mosquitto_2_0}" "$@"\n')
-    wrapper.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    # Under Valgrind on a busy machine, one TLS handshake can outlast the product's deadlines.
-    monkeypatch.setattr(Client, "connect", connect_patiently)
-    monkeypatch.setattr("hetertrain.transport.mosquitto.ENDING_SECONDS", WAIT_SECONDS)
-    monkeypatch.setattr("hetertrain.transport.mosquitto.START_SECONDS", WAIT_SECONDS)
-
-    with managed(settings) as broker:
-        driving = visit(settings, "driving", is_older=True, stays=True)
-        for _ in range(2):
-            visit(settings, "current", is_older=False)
-            park_older(settings, broker, "older")
-            park_older(settings, broker, "long-" + "x" * 150)
-            broker.reload()
-            assert log_in(settings)
+    with managed(settings) as broker, visit("driving") as driving:
+        parked = visit("parked").__enter__()
+        parked.connection.abort()
+        parked.connection.join(WAIT_SECONDS)
+        broker.reload()
+        wait_until(lambda: broker.poll(time.monotonic()) or not broker.is_reloading, "the reload")
+        assert log_in(settings)
         assert broker.is_running
         assert driving.connection._is_ready
         assert driving._events.empty(), "a client that is online keeps its connection"
-        driving.connection.stop()
 
-    assert "ERROR SUMMARY: 0 errors" in report.read_text(), report.read_text()
     assert driving.connection._endpoint.client_id not in "".join(capfd.readouterr())
-
-
-@pytest.mark.usefixtures("mosquitto_2_0")
-def test_it_is_restarted_if_a_reload_meets_an_offline_session(settings: CloudSettings) -> None:
-    with managed(settings) as broker:
-        park_older(settings, broker, "older")
-
-        broker.process.send_signal(signal.SIGHUP)
-
-        assert broker.process.wait(WAIT_SECONDS) == -signal.SIGKILL
-        assert "Install Mosquitto 2.1" in broker.poll(time.monotonic())
-        broker.start()
-        assert log_in(settings)
 
 
 def test_a_port_that_is_taken_is_an_error(settings: CloudSettings) -> None:

@@ -44,10 +44,8 @@ def start(path, folder, ends):
     """Return a broker's port and process, and the product's way to reload it."""
     if path == "child":  # The managed broker, and a shard's.
         need_mosquitto()
-        names = {"ca": "authority.crt", "certificate": "control.crt", "key": "control.key"}
-        files = {f"tls_{key}_file": str(folder / name) for key, name in names.items()}
         port = reserve_port()
-        child = Mosquitto(folder, "127.0.0.1", port, lambda _: OPTIONS, "", lambda: files)
+        child = Mosquitto(folder, "127.0.0.1", port, lambda _: OPTIONS, "")
         ends.enter_context(child)
 
         def reload_child():

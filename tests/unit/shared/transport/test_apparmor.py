@@ -17,7 +17,7 @@ def test_the_error_has_the_rules_for_the_real_folder(tmp_path, monkeypatch):
     folder.mkdir()
     (tmp_path / "link").symlink_to(folder)
     monkeypatch.setenv("PATH", str(tmp_path))
-    broker = Mosquitto(tmp_path / "link", "127.0.0.1", 1, lambda _: OPTIONS, "--port", dict)
+    broker = Mosquitto(tmp_path / "link", "127.0.0.1", 1, lambda _: OPTIONS, "--port")
     with pytest.raises(TransportError, match=r"/etc/apparmor\.d/local/mosquitto") as caught:
         broker.start(0.0)
     assert rf'"{tmp_path}/state \1331\135/{{,**}}" r,' in str(caught.value)
