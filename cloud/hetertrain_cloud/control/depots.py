@@ -65,7 +65,7 @@ class Problem(StrEnum):
     CLOCK = "clock"
     DISK = "disk"
     STORE = "store"
-    """A gateway's heartbeat says that it cannot write, which is all that a depot of 0.8.0 tells."""
+    """A gateway's heartbeat says that it cannot write."""
     CHECK_IN = "check_in"
     """The depot answers at the broker, but no check-in of it is accepted."""
 

@@ -103,7 +103,7 @@ def _cloud_time(client: ControlClient, refusal: ControlError) -> int:
     depot with a wrong clock still gets its revocations.
 
     Raises:
-        ControlError: ``refusal``, if the control plane does not tell, as up to 0.8.0.
+        ControlError: ``refusal``, if the control plane does not answer.
     """
     try:
         return CloudTime.model_validate(client.request_as_node("/time", None)).seconds
@@ -327,8 +327,6 @@ class CheckIns(threading.Thread):
                     raise
                 told = self._send(client, _cloud_time(client, error))
                 self._log.warning("clock_wrong", error=str(error))
-        if settings.depot and not told.is_depot:  # It would send the whole fleet here.
-            raise SettingsError(f"the cloud at {settings.control_url} knows no depots: upgrade it")
         try:
             self._install(told)
         except StoreError as error:

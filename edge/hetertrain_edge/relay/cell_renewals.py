@@ -41,7 +41,6 @@ TAKE_SECONDS = 600.0
 SENT_AT_ONCE, PAUSE_SECONDS = 32, 2.0
 """The control plane answers at about this rate."""
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 30.0, 6 * 3600.0
-"""A cloud up to 0.8.0 never answers."""
 M = TypeVar("M", RenewalRequest, RenewalAnswer)
 
 

@@ -2,7 +2,7 @@
 
 The fleet CA also certifies brokers, which may share the API's host. Their certificates have common
 names of their own, so a client refuses them in the handshake, before it sends a request. The API
-needs no particular name: older clouds, proxies and operators' own certificates have other ones.
+needs no particular name: proxies, operators' own certificates and stored ones have other names.
 """
 
 from __future__ import annotations

@@ -14,8 +14,8 @@ from math import inf
 from pathlib import Path
 
 from hetertrain.core.retry import retry_seconds
-from hetertrain.errors import ControlError, HetertrainError
-from hetertrain.identity.enrolment import is_of_tls, renew
+from hetertrain.errors import HetertrainError
+from hetertrain.identity.enrolment import is_of_tls
 from hetertrain.identity.issued import verify_address
 from hetertrain.identity.known_brokers import BrokerAddress, KnownBrokers, brokers_file
 from hetertrain.identity.security import rewrite
@@ -33,8 +33,6 @@ SPREAD_SECONDS_MIN, SPREAD_RETURNS = 45.0, 4
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 60.0, 3600.0
 OFFLINE_SECONDS_MAX = 120.0
 """Between requests that reach nobody, and so cost next to nothing."""
-RENEWAL_SPREAD_SECONDS = 900.0
-"""An older cloud tells the address only with a renewal, and allows a caller 600 a minute."""
 REQUEST_BYTES = 5000
 """What a request counts in the budgets, with TCP and TLS, but without CA and retired hosts."""
 ANSWER_BYTES_MAX = 32 << 10
@@ -54,11 +52,11 @@ class BrokerSearch:
         follows: Callable[[KnownBrokers], bool],
     ) -> None:
         """``follows`` tells whether the cloud chooses the address; otherwise, only the CA."""
-        ca, certificate, key = configured.ca_file, configured.certificate_file, configured.key_file
-        assert ca and certificate and key, "only an enrolled node searches"  # noqa: PT018
+        ca, certificate = configured.ca_file, configured.certificate_file
+        assert ca and certificate, "only an enrolled node searches"  # noqa: PT018
         self.may_ask = True
         """False: the link is only for listening."""
-        self._ca, self._certificate, self._key = Path(ca), Path(certificate), Path(key)
+        self._ca = Path(ca)
         self._configured, self._url, self._follows = configured, url, follows
         self._file = file or brokers_file(certificate)
         self._known = self._stored = KnownBrokers.read(self._file)
@@ -72,7 +70,7 @@ class BrokerSearch:
         self._tried_at: dict[Endpoint, float] = {}
         self._refusals: dict[Endpoint, tuple[int, float]] = {}
         """How often each broker has refused our credential, and when to try it again."""
-        self._num_asked, self._asks_at, self._is_cloud_older = 0, inf, False
+        self._num_asked, self._asks_at = 0, inf
 
     def choose(self) -> Endpoint:
         """Return the broker whose turn it is."""
@@ -137,34 +135,21 @@ class BrokerSearch:
         """Ask the API, and plan the next request; return about how many bytes it took."""
         self._num_asked += 1
         pause = retry_seconds(self._num_asked, PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX)
-        num_bytes, least = REQUEST_BYTES, 0.5
+        num_bytes = REQUEST_BYTES
         try:
-            address = self._request()
+            address = fetch_address(self._url, self._ca)
         except (HetertrainError, OSError, ValueError) as error:
             if self._num_asked.bit_count() == 1:  # Ever less often: the log may be on flash.
                 self._log.warning("broker_address_not_fetched", error=str(error))
             if _reached_nobody(error):
                 num_bytes, pause = 0, min(pause, OFFLINE_SECONDS_MAX)
-            elif not self._is_cloud_older and _lacks_route(error):
-                self._is_cloud_older, least = True, 0.0
         else:
             num_bytes += len(address.ca or "") + sum(map(len, address.retired_hosts or ()))
             if (known := self._known.told(address)) != self._known:
                 self._log.info("broker_advertised", address=str(address))
                 self._keep(known)
-        pause = max(pause, spread_seconds, RENEWAL_SPREAD_SECONDS * self._is_cloud_older)
-        self._asks_at = time.monotonic() + pause * _between(least, 1)
+        self._asks_at = time.monotonic() + max(pause, spread_seconds) * _between(0.5, 1)
         return num_bytes
-
-    def _request(self) -> BrokerAddress:
-        if not self._is_cloud_older:
-            return fetch_address(self._url, self._ca)
-        return renew(
-            url=self._url,
-            key_file=self._key,
-            certificate_file=self._certificate,
-            authority_file=self._ca,
-        )
 
     def _candidates(self) -> list[Endpoint]:
         self._refresh()
@@ -188,7 +173,7 @@ def fetch_address(url: str, authority_file: Path) -> BrokerAddress:
     """Return the address that the API at ``url`` advertises.
 
     Raises:
-        ControlError: nobody answers, or the cloud is too old to say.
+        ControlError: nobody answers, or the request is refused.
         CredentialError: the answer is malformed.
         OSError: the authority cannot be read.
     """
@@ -203,10 +188,6 @@ def _reached_nobody(error: Exception) -> bool:
     import httpx2
 
     return isinstance(error.__cause__, httpx2.ConnectError) and not is_of_tls(error)
-
-
-def _lacks_route(error: Exception) -> bool:
-    return isinstance(error, ControlError) and error.problem in ("path_unknown", "http_404")
 
 
 def _between(least: float, most: float) -> float:

@@ -341,11 +341,9 @@ def _read_document(path: Path) -> TOMLDocument:
         raise SettingsError(f"cannot read the settings {path}: {error}") from error
 
 
-def renew(
-    *, url: str, key_file: Path, certificate_file: Path, authority_file: Path
-) -> BrokerAddress:
-    """Get a new certificate for the enrolled key, in place of the old one. Store and return the
-    broker's address, which comes with it.
+def renew(*, url: str, key_file: Path, certificate_file: Path, authority_file: Path) -> None:
+    """Get a new certificate for the enrolled key, in place of the old one. Store the broker's
+    address, which comes with it.
 
     Raises:
         ControlError: it is refused, or nobody answers.
@@ -360,9 +358,7 @@ def renew(
     with ControlClient(url, authority_pem=pem) as client:
         answer = client.request_as_node("/renewals", {"request": request})
     install_renewal(answer, certificate_file, authority_file)
-    address = verify_address(answer.get("broker"))
-    note_advertised(address, certificate_file)
-    return address
+    note_advertised(verify_address(answer.get("broker")), certificate_file)
 
 
 def note_advertised(address: BrokerAddress, certificate_file: Path) -> None:

@@ -76,7 +76,7 @@ class BrokerAddress(BaseModel, frozen=True, defer_build=True):
     ca: BrokerCa | None = None
     """The broker's own CA, which is trusted for MQTT only."""
     retired_hosts: RetiredHosts | None = None
-    """The hosts of brokers that were stolen or shut down. Clouds up to 0.7.0 do not say."""
+    """The hosts of brokers that were stolen or shut down. Stored addresses may have None."""
 
     @classmethod
     def of(cls, endpoint: Endpoint) -> BrokerAddress:
@@ -128,11 +128,9 @@ class KnownBrokers(BaseModel, frozen=True, defer_build=True):
         """Add what the API advertises now. A node never gives up TLS at the cloud's word."""
         if not address.is_tls:
             return self
-        if (before := self.advertised) is not None:
-            if address.retired_hosts is None:
-                address = address.model_copy(update={"retired_hosts": before.retired_hosts})
-            if (address.place, address.ca) == (before.place, before.ca):
-                return self.model_copy(update={"advertised": address})
+        before = self.advertised
+        if before is not None and (address.place, address.ca) == (before.place, before.ca):
+            return self.model_copy(update={"advertised": address})
         changes = {
             "advertised": address,
             "has_moved": self.advertised is not None,

@@ -101,8 +101,7 @@ class SingleInstance:
                     listener.publish(probes)
                 case mqtt.Denied(what, reason, is_fault=False):
                     reason = f"{what} must be readable to detect a second process: {reason}"
-                    advice = f"{RIGHTS_ADVICE} Upgrade the cloud if it is older than this node."
-                    raise LinkError("acl", reason, advice, is_refusal=True)
+                    raise LinkError("acl", reason, RIGHTS_ADVICE, is_refusal=True)
                 case mqtt.Disconnected(reason, error=error):
                     raise error or LinkError("tcp", reason, "")
         if not is_connected and not stopping.is_set():

@@ -22,6 +22,5 @@ def shared_host_warning(broker: Iterable[str], api: Iterable[str]) -> str:
         return ""
     return (
         f"the broker's certificate is also valid for the API, at {', '.join(shared)}. Whoever has "
-        "its key can impersonate the API to browsers, and to nodes and commands up to version "
-        "0.7.0. Give the broker a host name of its own"
+        "its key can impersonate the API to browsers. Give the broker a host name of its own"
     )

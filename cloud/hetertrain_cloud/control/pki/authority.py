@@ -198,8 +198,7 @@ class Authority:
     ) -> Issued:
         """Sign a server's certificate for host names and addresses.
 
-        Its common name is one that no node or signer can have, because nodes up to 0.6.0 accept a
-        signature by that name whatever the certificate's purpose. Clients of the API refuse the
+        Its common name is one that no node or signer can have. Clients of the API refuse the
         common names of a broker and of a shard.
 
         Raises:

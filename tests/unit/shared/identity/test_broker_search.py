@@ -165,12 +165,6 @@ def test_an_unsafe_or_malformed_address_is_not_tried(world, wrong):
     assert (world.drive(100), set(world.tried)) == (None, {"broker"})
 
 
-def test_an_older_cloud_is_asked_for_a_renewal(world, monkeypatch):
-    world.answer = {"code": "path_unknown", "detail": "Not Found"}
-    monkeypatch.setattr(broker_search, "renew", lambda **_: BrokerAddress(**NEW))
-    assert world.drive(1000) == "new"
-
-
 def test_a_fleet_that_loses_its_broker_asks_spread_out(world):
     search, seconds = world.settings().broker_search("car"), Counter()
     for _ in range(300):
@@ -239,7 +233,7 @@ def retire(world, hosts):
 def test_a_retired_broker_is_not_tried_until_the_cloud_takes_that_back(world):
     world.answer = NEW | {"retired_hosts": ["BROKER."]}
     assert world.drive(30) == "new"
-    world.up, world.answer, world.tried = {"broker": 0.0}, NEW, Counter()  # An older replica.
+    world.up, world.tried = {"broker": 0.0}, Counter()
     assert (world.drive(300), set(world.tried)) == (None, {"new"})
     world.answer = NEW | {"retired_hosts": []}
     assert world.drive(30) == "broker"
