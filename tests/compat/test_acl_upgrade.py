@@ -1,4 +1,4 @@
-"""An installation of 9600e20 goes from dynamic security to the ACL file, as Compose does it."""
+"""An installation of 0.9.0 is upgraded, and goes from dynamic security to the ACL file."""
 
 from __future__ import annotations
 
@@ -16,6 +16,12 @@ from tests.support.processes.production import CONFIGURATION, shipped_mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
+
+
+class WithDynamicSecurity(OldFleet):
+    def start(self, broker_age_days: int = 0) -> None:
+        self.broker = "mosquitto"
+        super().start(broker_age_days)
 
 
 def upgrade_cloud(fleet: OldFleet, folder: Path) -> None:
@@ -36,12 +42,12 @@ def upgrade_cloud(fleet: OldFleet, folder: Path) -> None:
     wait_until(lambda: "broker_connected" in fleet.logs("cloud"), "the cloud at its broker")
 
 
-def test_nodes_of_9600e20_train_on_after_their_cloud_has_switched_to_the_acl_file(
+def test_nodes_of_0_9_0_train_on_after_their_cloud_has_switched_to_the_acl_file(
     tmp_path: Path,
 ) -> None:
-    fleet, folder = OldFleet(tmp_path), tmp_path / "broker"
+    fleet, folder = WithDynamicSecurity(tmp_path), tmp_path / "broker"
     try:
-        fleet.set_up(extract("9600e20"))
+        fleet.set_up(extract("d8b51e9a"))
         old = fleet.environment
         upgrade_cloud(fleet, folder)
 

@@ -1,16 +1,25 @@
-"""Real gateways and agents of today and of 0.7.0 work together, also through an outage."""
+"""Real depots, gateways and agents of today and of 0.9.0 work together, also through an outage."""
+
+import os
+from dataclasses import dataclass, field
+from unittest import mock
 
 import msgpack
 import pytest
 
+import hetertrain
 from hetertrain.core.frames import unpack
 from hetertrain.ota.released import find_release
+from hetertrain.ota.sandbox import weaknesses
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.cell_status import expanded
 from hetertrain.wire.events import Outgoing
 from tests.support.compat.releases import extract
+from tests.support.processes.depot import DEPOT, WithDepot
+from tests.support.processes.over_the_air import create, fleet_of, write_data
 from tests.support.processes.production import STEPPED, Production, shipped_cell_mosquitto
+from tests.support.tasks.exports import EXPORTS
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
@@ -21,14 +30,14 @@ CELLS = {
     "passing": "roadside",
     "old-passing": "roadside",
 }
-"""Nodes whose names begin with ``old`` run 0.7.0. The roadside gateway uses the cloud's broker."""
+"""Nodes whose names begin with ``old`` run 0.9.0. The roadside gateway uses the cloud's broker."""
 
 
 class Depots(Production):
     def spawn(self, name, *arguments, **more):
         usual = self.environment
         self.environment = (
-            extract("33e40674").environment(usual) if name.startswith("old") else usual
+            extract("d8b51e9a").environment(usual) if name.startswith("old") else usual
         )
         super().spawn(name, *arguments, **more)
         self.environment = usual
@@ -84,14 +93,13 @@ def fleet(tmp_path_factory):
             made.south.stop()
 
 
-def test_only_an_older_gateway_leaves_fields_unknown(fleet):
+def test_gateways_of_both_versions_report_their_vehicles_in_full(fleet):
     def shown(car):
         return fleet.json("node", "show", car)["live"] or {}
 
     wait_until(lambda: shown("car").get("steps") and shown("old-car").get("steps"), "their steps")
-    wait_until(lambda: shown("upgraded"), "the older gateway's report")
-    assert (shown("car")["via"], shown("car")["unknown"]) == ("edge-1", [])
-    assert (shown("upgraded")["steps"], "metrics" in shown("upgraded")["unknown"]) == (None, True)
+    wait_until(lambda: shown("upgraded").get("steps"), "the older gateway's report")
+    assert (shown("car")["via"], shown("upgraded")["via"]) == ("edge-1", "old-depot")
     assert "old-depot" in fleet.run("node", "show", "upgraded")
 
 
@@ -101,8 +109,8 @@ def test_the_broker_lets_a_gateway_write_only_to_its_own_vehicles(fleet, gateway
         connection.publish((Outgoing(topic, b"", token=1),))
         return isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Delivered)
 
-    own = [topics.inbox("old-passing"), topics.inbox("passing", "roadside")]
-    others = [topics.inbox(node) for node in ("passing", "car", "old-car", "old-depot")]
+    own = [topics.inbox(node, "roadside") for node in ("passing", "old-passing")]
+    others = [topics.inbox(node) for node in (*CELLS, "old-depot")]
     connection, events = fleet.connect(gateway)
     try:
         assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
@@ -141,3 +149,98 @@ def test_all_verdicts_count_and_a_failure_during_an_outage_arrives_after_two_pow
     fleet.gateway("edge-1")
     wait_until(lambda: fleet.verdicts()["car"] is False, "the parked vehicle's failure")
     assert "verdicts_ignored" not in fleet.run("alerts", "--json")
+
+
+@dataclass
+class MixedDepot(WithDepot):
+    releases: dict[str, str] = field(default_factory=dict)
+    """The commit that each part runs, unless it runs today's code."""
+
+    def spawn(self, name, *arguments, **more):
+        usual = self.environment
+        if name in self.releases:
+            self.environment = extract(self.releases[name]).environment(usual)
+        super().spawn(name, *arguments, **more)
+        self.environment = usual
+
+    def software(self, node):
+        return self.json("node", "show", node)["software"]
+
+
+@pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
+def test_agents_of_both_versions_train_and_get_a_release_behind_a_depot_of_0_9_0(tmp_path):
+    site = MixedDepot(tmp_path, releases=dict.fromkeys((DEPOT, "old-car"), "d8b51e9a"))
+    cars = {"old-car", "car"}
+
+    def have_release():
+        return all(find_release(tmp_path / c / "state" / c / "releases" / "slope") for c in cars)
+
+    try:
+        site.start()
+        site.run("publisher", "create", "anna")
+        write_data(tmp_path / "sample")
+        create(site, "slope", EXPORTS)  # First, so that the depot starts with the job's rights.
+        site.depot()
+        wait_until(lambda: site.shown().get("state") == "serving", "the depot")
+        for car in cars:
+            site.enrol(car)
+            write_data(tmp_path / car / "state" / car / "data")
+            site.car(car)
+        wait_until(lambda: fleet_of(site, "slope") == cars, "updates of both")
+        site.run("job", "stop", "slope")
+        site.run("release", "create", "slope", "--version", "0", "--share", "1")
+        wait_until(have_release, "the release")
+
+        assert {each["cell"] for car in cars for each in site.events(car, "connected")} <= {
+            DEPOT,
+            f"{DEPOT}_slope",
+        }
+        wait_until(lambda: "unknown" not in map(site.software, (DEPOT, *cars)), "their versions")
+        assert site.software(DEPOT) == site.software("old-car") == "0.9.0.dev0"
+        assert site.software("car") == hetertrain.__version__
+    finally:
+        site.stop()
+    for node in (DEPOT, *cars):
+        assert not site.events(node, "access_denied") + site.events(node, "frame_refused")
+
+
+@pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
+def test_a_depot_of_0_8_0_delivers_its_backlog_after_its_upgrade(tmp_path):
+    site = MixedDepot(tmp_path, releases=dict.fromkeys(("cloud", DEPOT, "car"), "4e4f76e8"))
+
+    def settled():
+        return {("car", each["seq"]) for each in site.events("car", "update_settled")}
+
+    def merged():
+        return [
+            (c[0], c[1]) for row in site.history("slope").after(0) for c in row["contributions"]
+        ]
+
+    try:
+        with mock.patch.dict(os.environ, extract("4e4f76e8").environment()):
+            site.start()
+        site.run("publisher", "create", "anna")
+        site.enrol("car")
+        write_data(tmp_path / "sample")
+        write_data(tmp_path / "car" / "state" / "car" / "data")
+        site.depot()
+        site.car("car")
+        create(site, "slope", EXPORTS)
+        wait_until(settled, "an update")
+        site.disconnect()
+        before = settled()
+        wait_until(lambda: len(settled() - before) > 1, "a backlog")
+        for part in ("car", DEPOT, "cloud"):
+            site.end(part)
+
+        site.releases.clear()
+        site.environment["PYTHONPATH"] = os.environ.get("PYTHONPATH", "")
+        site.spawn("cloud", "cloud", "--log-json")
+        wait_until(lambda: site.events("cloud", "aggregator_recovered"), "the job")
+        assert not settled() <= set(merged())
+        site.reconnect()
+        site.depot()
+        wait_until(lambda: settled() <= set(merged()), "the backlog")
+        assert len(merged()) == len(set(merged()))
+    finally:
+        site.stop()
