@@ -87,7 +87,6 @@ def own_rights(node: str, role: str, jobs: Iterable[str]) -> Rights:
             subscribe |= {topics.up(job, node, _ANY, _ANY), topics.state(_ANY, job, node)}
     if role == GATEWAY_ROLE:
         publish |= {topics.inbox(_ANY, node), topics.members(topics.NO_JOB, node)}
-        publish.add(topics.inbox(node))
         subscribe.add(topics.files(_ANY, node))
     else:
         subscribe.add(topics.inbox(node, _ANY))
