@@ -1,4 +1,4 @@
-"""Drop the gateways' leases on vehicles' general inboxes."""
+"""End the gateways' leases on vehicles' general inboxes."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ depends_on = None
 
 
 def upgrade() -> None:
-    """Drop the table. It held only temporary rights, which followed from heartbeats."""
-    op.drop_table("inbox_lease")
+    """Empty the table. It held only temporary rights, which followed from heartbeats."""
+    op.execute("DELETE FROM inbox_lease")
