@@ -1,21 +1,23 @@
-"""A rollout that the cloud and the agents of 0.6.0 began finishes after their upgrade."""
+"""Agents of 0.9.0 follow today's orders, and a rollout that an earlier release stored finishes."""
 
-import json
-
-from hetertrain.core.frames import unpack
+from hetertrain.core.frames import pack, unpack
+from hetertrain.core.messages import Assignment
+from hetertrain.ota.release_order import with_publishers
 from hetertrain.ota.released import find_release
 from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from tests.support.cloud.control import control_plane, say
+from tests.support.cloud.rollouts import Cloud
 from tests.support.compat.releases import extract
 from tests.support.nodes.car import Car
+from tests.support.nodes.publishers import FINGERPRINT, LIST
 from tests.support.nodes.releases import whole_number
 
 OLD_FLEET = """
-import json, sys
+import sys
 from pathlib import Path
-sys.path.insert(0, sys.argv[1])  # The helpers of 0.6.0's own tests.
+sys.path.insert(0, sys.argv[1])  # The helpers of that release's own tests.
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NodeState
 from tests.support.cloud.control import control_plane
@@ -45,10 +47,39 @@ with control_plane(top) as bench:
         cars.append(Car(top / f"car-{index}"))
     roll_out([(25, 1.0)] * 6)
     roll_out([(25, 0.6), (25, 1.15), (8, 0.6), (8, 1.15), (8, 0.6), (8, 0.6)])
-for car in cars[4:]:
+for index in map(int, sys.argv[3:]):
+    (top / f"later-{index}").write_bytes(pack(drive(index, 17, (0.6, 1.15)[index % 2])))
+for car in cars:
     car.releases.close()
-later = [drive(2, 17, 0.6), drive(3, 17, 1.15)]
-(top / "later.json").write_text(json.dumps([pack(each).hex() for each in later]))
+"""
+OLD_CLOUD = """
+import sys
+from pathlib import Path
+sys.path.insert(0, sys.argv[1])
+from hetertrain.core.frames import unpack
+from hetertrain_cloud.control.upkeep.rollouts import Rollouts
+from tests.support.cloud.control import control_plane
+
+top = Path(sys.argv[2])
+with control_plane(top) as bench:
+    for file in sorted(top.glob("later-*")):
+        bench.plane.live.see(unpack(file.read_bytes()))
+    Rollouts(bench.plane).advance()
+"""
+OLD_AGENT = """
+import sys
+from pathlib import Path
+sys.path.insert(0, sys.argv[1])
+from hetertrain.core.frames import unpack
+from hetertrain.ota.released import find_release
+from tests.support.nodes.car import Car
+
+for order in sys.argv[4:]:
+    car = Car(Path(sys.argv[2]), sys.argv[3])
+    car.releases.take(unpack(bytes.fromhex(order)))
+    car.look()
+    model = find_release(car.folder)
+    print(model.manifest["number"] if model else 0)
 """
 
 
@@ -66,31 +97,92 @@ def upgrade_and_drive(folder, frames):
     return tuple(states.values())
 
 
-def test_a_rollout_of_0_6_0_finishes_with_old_and_upgraded_agents(tmp_path):
+def standing(bench):
+    Rollouts(bench.plane).advance()
+    shown = bench.client().get("/api/v1/releases/slope-2").json()
+    excused = shown["canary"] and shown["canary"]["num_excused"]
+    return shown["state"], shown["good"], shown["worse"], excused
+
+
+def upgrade(bench, folder, nodes=("car-4", "car-5")):
+    rollouts = Rollouts(bench.plane)
+    rollouts.advance()
+    for node in nodes:
+        frames = rollouts.frames(node, {"region": "north"})
+        say(bench, node, releases=upgrade_and_drive(folder / node, frames))
+
+
+def unpaired(bench):
+    vehicles = bench.client().get("/api/v1/releases/slope-2/vehicles").json()["items"]
+    return [each["comparison"] and each["comparison"]["is_unpaired"] for each in vehicles]
+
+
+def test_a_rollout_of_0_9_0_finishes_with_its_agents_and_upgraded_ones(tmp_path):
+    old = extract("d8b51e9a")
+    old.python("-c", OLD_FLEET, old.tree, tmp_path, "2", "3")
+    with control_plane(tmp_path) as bench:
+        assert standing(bench) == ("rolling_out", 2, 0, 0)
+        for file in tmp_path.glob("later-*"):
+            bench.plane.live.see(unpack(file.read_bytes()))
+        upgrade(bench, tmp_path)
+        assert standing(bench) == ("complete", 6, 0, 0)
+        assert unpaired(bench) == [True] * 4 + [False] * 2
+
+
+def test_the_sentences_that_0_6_0_stored_get_their_codes(tmp_path):
     old = extract("c47eadba")
     old.python("-c", OLD_FLEET, old.tree, tmp_path)
     with control_plane(tmp_path) as bench:
-        rollouts, client = Rollouts(bench.plane), bench.client()
-
-        def standing():
-            rollouts.advance()
-            shown = client.get("/api/v1/releases/slope-2").json()
-            canary = shown["canary"]
-            return shown["state"], shown["good"], shown["worse"], canary["num_excused"]
-
         with bench.plane.database.read() as transaction:
             codes = {(name, node): each.codes for name, node, each in verdicts.read(transaction)}
         assert {codes["slope-2", f"car-{index}"] for index in range(1, 6)} == {ReasonCode.CHECKED}
         assert codes["slope-1", "car-1"] == ReasonCode.UNCHECKED
-        assert standing() == ("rolling_out", 1, 1, 1)
+        assert standing(bench) == ("rolling_out", 1, 1, None)
+        upgrade(bench, tmp_path, [f"car-{index}" for index in range(2, 6)])
+        assert standing(bench) == ("complete", 5, 1, 0)
 
-        for heartbeat in json.loads((tmp_path / "later.json").read_text()):
-            bench.plane.live.see(unpack(bytes.fromhex(heartbeat)))
-        assert standing() == ("rolling_out", 2, 2, 2), "two narrow misses do not end it"
 
-        for node in ("car-4", "car-5"):
-            frames = rollouts.frames(node, {"region": "north"}, ["slope"])
-            say(bench, node, releases=upgrade_and_drive(tmp_path / node, frames))
-        assert standing() == ("complete", 4, 2, 2)
-        vehicles = client.get("/api/v1/releases/slope-2/vehicles").json()["items"]
-        assert [each["comparison"]["is_unpaired"] for each in vehicles] == [True] * 4 + [False] * 2
+def test_a_narrow_miss_of_0_6_0_that_0_9_0_stored_stays_excused(tmp_path):
+    old, last = extract("c47eadba"), extract("d8b51e9a")
+    old.python("-c", OLD_FLEET, old.tree, tmp_path, "2", "3")
+    last.python("-c", OLD_CLOUD, last.tree, tmp_path)
+    with control_plane(tmp_path) as bench:
+        assert standing(bench) == ("rolling_out", 2, 2, 1), "two narrow misses do not end it"
+        upgrade(bench, tmp_path)
+        assert standing(bench) == ("complete", 4, 2, 1)
+
+
+def test_an_agent_of_0_9_0_loses_a_model_only_by_a_take_back(tmp_path):
+    with control_plane(tmp_path) as bench:
+        cloud = Cloud(bench, 1)
+        restored, story = cloud.frames(), []
+
+        def release(number):
+            cloud.release(labels={"region": "north"})
+            story.append((cloud.frames(), number))
+            story.append((cloud.frames(region="south"), number))
+            cloud.say(number, 0, is_good=True)
+            story.extend([(cloud.frames(region="south"), number), (restored, number)])
+
+        release(1)
+        cloud.take_back(1)
+        story.append((cloud.frames(), 0))
+        cloud.say(1, 0, state="taken_back")
+        release(2)
+        cloud.release()
+        story.append((cloud.frames(), 3))
+        cloud.take_back(3)
+        story.append((cloud.frames(), 2))
+        cloud.release(shadow=True)
+        story.append((cloud.frames(), 2))
+        cloud.promote(4)
+        story.append((cloud.frames(), 4))
+    story += [(with_publishers(frames, LIST), 4) for frames in (story[-1][0], restored)]
+    orders = [pack(Assignment(node="car", number=1, releases=each)).hex() for each, _ in story]
+    old = extract("d8b51e9a")
+    used = old.python("-c", OLD_AGENT, old.tree, tmp_path, FINGERPRINT, *orders)
+    assert used.split() == [str(number) for _, number in story]
+
+    upgraded = Car(tmp_path)
+    assert upgraded.drive(3, 9.0)[cloud.digests[4]].is_good is False
+    assert whole_number(upgraded.folder) == 2

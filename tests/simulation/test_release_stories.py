@@ -73,7 +73,7 @@ BUGS = [
     (
         release_order,
         "order_for",
-        "_recall(order, rollout, node, labels, record)",
+        "_recall(order, rollout, labels, record)",
         "pass",
         "rollback reaches",
         2,

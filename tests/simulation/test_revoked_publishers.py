@@ -11,7 +11,7 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import RELEASES_MAX, Assignment, WantedJob
 from hetertrain.logging import silent_logger
 from hetertrain.ota.packages import archive, digest_of, name_publishers, public_bytes, publish
-from hetertrain.ota.release_order import VehicleOrder, frames_of, with_publishers
+from hetertrain.ota.release_order import with_publishers
 from hetertrain.wire import topics
 from hetertrain_cloud.operator.publishers import Keys
 from hetertrain_vehicle.ota.assignment import Choice
@@ -51,7 +51,7 @@ def test_assignments_carry_the_list_from_the_first_revocation_on(tmp_path, monke
         assert cloud.retained[topics.jobs(car)].releases == (*before, pack(keys.signed_list))
 
 
-@pytest.mark.parametrize("why", ["log in first", "no network", "upgrade the cloud"])
+@pytest.mark.parametrize("why", ["log in first", "no network", "Not Found"])
 def test_a_revocation_without_the_cloud_says_what_remains(monkeypatch, capsys, keys, why):
     def answer(*_):
         if why == "no network":
@@ -148,9 +148,8 @@ def test_a_revoked_publishers_package_stays_but_no_further_one_is_installed(tmp_
     assert "anna has been revoked" in choice.refused["job"]
 
 
-def test_the_list_displaces_only_the_last_placeholder(tmp_path):
-    placeholders = frames_of(VehicleOrder(), [f"job-{number}" for number in range(20)])
-    assert with_publishers(placeholders, b"") == placeholders
-    assert with_publishers(placeholders, REVOKED) == (*placeholders[:-1], REVOKED)
+def test_the_list_displaces_no_offer(tmp_path):
     offers = (pack(make_release(tmp_path, 1)[1]),) * RELEASES_MAX
+    assert with_publishers(offers[1:], b"") == offers[1:]
+    assert with_publishers(offers[1:], REVOKED) == (*offers[1:], REVOKED)
     assert with_publishers(offers, REVOKED) == offers

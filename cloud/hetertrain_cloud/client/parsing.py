@@ -3,9 +3,8 @@
 Validation would refuse a newer cloud's fields, states and limits, so nothing is validated:
 
 - An unknown key is no attribute, but ``as_sent`` keeps it.
-- A field that an older cloud lacks has its default, or its value in ``ADDED``.
-- Any other missing field stays missing, and reading it raises ``AttributeError``. It must not
-  become None, which can mean that all is well.
+- A missing field has its default. Without one it stays missing, and reading it raises
+  ``AttributeError``. It must not become None, which can mean that all is well.
 - A value of an unexpected type stays as it is, and so only fails the code that uses it.
 
 Whatever a command signs or trusts therefore needs a check of its own.
@@ -15,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from datetime import datetime
 from functools import cache, partial
@@ -27,29 +25,6 @@ from pydantic import BaseModel
 T = TypeVar("T")
 Parser = Callable[[Any], Any]
 _SENT = "_sent"
-ADDED: dict[str, dict[str, object]] = {
-    "Fleet": {"left_out": {}},
-    "AlertShown": {"since": None, "advice": ""},
-    "Alerts": {"by_code": {}},
-    "CountedPage": {"total": 0},
-    "JobShown": {
-        **dict.fromkeys(("best_evaluation", "newest_evaluation", "node_evaluation", "candidate")),
-        "headline": None,
-        "best_metrics": {},
-        "warnings": [],
-    },
-    "LiveState": {"refused_jobs": {}},
-    "Measurement": {"nodes": None, "examples": None, "is_open": False},
-    "NodeShown": {"software": None},
-    "QuestionPreview": {"is_swamped": None},
-    "ReleaseStory": {"waiting_for": "", "is_stalled": False, "warnings": []},
-    "UserShown": {"locked_until": None},
-    "VersionShown": {"evaluation": None, "is_best": None},
-}
-"""By model, the required fields that commands can do without. Earlier clouds lack most of them.
-
-Where any value of a field's type would read as a fact, it is None, which a table shows as "-".
-"""
 
 
 def parse(model: type[T], value: object) -> T:
@@ -98,12 +73,10 @@ def _if(expected: type, convert: Parser, value: object) -> object:
 def _model_parser(model: type[BaseModel]) -> Parser:
     kinds: dict[str, Any] = {name: field.annotation for name, field in model.model_fields.items()}
     parsers = {name: _parser(kind) for name, kind in kinds.items()}
-    added = [each for base in model.__mro__ for each in ADDED.get(base.__name__, {}).items()]
 
     def build(sent: dict[str, Any]) -> BaseModel:
         values = {name: parser(sent[name]) for name, parser in parsers.items() if name in sent}
-        lacking = {name: deepcopy(value) for name, value in added if name not in sent}
-        built = model.model_construct(set(values), **values, **lacking)
+        built = model.model_construct(set(values), **values)
         built.__dict__[_SENT] = sent  # Pydantic ignores it, as it does a cached property.
         return built
 

@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli.progress import working
 from hetertrain.config import read_text, read_toml
-from hetertrain.core.rules.eligibility import RULES_MAX
 from hetertrain.errors import SettingsError, TaskError
-from hetertrain.ota.package_outline import BUNDLE_NEED, FORMAT_NEED
 from hetertrain.text import printable, size, suggestion
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
@@ -138,7 +136,6 @@ def _add_code(
             from_cloud=from_cloud,
         ) as made:
             num_values = count_values(made.initial_model)
-            _set_format_need(specification, made.format_need)
             if is_private:
                 _check_private_metric(specification, made.metrics)
             _check_release_metrics(specification, made.metrics, is_private=is_private)
@@ -154,17 +151,6 @@ def _add_code(
 def _upload(client: Client, file: Path, what: str) -> str:
     with working(f"Uploading the {what} ({size(file.stat().st_size)})"):
         return client.http.upload(file)
-
-
-def _set_format_need(specification: dict[str, Any], need: str) -> None:
-    """Have older agents decline a package that they could not use, before they download it."""
-    needs = specification.get("needs", [])
-    if isinstance(needs, list) and need not in needs:
-        own = [each for each in needs if each not in (FORMAT_NEED, BUNDLE_NEED)]
-        if need and len(own) >= RULES_MAX:
-            raise SettingsError(f"this package adds {need!r} to needs: leave out one rule")
-        if need or own != needs:
-            specification["needs"] = [*own, need] if need else own
 
 
 def _check_initial_model(file: Path, *, has_task: bool) -> None:
@@ -235,8 +221,6 @@ def change_job(client: Client, a: argparse.Namespace) -> JobShown:
             raise SettingsError("a private job's plan is bound to its model: create another job")
     if a.task is not None and not present.package and "evaluate_on_nodes" not in given:
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
-    for need in sorted({FORMAT_NEED, BUNDLE_NEED}.intersection(present.needs)):
-        _set_format_need(wanted, need)  # A file's rules replace only the user's own.
     _add_code(client, a, wanted, sorted(present.parameters.keys() - given["parameters"].keys()))
     # Checking code takes a while, in which others may have changed other options.
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}

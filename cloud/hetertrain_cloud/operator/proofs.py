@@ -79,5 +79,5 @@ def earlier(client: Client, model: str, number: int, fleet_key: str) -> Iterator
         except CredentialError:
             continue  # The fleet key may have been replaced since.
         except ControlError as error:
-            if error.problem not in ("release_unsigned", "path_unknown"):
+            if error.problem != "release_unsigned":
                 raise

@@ -91,18 +91,11 @@ def run_announce(arguments: argparse.Namespace) -> int:
     if not file.is_file():
         raise CredentialError(f"there is no {file}: copy it from the machine with the fleet key")
     body = {"publishers": base64.b64encode(file.read_bytes()).decode()}
-    try:
-        with connect(arguments) as client, reading_answers():
-            client.send(routes.announce_publishers(body=body))
-            unconfirmed = _depots_behind(client)
-    except ControlError as error:
-        if error.problem not in ("path_unknown", "http_404"):
-            raise
-        text = "clouds up to version 0.7.0 cannot send the list of publishers: upgrade the cloud"
-        raise ControlError(error.problem, text) from error
+    with connect(arguments) as client, reading_answers():
+        client.send(routes.announce_publishers(body=body))
+        unconfirmed = _depots_behind(client)
     sys.stderr.write(
-        "the cloud now sends the list to all vehicles; agents up to version 0.7.0 take it only "
-        "with the next package or release\n"
+        "the cloud now sends the list to all vehicles\n"
         "vehicles keep what they have installed: replace a revoked publisher's tasks, and roll "
         "back the releases that you distrust\n"
     )

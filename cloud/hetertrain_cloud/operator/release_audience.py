@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from hetertrain.errors import ControlError
 from hetertrain.text import printable
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.operator.calls import confirm_in_terminal
@@ -35,7 +34,8 @@ def confirm_audience(client: Client, job: str, labels: Labels, *, is_created: bo
     """
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         return ""
-    text, eligible = _outsiders(client, job, labels)
+    preview = client.send(routes.preview_release(body={"job": job, "labels": dict(labels)}))
+    text, eligible = release_text.outsiders(preview), preview.eligible_labels
     if not text:
         return ""
     remedy = release_text.RECREATE if is_created else REPEAT
@@ -47,28 +47,3 @@ def confirm_audience(client: Client, job: str, labels: Labels, *, is_created: bo
     question = f"Release the model to vehicles outside {release_text.job_labels(eligible)}?"
     confirm_in_terminal(printable(question), printable(f"nothing was signed. {remedy}"))
     return text
-
-
-def _outsiders(client: Client, job: str, labels: Labels) -> tuple[str, Labels]:
-    """Describe the vehicles outside the job's labels, if there are any; also return the labels."""
-    try:
-        preview = client.send(routes.preview_release(body={"job": job, "labels": dict(labels)}))
-    except ControlError as error:
-        if error.problem != "path_unknown":
-            raise
-        return _uncounted(client, job, labels)
-    return release_text.outsiders(preview), preview.eligible_labels
-
-
-def _uncounted(client: Client, job: str, labels: Labels) -> tuple[str, Labels]:
-    """Compare only the labels, because an older cloud has no preview."""
-    try:
-        eligible = client.send(routes.show_job(job)).specification.eligible_labels
-    except ControlError as error:
-        # Neither a deleted job nor a token that may not read jobs prevents a signature.
-        if error.problem not in ("job_unknown", "right_missing"):
-            raise
-        return "", {}
-    if eligible.items() <= labels.items():
-        return "", eligible
-    return f"it is also for any vehicles outside {release_text.job_labels(eligible)}", eligible

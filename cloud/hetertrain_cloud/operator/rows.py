@@ -12,7 +12,6 @@ from hetertrain_cloud.operator.summaries import (
     counts,
     evaluation_state,
     latest_figures,
-    num_online,
 )
 from hetertrain_cloud.text import depot_text, field_text, figure_text, release_text
 from hetertrain_cloud.text.job_text import coverage_text, state_word
@@ -105,7 +104,7 @@ def job_row(job: JobShown) -> Row:
         "state": state_word(job),
         "version": job.version,
         "versions per hour": job.versions_per_hour,
-        "vehicles online": num_online(job),
+        "vehicles online": job.vehicles_online,
         "metrics": latest_figures(job) or None,
         "coverage?": coverage_text(job.coverage) if job.version else None,
         "status": job.waiting_for.text,

@@ -13,7 +13,7 @@ import secrets
 import sys
 import threading
 
-from hetertrain.errors import ControlError, CredentialError
+from hetertrain.errors import CredentialError
 from hetertrain.text import printable
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.operator.transport import Client
@@ -30,13 +30,7 @@ def sign_in(client: Client, *, again: bool = False) -> None:
         ControlError: the control plane has no single sign-on, or refuses the code.
         CredentialError: no code was entered.
     """
-    try:
-        issuer = client.send(routes.show_provider()).issuer
-    except ControlError as error:
-        if error.problem != "path_unknown":
-            raise
-        text = f"{client.http.url} is too old for single sign-on: log in with --name"
-        raise ControlError("sso_not_configured", text) from error
+    issuer = client.send(routes.show_provider()).issuer
     verifier = secrets.token_urlsafe(32)
     challenge = hashlib.sha256(verifier.encode()).hexdigest()
     link = f"{client.http.url}/sso/login?{'again=1&' if again else ''}challenge={challenge}"

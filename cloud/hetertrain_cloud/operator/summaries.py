@@ -1,4 +1,4 @@
-"""What the commands print of jobs, versions and releases. An older cloud sends no evaluations."""
+"""What the commands print of jobs, versions and releases."""
 
 from __future__ import annotations
 
@@ -46,7 +46,6 @@ _HEADINGS = {
     "refused_jobs": "declined jobs",
     "seen_at": "last seen",
     "tier": "bandwidth class",
-    "unknown": "not relayed",
 }
 """The fields of nodes and versions whose key in the API is not the manual's word."""
 
@@ -68,34 +67,13 @@ def _state(job: JobShown) -> str:
     return state_word(job)
 
 
-def num_vehicles(job: JobShown) -> int:
-    """Count a job's eligible vehicles. An older cloud has only the count that includes gateways."""
-    return job.vehicles_eligible if "vehicles_eligible" in as_sent(job) else job.nodes_eligible
-
-
-def num_online(job: JobShown) -> int:
-    """Count a job's vehicles that are online. An older cloud's count includes gateways."""
-    return job.vehicles_online if "vehicles_online" in as_sent(job) else job.nodes_online
-
-
-def _nodes(job: JobShown) -> Iterator[Line]:
-    if "vehicles_online" in as_sent(job):
-        yield "Vehicles", f"{job.vehicles_online:,} online, {job.vehicles_eligible:,} eligible"
-        yield "Activity", counts(job.vehicles_by_doing)
-        yield "Gateways", f"{job.gateways_online:,} online" * bool(job.gateways_online)
-        return
-    # An older cloud does not say which of the online nodes are gateways.
-    gateways = job.nodes_eligible - (vehicles := num_vehicles(job))
-    kinds = f" ({many(vehicles, 'vehicle')} and {many(gateways, 'gateway')})" * (gateways > 0)
-    yield "Nodes", f"{job.nodes_online:,} online, {job.nodes_eligible:,} eligible{kinds}"
-    yield "Activity", counts(job.nodes_by_doing)
-
-
 def _job_lines(job: JobShown) -> Iterator[Line]:
     state, waits = _state(job), job.waiting_for
     if state != "starting" or waits.code not in ("aggregator_starting", f"job_{job.state}"):
         yield "Waiting for" if waits.code in ("updates", "flush") else "Status", waits.text
-    yield from _nodes(job)
+    yield "Vehicles", f"{job.vehicles_online:,} online, {job.vehicles_eligible:,} eligible"
+    yield "Activity", counts(job.vehicles_by_doing)
+    yield "Gateways", f"{job.gateways_online:,} online" * bool(job.gateways_online)
     yield from (("" if place else "Split", text) for place, text in enumerate(split_lines(job)))
     yield from (("Depot", text) for text in depot_text.job_lines(job.depots))
     yield from _libraries(job)
@@ -208,7 +186,7 @@ def _job_step(job: JobShown) -> str:
         return f"job start {name}"
     if state == "completed" or job.wanted != "running":
         return f"version list {name}"
-    if not num_vehicles(job):
+    if not job.vehicles_eligible:
         labels = job.specification.eligible_labels.items()
         return shlex.join(["enrolment-token", "create", *(f"--label={k}={v}" for k, v in labels)])
     if code == "depots":
@@ -260,8 +238,7 @@ def show_version(a: argparse.Namespace, version: VersionWithContributions) -> No
     if version.privacy is not None:
         fields["epsilon"] = figure_text.epsilon(version.privacy)
         fields["key_holder"] = figure_text.key_holder(version.privacy)
-    if "coverage" in fields:
-        fields["coverage"] = coverage_text(version.coverage)
+    fields["coverage"] = coverage_text(version.coverage)
     metrics = figure_text.figures(version.metrics, version.evaluation) or None
     if updates := fields.get("contributions"):
         fields["contributions"] = [_in_words(update) for update in updates]
@@ -278,7 +255,7 @@ def show_node(a: argparse.Namespace, node: NodeShown) -> None:
     """Print the fields of a node, with plain words for the API's identifiers."""
     fields = _in_words(as_sent(node))
     if live := fields.get("live"):
-        fields["live"] = _in_words(live)
+        fields["live"] = _in_words({key: value for key, value in live.items() if key != "unknown"})
     # A dash would read as "none" where the answer merely lacks these. The long one comes last.
     for key in ("releases", "inventory"):
         if (value := fields.pop(key, None)) is not None:
@@ -334,7 +311,7 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
     evaluation, headline = origin.evaluation, origin.headline
     yield "Reason", release.reason
     yield "Result", release.aftermath
-    if field.model_fields_set and release.state in OFFERED:  # An older cloud sends no field status.
+    if release.state in OFFERED:
         if field.vehicles or field.state == "decayed" or release.state == Phase.COMPLETE:
             yield "Production", field_text.summary(field)
         yield "Warning", field_text.shortfall(field)

@@ -16,7 +16,6 @@ from hetertrain.errors import SettingsError, TaskError, install_advice
 from hetertrain.logs.signal_task import dbc_files_in
 from hetertrain.ota.compression import compressed_sizes
 from hetertrain.ota.hub_files import check_no_token
-from hetertrain.ota.package_outline import BUNDLE_NEED, FORMAT_NEED, OLDER_BYTES_MAX
 from hetertrain.ota.packages import files_of, import_root, locate, unpack_archive, write_package
 from hetertrain.ota.rehearsal import Rehearsal, fetch_hub_files, rehearse
 from hetertrain.ota.requirements import declared_libraries
@@ -40,8 +39,6 @@ class Prepared:
     initial_model: Path
     metrics: tuple[str, ...] | None = None
     """As in ``Rehearsed``."""
-    format_need: str = ""
-    """The rule that keeps out the agents that are too old for the package; empty: none is."""
     download_bytes: int = 0
     """About what the package costs a vehicle, compressed."""
 
@@ -127,14 +124,11 @@ def prepare(
             sys.stderr.write("warning: without --sample, the task was not tried on any data\n")
         if not exports:
             sys.stderr.write("warning: the export was not checked, so a release may fail\n")
-        suits_older = not fetched and package.stat().st_size <= OLDER_BYTES_MAX
-        has_folders = any(each.folder for each in libraries.bundled)
         yield Prepared(
             found.task,
             package,
             scratch / INITIAL_MODEL,
             found.metrics,
-            format_need=BUNDLE_NEED if has_folders else "" if suits_older else FORMAT_NEED,
             download_bytes=sum(compressed_sizes([package])),
         )
 

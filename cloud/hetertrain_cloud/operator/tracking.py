@@ -119,7 +119,7 @@ class MlflowTracker:
         name = job if experiment is None else experiment
         place = self._experiment_id(name)
         found = self._client.search_runs([place], f"tags.`hetertrain.created_at` = '{created_at}'")
-        # Runs of 0.7.0 and earlier lack the tag, and are in an experiment with the job's name.
+        # Runs stored by 0.7.0 and earlier lack the tag, and their experiment has the job's name.
         runs = [each for each in found if each.data.tags.get(_JOB_TAG, name) == job]
         tags = {"hetertrain.created_at": created_at, _JOB_TAG: job}
         run = runs[0] if runs else self._client.create_run(place, tags=tags, run_name=job)
@@ -422,8 +422,7 @@ def _schema(client: Client, job: str) -> dict[str, Any] | None:
 
 def _rows_after(client: Client, job: str, after: int) -> Iterator[Measurement]:
     while True:
-        page = client.send(routes.list_metrics(job, after=after, limit=METRICS_MAX))
-        rows = [row for row in page if row.version > after]  # An older cloud ignores `after`.
+        rows = client.send(routes.list_metrics(job, after=after, limit=METRICS_MAX))
         yield from rows
         if len(rows) < METRICS_MAX:
             return

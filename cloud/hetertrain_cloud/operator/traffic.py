@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from hetertrain.errors import SettingsError
 from hetertrain.text import size as size_text
 from hetertrain_cloud.client.parsing import as_sent
-from hetertrain_cloud.operator.summaries import num_vehicles
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.jobs import JobShown
@@ -39,7 +38,7 @@ def traffic_lines(job: JobShown, size: int | None, package_bytes: int = 0) -> li
     from hetertrain_cloud.forecast.costs import estimate
     from hetertrain_cloud.options import JobOptions
 
-    vehicles = num_vehicles(job)
+    vehicles = job.vehicles_eligible
     if job.specification.privacy is not None:
         return ["traffic: not estimated for a private job"]
     if size is None:

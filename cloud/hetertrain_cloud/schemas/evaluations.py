@@ -61,7 +61,7 @@ class EvaluationShown(Body):
     problems: dict[str, str] = Field(
         description=f"why, for the first {NAMED_MAX}", examples=[{"car-7": "auc is nan"}]
     )
-    approximate: int = Field(description="older agents, which evaluated their own copy")
+    approximate: int = Field(description="in stored evaluations: nodes that used their own copy")
     question: str | None = Field(None, description="of a private evaluation; else null")
 
 

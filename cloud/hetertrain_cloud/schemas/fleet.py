@@ -42,9 +42,8 @@ class Fleet(Body):
     by_cell: dict[str, int] = Field(description="by the newest heartbeats, of offline nodes too")
     by_software: dict[str, int] = Field(
         description="by the version that each last ran, of offline nodes too; `unknown`: it has "
-        "never reported, or only through a gateway before 0.4.0; `other`: its text is not a "
-        "version number",
-        examples=[{"0.4.0": 110, "0.3.0": 14}],
+        "never reported; `other`: its text is not a version number",
+        examples=[{"0.10.0": 110, "0.9.0": 14}],
     )
     not_eligible_by_rule: dict[str, int] = Field(
         description="nodes that may not train now, by the rule that is not met; the first "
@@ -69,8 +68,7 @@ class Fleet(Body):
     )
     month_nodes: int = Field(
         0,
-        description="nodes that have reported traffic this month; vehicles in a private job or "
-        "behind the own broker of a gateway up to 0.7.0 do not",
+        description="nodes that have reported traffic this month; vehicles in a private job do not",
     )
 
 

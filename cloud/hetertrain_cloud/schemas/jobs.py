@@ -271,7 +271,7 @@ class JobShown(Body):
         None,
         description="eligible vehicles, online or not, by recording status; null: the job records "
         "nothing",
-        examples=[{"enough": 120, "collecting": 31, "not_allowed": 4, "too_old": 2}],
+        examples=[{"enough": 120, "collecting": 31, "not_allowed": 4}],
     )
     recording_span: RecordingSpan | None = Field(
         None, description="the time that its recordings cover; null: no vehicle has reported it"

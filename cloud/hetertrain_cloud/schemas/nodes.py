@@ -24,11 +24,7 @@ class LiveState(Body):
         description="the gateway that reports the node, because the gateway has its own broker; "
         "empty: the node reports directly"
     )
-    unknown: list[str] = Field(
-        [],
-        description="the fields that a gateway of 0.7.0 or earlier does not relay; those that can "
-        "be null are null, and the others say nothing when they are empty",
-    )
+    unknown: list[str] = Field([], description="always empty")
     job: str
     cell: str
     tier: str

@@ -94,7 +94,7 @@ class ShadowStatus(DifferenceShown):
         [], description=f"the worst {HARMED_NAMED}, in order; a stored comparison names none"
     )
     num_excused: int = Field(
-        0, description="older agents that rolled it back for a miss which two drives can explain"
+        0, description="stored rollbacks by vehicles for a miss that two drives can explain"
     )
     compared: list[ComparedVehicle] = Field(
         [], description=f"all vehicles, if they are at most {NAMED_MAX}; a stored one names none"

@@ -151,7 +151,6 @@ class Orders:
         if grant_rights is not None and before is not None and numbers.keys() - before[0].keys():
             grant_rights()
         found = [(name, self._splitter.vehicles[name]) for name in sorted(self._splitter.settle())]
-        newest = [job.name for job in sorted(jobs, key=lambda job: job.created_at, reverse=True)]
         labels_of = cache(json.loads)  # Many vehicles have the same.
         wanted_for = cache(
             lambda labels, share: wanted_jobs(labels_of(labels), jobs, share.order, share.declined)
@@ -162,7 +161,7 @@ class Orders:
                 wanted_for(each.labels, each.share),
                 with_publishers(
                     self._rollouts.frames(
-                        name, labels_of(each.labels), newest, records_for(each.labels, each.share)
+                        name, labels_of(each.labels), records_for(each.labels, each.share)
                     ),
                     publishers,
                 ),

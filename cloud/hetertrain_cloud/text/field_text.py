@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 NO_WINDOWS = (
     "no vehicle has sent a recent measurement: a vehicle starts measuring once the release has "
-    "passed on it, if it has true values, shares its results and has an agent of 0.5.0 or later"
+    "passed on it, if it has true values and shares its results"
 )
 IF_RETRAINING_FAILS = (
     "If training does not help, old recordings may contradict the new ones: let the task leave "
@@ -97,7 +97,7 @@ def shortfall(field: FieldStatus) -> str:
 
 
 def ungrouped(field: FieldStatus) -> str:
-    """Name the labels that have no groups; empty: there are none, or the cloud is older."""
+    """Name the labels that have no groups; empty: there are none."""
     names = first_of(field.ungrouped, 10)
     return names and f"These labels have too many values to be listed: {names}."
 

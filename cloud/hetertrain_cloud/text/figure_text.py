@@ -1,6 +1,6 @@
 """The API's evaluations as text, the same in the console and on the command line.
 
-An evaluation is None for metrics that an earlier release stored or serves.
+An evaluation is None for metrics that an earlier release has stored.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def why_no_value(evaluation: EvaluationShown | None, *, is_carried: bool = False
 
 
 def is_carried(job: JobShown, version: int | None) -> bool:
-    """Tell whether a version is the first of a job's changed code; an older cloud does not say."""
+    """Tell whether a version is the first of a job's changed code."""
     return bool(version) and version == job.code_since
 
 

@@ -36,8 +36,7 @@ EXPLANATIONS: dict[str, Explanation] = {
     "left_out": Explanation(
         "The update is from a vehicle that is excluded or suspended, or has left the job.",
         "No action needed. A gateway resends the other vehicles' updates, except those that may "
-        "have built on that vehicle's; job status counts them. Upgrade the gateway if this is "
-        "frequent.",
+        "have built on that vehicle's; job status counts them.",
         is_usual=True,
     ),
     "state_copied": Explanation(
@@ -69,9 +68,8 @@ EXPLANATIONS: dict[str, Explanation] = {
     "too_large": Explanation(
         "A weight or a buffer moved by more than 1,024, and far more than is usual in the fleet.",
         "If the node's loss grows, check its data's units and lower the learning rate. If not, the "
-        "values are large, as a price or a BatchNorm variance is: upgrade the node and its "
-        "gateway, pass loss= in your own training loop, or scale inputs and targets with "
-        "constants.",
+        "values are large, as a price or a BatchNorm variance is: pass loss= in your own "
+        "training loop, or scale inputs and targets with constants.",
     ),
     "norm": Explanation(
         "A gateway's partial lists an update whose norm is impossible.",
@@ -100,7 +98,7 @@ EXPLANATIONS: dict[str, Explanation] = {
     ),
     "privacy": Explanation(
         "A plain update was sent to a private job, or a masked report to a plain one.",
-        "It is for an earlier job of this name, and is dropped. If it persists, upgrade the node.",
+        "It is for an earlier job of this name, and is dropped.",
     ),
     "report": Explanation(
         "A masked report is malformed, belongs to another plan, or not signed by its vehicle.",

@@ -105,9 +105,7 @@ def job_labels(eligible: Mapping[str, str]) -> str:
 
 def vehicle_ratio(vehicle: VehicleShown) -> str:
     """Write one vehicle's comparison, as ``0.900, better``; empty if it has none."""
-    if not (own := vehicle.comparison):  # A cloud of 0.6.0 has only the change.
-        return "" if vehicle.change is None else f"{1 + vehicle.change:.3f}"
-    if own.disagreement is not None:
+    if not (own := vehicle.comparison) or own.disagreement is not None:
         return ""
     parts = (
         "" if own.ratio is None else f"{own.ratio:.3f}",
@@ -129,7 +127,7 @@ def interval(found: DifferenceShown) -> str:
 
 
 def change(found: DifferenceShown) -> str:
-    """Write a ratio with its interval, or 0.6.0's ``-4.2% ± 1.1%``; empty if it is unknown."""
+    """Write a ratio with its interval, or a stored ``-4.2% ± 1.1%``; empty if it is unknown."""
     if found.ratio is not None:
         return f"{found.ratio:.3f} ({interval(found)})"
     return "" if found.change is None else f"{found.change:+.1%} ± {found.margin:.1%}"
@@ -255,7 +253,7 @@ def notes(status: ShadowStatus) -> Iterator[str]:
         yield f"on {many(num, 'vehicle')}, {WEATHER}; hetertrain.runner compares the same inputs"
     if num := status.num_excused:
         yield (
-            f"{many(num, 'older agent')} rolled it back for a miss that different drives can "
+            f"{many(num, 'vehicle')} rolled it back for a miss that different drives can "
             "explain, which does not count as a failure of the stage"
         )
 

@@ -1,4 +1,4 @@
-"""How jobs share the fleet, as the CLI and the console show it. An older cloud sends no split."""
+"""How jobs share the fleet, as the CLI and the console show it."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ def main() -> None:
         kind = row["kind"] + ", worse" * (not is_sound) + ", far better" * (ratio > LEAP_RATIO)
         drives = [np.array(row[key].split(), float) for key in row if key.startswith("drive")]
         cars = [_course(rng, drives[car % len(drives)], case) for car in range(POOL_CARS)]
-        pool = fleet.Pool([cars], [_course(rng, np.array([2.0 * is_sound]), case)])
+        pool = fleet.Pool(cars, [_course(rng, np.array([2.0 * is_sound]), case)])
         for size, num in RELEASES.items():
             own = [replace(case, shares=each, harm=(BROKEN_CARS / size, 1)) for each in STAGES]
             outcomes[kind, size] += [

@@ -60,7 +60,7 @@ class Entry:
         """Undo ``to_bytes``; raises ``StoreError`` if they are damaged."""
         try:
             names, is_reported, outputs, other = decode(zlib.decompress(content))
-            active, shadow, watched, burst, *output = names  # Version 0.7.0 names no output.
+            active, shadow, watched, burst, *output = names  # What 0.7.0 stored has no output.
             subject = Subject(active, shadow, tuple(watched), burst, *output)
             (answer := Answer()).set_result(other)
             return cls(subject, outputs, answer, is_reported, is_saved=True)

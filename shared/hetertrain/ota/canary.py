@@ -74,7 +74,7 @@ def judge_stage(
     num_judged = sum(each.is_good is not None for each in records.values())
     if found.contrast is None or 2 * evidence.num_results < num_judged:
         return Judgement(True, "")
-    # Older agents can make a stage due while the vehicles whose pairs decide have hardly driven.
+    # Vehicles without pairs can make a stage due while those whose pairs decide have hardly driven.
     num_unused = evidence.num_results - len(evidence.used)
     if is_due and len(judged) >= min(PAIRED_VEHICLES_MIN, len(evidence.used) / 2, num_unused):
         is_good = evidence.verdict(is_last=is_last)

@@ -21,11 +21,7 @@ from hetertrain.wire.files import FileName
 OUTLINE = ".hetertrain/outline.json"
 OUTLINE_BYTES_MAX = 1 << 19
 FORMAT_FACT, FORMAT = "package_format", 3
-FORMAT_NEED = f"{FORMAT_FACT} >= 2"
-"""Makes older agents decline a job whose package has hub files or exceeds ``OLDER_BYTES_MAX``."""
-BUNDLE_NEED = f"{FORMAT_FACT} >= 3"
-"""Does the same for a package with a folder of libraries for one architecture."""
-OLDER_BYTES_MAX = 64 << 20
+"""Stored jobs, and those that a command of 0.9.0 creates, may have this fact in ``needs``."""
 # A counted repetition of Unicode's \w would compile to 12 MiB in every agent.
 _Module = Annotated[str, Field(pattern=r"^\w+$", max_length=128)]
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from hetertrain.core.messages import ReleaseState
 from hetertrain.ota.detections import COSTS
 from hetertrain.ota.field_error import NO_WINDOW, Window
-from hetertrain.ota.phrases import codes_of, comparison_in, comparison_with
+from hetertrain.ota.phrases import codes_of
 from hetertrain.ota.release import WatchRule
 from hetertrain.ota.shadow import Paired, Reference
 from hetertrain.ota.standing import GONE, NO_CODE, ReasonCode, Standing
@@ -95,27 +95,19 @@ class Record:
         return self.is_good is not None or self.state == Standing.IN_USE
 
     def comparison(self, rule: WatchRule) -> Paired | None:
-        """Return the vehicle's comparison for a canary period; an older agent's is translated."""
-        stored, has_verdict = Paired.from_bytes(self.paired), self.is_good is not None
-        if stored and stored.reference is Reference.OUTPUTS:
+        """Return the vehicle's comparison for a canary period."""
+        stored = Paired.from_bytes(self.paired)
+        if stored is None or stored.reference is Reference.OUTPUTS:
             return None
-        if stored and rule.metric not in COSTS:  # Only a detector's score follows from counts.
-            stored = None if stored.reference is Reference.LIMIT else stored.without_counts()
+        if rule.metric not in COSTS:  # Only a detector's score follows from counts.
+            if stored.reference is Reference.LIMIT:
+                return None
+            stored = stored.without_counts()
         if rule.limit is not None:
-            return stored if stored and stored.reference is Reference.LIMIT else None
-        if stored and stored.reference is not Reference.PHRASE and not stored.has_failed:
-            # The pairs of a short time as a candidate must not stand for the canary period.
-            if stored.is_open or stored.is_unpaired or stored.seconds >= rule.seconds:
-                return stored
-            stored = None
-        found = comparison_in(self.why, rule, has_verdict=has_verdict) or stored
-        window = Window.from_bytes(self.recent)
-        is_whole = found is not None and found.seconds >= rule.seconds
-        if is_whole or self.is_unchecked or window is None or window.limit is None:
-            return found
-        # After a pass, a window replaces the sentence with the last figures.
-        limit = rule.limit_for(found.active) if found else window.limit
-        return comparison_with(self.metrics.get(rule.metric, window.value), limit, rule, 1.0)
+            return stored if stored.reference is Reference.LIMIT else None
+        # The pairs of a short time as a candidate must not stand for the canary period.
+        is_whole = stored.is_open or stored.is_unpaired or stored.seconds >= rule.seconds
+        return stored if is_whole or stored.has_failed else None
 
 
 def after_heartbeat(
@@ -148,10 +140,7 @@ def after_heartbeat(
         paired=paired or kept,
         relayed_by=old.relayed_by if old else "",
     )
-    new = new if old is None else _merged(old, new)
-    own = new.comparison(rule) if rule and new is not old else None
-    is_translated = own is not None and own.reference is Reference.PHRASE and not paired
-    return replace(new, paired=own.to_bytes()) if own and is_translated else new
+    return new if old is None else _merged(old, new)
 
 
 def _is_unchecked(
@@ -159,8 +148,8 @@ def _is_unchecked(
 ) -> bool:
     """Tell whether a vehicle has nothing to compare a release with.
 
-    Older agents stop saying so when they pass it, and the cloud may have missed the trial. It then
-    goes by whether the release ``is_first`` under its name in this vehicle.
+    Not every state says so, and the cloud may have missed the trial. It then goes by whether the
+    release ``is_first`` under its name in this vehicle.
     """
     if ReasonCode.UNCHECKED in codes:
         return True

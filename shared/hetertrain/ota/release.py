@@ -51,7 +51,8 @@ _OLDER_RULE = re.compile(
     r"[A-Za-z]\w{0,63}\s*(<=|>=|<|>)\s*(\d+(\.\d+)?\s*\*\s*)?(current|-?\d+(\.\d+)?(e-?\d+)?)"
     r"\s+for\s+\d+(\.\d+)?\s*[smhd]"
 )
-"""Agents of 9600e20 and 2f97f46 refuse a release whose rule is written in any other way."""
+"""The usual form of a rule. Commands and clouds of 0.9.0 rewrite any other, and a command signs a
+manifest only if the cloud has written the rule as it would."""
 _ONNX_WEIGHTS = "model.safetensors"
 _SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
@@ -194,13 +195,12 @@ def _number(text: str) -> float:
 
 
 def is_portable_watch(text: str) -> bool:
-    """Tell whether agents of every release can read a rule, or there is none."""
+    """Tell whether a rule has the usual form, or there is none."""
     return not text or _OLDER_RULE.fullmatch(text.strip()) is not None
 
 
 def portable_watch(text: str) -> str:
-    """Return a rule as agents of every release can read it. One that they can, or whose metric
-    they cannot name, is returned as it is.
+    """Return a rule in the usual form, or as it is if that form cannot express it.
 
     Raises:
         ValueError: it is malformed.
@@ -269,7 +269,7 @@ class Basis(BaseModel):
 
 
 class NoisyBasis(Basis):
-    """Of a private evaluation, whose ``nodes`` is a noisy count. Older agents skip these fields."""
+    """Of a private evaluation, whose ``nodes`` is a noisy count."""
 
     interval: tuple[float, float] = Field(description="the metric's 95 % confidence interval")
     bounds: tuple[float, float] = Field(description="each vehicle's value was clamped to these")

@@ -1,8 +1,7 @@
 """A vehicle's signature over the states of its releases. This module does no IO.
 
-The signature is one more ``ReleaseState`` in the heartbeat, because that passes older gateways,
-which drop fields that they do not know. They also drop a state's metrics, and heartbeats do not
-repeat its comparison. Such parts are signed through their digests, so that the rest can be verified
+The signature is one more ``ReleaseState`` in the heartbeat. Heartbeats do not repeat a state's
+comparison, so the optional parts are signed through their digests, and the rest can be verified
 without them.
 """
 

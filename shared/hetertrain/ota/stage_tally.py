@@ -12,11 +12,12 @@ from math import ceil, log
 from hetertrain.core.results.influence import CROWD_NODES
 from hetertrain.ota.canary import OUTVOTING_VEHICLES, judge_stage
 from hetertrain.ota.lifecycle import Phase
-from hetertrain.ota.phrases import comparison_in, reworded
+from hetertrain.ota.phrases import reworded
 from hetertrain.ota.probation import EARLY_ERRORS, EARLY_NOISE_MIN
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import Judgement, WatchRule
 from hetertrain.ota.rollout_state import Rollout
+from hetertrain.ota.shadow import Paired, Reference
 from hetertrain.ota.standing import ReasonCode, Standing
 
 WORSE_SHARE_MAX = 0.2
@@ -129,14 +130,13 @@ def are_too_many(num_failed: int, num_tried: int, num_vehicles: int) -> bool:
 
 
 def is_excused(rule: WatchRule, record: Record) -> bool:
-    """Tell whether an older agent has rolled a release back for a miss that two drives can explain.
+    """Tell whether a stored verdict is a rollback for a miss that two drives can explain.
 
-    It does that with a quarter of unchanged models, so its figures count, and not its verdict.
+    Agents before 0.7.0 gave such verdicts on a quarter of unchanged models. If these counted as
+    failures, they could roll back a release that has been complete for months.
     """
-    if record.is_good is not False:
-        return False
-    own, sent = comparison_in(record.why, rule, has_verdict=True), record.comparison(rule)
-    if own is None or (sent is not None and sent.is_open):
+    own = Paired.from_bytes(record.paired) if record.is_good is False else None
+    if own is None or own.reference is not Reference.PHRASE:
         return False
     margin = EARLY_ERRORS * EARLY_NOISE_MIN * rule.allowed_error(own.active)
     return rule.allows(own.value - rule.worse * margin, own.active)

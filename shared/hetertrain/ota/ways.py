@@ -1,8 +1,7 @@
 """Which of the packed files that a release offers a vehicle fetches, given the files that it has.
 
 A *way* is an entry of ``Release.packed``: a file, its base or None, and what is fetched. A
-difference with spans (``ota.difference``) names its base by ``span_name``. Older agents, which
-cannot read spans, have no file of that name, and so never choose it.
+difference with spans (``ota.difference``) names its base by ``span_name``.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.alerts.catalogue import Alert
+from hetertrain_cloud.control.alerts.jobs import job_alerts
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from tests.support.builders import make_status
@@ -41,4 +41,4 @@ def of_job(
     live.broker_error = broker_error
     why = (waiting, "no node works on the job") if waiting else UPDATES
     job = Job(name="driving", **usual | columns)
-    return list(alerts.job_alerts(job, why, times, live, NOW))
+    return list(job_alerts(job, why, times, live, NOW))

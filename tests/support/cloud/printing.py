@@ -16,7 +16,8 @@ def printed(monkeypatch, capsys):
     """Run a command against a cloud that has one answer."""
 
     def run(name, arguments, answer, stream="out"):
-        answer = {"items": answer, "next_cursor": None} if isinstance(answer, list) else answer
+        if isinstance(answer, list):
+            answer = {"items": answer, "next_cursor": None, "total": len(answer)}
         cloud = SimpleNamespace(get=lambda *_, **__: answer)
         monkeypatch.setattr(calls, "connect", lambda _: nullcontext(stub_client(cloud)))
         command, parser = next(c for c in COMMANDS if c.name == name), argparse.ArgumentParser()

@@ -64,7 +64,7 @@ class Cloud:
 
     def frames(self, car=0, region="north") -> tuple[bytes, ...]:
         self.rollouts.advance()
-        return self.rollouts.frames(f"car-{car}", {"region": region}, ["slope"])
+        return self.rollouts.frames(f"car-{car}", {"region": region})
 
     def show(self, number, more=""):
         self.rollouts.advance()

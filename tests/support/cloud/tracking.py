@@ -11,6 +11,7 @@ from safetensors.numpy import save_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from tests.support.cloud.clients import stub_client
+from tests.support.cloud.job_arguments import UNEVALUATED
 
 AT = "2026-01-01T00:00:00Z"
 
@@ -21,7 +22,6 @@ class Api:
     job: dict[str, Any] = field(default_factory=dict)
     errors: list[BaseException | None] = field(default_factory=list)
     """What the next requests for metrics raise."""
-    has_paging: bool = True
     schema: dict[str, Any] | None = None
     trained_with: dict[str, Any] = field(default_factory=dict)
     """The parameters of every version."""
@@ -40,12 +40,14 @@ class Api:
                 "at": AT,
             }
         if not path.endswith("/metrics"):
-            return {"created_at": AT, "promoted": [], "version": 7, "specification": {}} | self.job
+            usual = {"created_at": AT, "promoted": [], "version": 7, "specification": {}}
+            return UNEVALUATED | usual | self.job
         if self.errors and (error := self.errors.pop(0)):
             raise error
-        if after is None or not self.has_paging:
-            return self.rows[-limit:]
-        return [each for each in self.rows if each["version"] > after][:limit]
+        rows = [{"nodes": None, "examples": None, "is_open": False} | each for each in self.rows]
+        if after is None:
+            return rows[-limit:]
+        return [each for each in rows if each["version"] > after][:limit]
 
     def download(self, _path: str, target: Path) -> None:
         save_file({"weight": np.zeros(1)}, target, {"digest": "abc"})

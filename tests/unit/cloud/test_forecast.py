@@ -124,7 +124,7 @@ def test_a_fleet_that_trains_continuously_is_told_the_cost_and_its_bounds():
 
 def test_job_create_prints_the_estimate_for_the_enrolled_fleet(tmp_path, capsys):
     save_initial({"w": np.zeros((100, 650), np.float32)}, tmp_path / "model")
-    cloud = SimpleNamespace(upload=str, post=lambda _, body: body | {"nodes_eligible": 5})
+    cloud = SimpleNamespace(upload=str, post=lambda _, body: body | {"vehicles_eligible": 5})
     given = dict.fromkeys(("file", "priority", "task", "start")) | {"name": "a", "parameters": {}}
 
     create_job(stub_client(cloud), argparse.Namespace(**given, initial_model=tmp_path / "model"))
@@ -144,14 +144,14 @@ def test_job_create_prints_the_estimate_for_the_enrolled_fleet(tmp_path, capsys)
 )
 def test_job_create_says_why_it_has_no_estimate(specification, vehicles, size, reason):
     (line,) = traffic_lines(
-        parse(JobShown, {"specification": specification, "nodes_eligible": vehicles}), size
+        parse(JobShown, {"specification": specification, "vehicles_eligible": vehicles}), size
     )
     assert reason in line
 
 
 def test_a_job_that_ends_at_a_version_gets_no_month():
     month, hour = traffic_lines(
-        parse(JobShown, {"specification": {"max_versions": 20}, "nodes_eligible": 2}), 10
+        parse(JobShown, {"specification": {"max_versions": 20}, "vehicles_eligible": 2}), 10
     )
     assert ("ends at version 20" in month, "MB an hour" in hour) == (True, True)
 
@@ -163,6 +163,6 @@ def test_projected_figures_have_two_digits():
 
 def test_the_first_month_counts_the_package():
     month, _ = traffic_lines(
-        parse(JobShown, {"specification": {}, "nodes_eligible": 2}), 10, 900_000_000
+        parse(JobShown, {"specification": {}, "vehicles_eligible": 2}), 10, 900_000_000
     )
     assert "about 900 MB in the first month" in month

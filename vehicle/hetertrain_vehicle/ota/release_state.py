@@ -18,7 +18,7 @@ from hetertrain.storage.files import write_whole
 STATE_FILE, COPY_FILE = "state.json", "state.copy"
 FORMAT = 2
 FIRST_KEYS = {"before", "withdrawn", "trials"}
-"""Of format 1, which had neither a number nor a checksum."""
+"""Of stored files of format 1, which had neither a number nor a checksum."""
 
 
 def read_progress(folder: Path, log: Logger) -> tuple[Progress, bool]:
@@ -40,9 +40,7 @@ def read_progress(folder: Path, log: Logger) -> tuple[Progress, bool]:
 
 def write_progress(folder: Path, save: Save) -> None:
     """Write the files; raises ``StoreError``."""
-    used = save.progress["used"]
-    # With ``before``, an agent that is downgraded still finds its way back.
-    plain = save.progress | {"format": FORMAT, "before": "".join(used[-2:-1])}
+    plain = save.progress | {"format": FORMAT}
     text = json.dumps(plain | {"checksum": _checksum(plain)}).encode()
     for name in (COPY_FILE, STATE_FILE) if save.is_decisive else (STATE_FILE,):
         write_whole(folder / name, (text,))

@@ -120,8 +120,8 @@ def is_still_trusted(code: Path, settings: VehicleSettings) -> bool:
     try:
         record = code.with_suffix(SIGNER).read_text(encoding="ascii", errors="replace")
     except FileNotFoundError:
-        # Agents up to 0.6.0 recorded nothing. Only an owner who restricts the publishers pays for
-        # a second download.
+        # A package stored by 0.6.0 has no record. Only an owner who restricts the publishers pays
+        # for a second download.
         with suppress(StoreError):
             record_signer(code, "", settings)
         return _accepts(settings, "")

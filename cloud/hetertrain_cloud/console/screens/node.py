@@ -64,7 +64,7 @@ NO_EPSILON = {
 }
 NO_INVENTORY = (
     "Not reported. A vehicle reports them only if it accepts uploaded code, and not during a "
-    "private job. Older agents never do."
+    "private job."
 )
 EVENT_TONES: dict[str, Tone] = {
     "online": "good",
@@ -243,8 +243,6 @@ def show_facts(node: NodeShown) -> None:
         empty("No heartbeat yet", "The node has sent nothing since the control plane started.")
     elif live.via:
         text = "The gateway has its own broker, and relays this node's heartbeats."
-        if live.unknown:
-            text += " Steps, metrics and budgets are unknown until you upgrade the gateway."
         callout(f"Seen through gateway {live.via}", text, picture="cell_tower")
     for name, rows in groups(node).items():
         with card(name):

@@ -13,7 +13,7 @@ from hetertrain.ota.detections import COSTS, COUNTS
 from hetertrain.ota.lifecycle import ENDED, UNDER_WAY
 from hetertrain.ota.phrases import reworded
 from hetertrain.ota.record import Record
-from hetertrain.ota.release import DISAGREEMENT, Manifest, WatchRule, is_portable_watch
+from hetertrain.ota.release import DISAGREEMENT, Manifest, WatchRule
 from hetertrain.ota.rollout import measured_vehicles
 from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
@@ -36,10 +36,6 @@ from hetertrain_cloud.text.release_text import RECREATE, outsiders
 
 REASONS_SHOWN, GROUPS_SHOWN = 3, 10
 UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
-UNREADABLE = (
-    "agents of 0.2.0 and 0.3.0 cannot read the metric's name in its --watch rule, so they refuse "
-    "the release and report no result: upgrade them, or use a name of letters, digits and _"
-)
 _NO_MEAN = re.compile(
     r"(?:^|[_/.])(?:auc|auroc|auprc|r2|average_precision|quantile|percentile|[pq](?:50|75|9\d+))"
     r"(?:$|[_/.])(?!loss)",
@@ -56,7 +52,6 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
         if (declared := input_of(release)) is not None:
             found += _beyond_predictions(release, declared) + _held_back(transaction, release)
     if release.state in UNDER_WAY:
-        found += [] if is_portable_watch(release.watch) else [UNREADABLE]
         fits = rollout_of(release).fits
         nodes = {node for node, labels in active_vehicles(transaction).items() if fits(labels)}
         found += _of_rule(transaction, release, nodes) if release.watch else []

@@ -116,11 +116,7 @@ def check_rule(watch: str, earlier: Iterable[Record]) -> None:
         return
     records = list(earlier)
     is_hidden = bool(records) and all(each.state == Standing.UNDISCLOSED for each in records)
-    # Older gateways forward no metrics.
-    if not (
-        is_hidden
-        or any(DISAGREEMENT in r.metrics or (r.reports > 0 and not r.metrics) for r in records)
-    ):
+    if not (is_hidden or any(DISAGREEMENT in each.metrics for each in records)):
         raise ProblemError(422, "options_contradict", f"the rule '{watch}' cannot work: {MISFIT}")
 
 

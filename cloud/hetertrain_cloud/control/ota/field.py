@@ -99,7 +99,7 @@ def assess(
     own = without_fallback(rollout, later, fleet) if rollout.state in OFFERED else []
     if rollout.state not in OFFERED or (is_replaced and not own):
         return FieldStatus(state="ended", metric=metric, has_decayed=before.has_decayed)
-    if rule is None:  # Applications may differ in their first metric; old gateways name none.
+    if rule is None:  # Applications may differ in their first metric.
         windows = {
             n: w for n, w in windows.items() if next(iter(records[n].metrics), metric) == metric
         }

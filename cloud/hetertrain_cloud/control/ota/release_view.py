@@ -144,7 +144,7 @@ def vehicles(database: Database, name: str, limit: int, cursor: str | None) -> P
 
 def _vehicle(release: Release, name: str, record: Record) -> VehicleShown:
     own, paired = shadows.of_vehicle(release, record), Paired.from_bytes(record.paired)
-    # Older commands call any change that of a shadow.
+    # The field ``change`` is only a shadow's.
     ratio = own.ratio if own and release.shadow_frame and not own.is_unpaired else None
     is_by_pairs = record.state == Standing.SHADOW or (record.disagreement and not record.reports)
     return VehicleShown.of(

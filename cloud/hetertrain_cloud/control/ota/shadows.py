@@ -56,7 +56,7 @@ def status_of(transaction: Transaction, release: Release) -> ShadowStatus | None
     records = {node: each for node, each in records.items() if not each.disagreement}
     if release.watch:
         metric = WatchRule.parse(release.watch).metric
-    else:  # Applications may differ in their first metric; old gateways name none.
+    else:  # Applications may differ in their first metric.
         metric = usual_metric(records.values())
         records = {n: r for n, r in records.items() if next(iter(r.metrics), metric) == metric}
     found = {n: paired for n, each in records.items() if (paired := Paired.from_bytes(each.paired))}

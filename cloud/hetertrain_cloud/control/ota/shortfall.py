@@ -49,7 +49,7 @@ def find_shortfall(
         num_vehicles: how many vehicles the release is for.
     """
     headline = origin.headline.name if origin.headline else ""
-    first = watched[0] or headline  # A gateway up to 0.7.0 does not relay the name.
+    first = watched[0] or headline
     for metric in dict.fromkeys((first, headline or first)):
         sign = watched[1] * (metric == first)
         if sign and metric not in origin.metrics:

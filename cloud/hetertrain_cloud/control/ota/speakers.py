@@ -1,9 +1,10 @@
 """Decides whether a report on releases is a vehicle's own.
 
 A signed report counts on any route. Once a vehicle has signed, nothing unsigned counts in its name,
-whatever version a heartbeat states. An older agent's report counts only by its *usual route*, which
-``usual_route`` decides. A silent route is never forgotten here, or one message could speak for all
-cars on holiday: another gateway's week begins only when it first relays the vehicle.
+whatever version a heartbeat states. A vehicle without a key cannot sign, so its report counts only
+by its *usual route*, which ``usual_route`` decides. A silent route is never forgotten here, or one
+message could speak for all cars on holiday: another gateway's week begins only when it first relays
+the vehicle.
 """
 
 from __future__ import annotations

@@ -27,7 +27,6 @@ from hetertrain.core.frames import pack
 from hetertrain.core.messages import ASSIGNED_MAX, RECORDING_JOBS_MAX, JobOrder, WantedJob
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
 from hetertrain.core.private import PRIVATE_NEED
-from hetertrain.core.rules.eligibility import parse_rules
 from hetertrain.core.rules.recording import AWAITED, RecordPlans
 from hetertrain.core.strategies import FEDAVG
 from hetertrain.ota.phrases import reworded
@@ -81,22 +80,6 @@ def presets() -> dict[str, dict[str, float | int | None]]:
     }
 
 
-def check_portable(specification: JobSpecification) -> None:
-    """Refuse rules that not all agents can read: those would train against them, or fail.
-
-    Raises:
-        ProblemError: 422, naming the condition.
-    """
-    for name in ("needs", "train_when", "send_when"):
-        rules = parse_rules(getattr(specification, name))
-        for each in (c for rule in rules for c in rule.conditions if not c.is_portable):
-            text = (
-                f"{name}: agents of 0.2.0 and 0.3.0 cannot read {each.text!r}. In a job's "
-                "rules, a name has letters, digits, _ and . only, and no quotes"
-            )
-            raise ProblemError(422, "rule_unreadable", text)
-
-
 def _check_labels(labels: Mapping[str, str]) -> None:
     """Refuse labels that no node can have. The specification cannot: stored jobs may have some."""
     try:
@@ -116,7 +99,6 @@ def create(change: Change, wanted: NewJob, declared: Declaration | None = None) 
     """
     if wanted.name == topics.NO_JOB:
         raise conflict("name_reserved", f'{wanted.name} is reserved for "no job": use another name')
-    check_portable(wanted.specification)
     specification = completed(change.transaction, wanted.name, wanted.specification)
     specification = check_record(specification, declared)
     known = change.transaction.get(Job, wanted.name)
@@ -173,10 +155,9 @@ def reconfigure(
     ``declared`` is the input that its task declares from now on.
 
     Raises:
-        ProblemError: 409, the privacy options cannot change; 422, a rule is not portable.
+        ProblemError: 409, the privacy options cannot change.
     """
     specification = check_record(_with_generation(job, specification), declared)
-    check_portable(specification)
     if specification.eligible_labels != job.specification.get("eligible_labels"):
         _check_labels(specification.eligible_labels)
     specification = completed(change.transaction, job.name, specification)

@@ -236,16 +236,11 @@ class Rollouts:
         for node, records in self._records.items():
             yield from ((node, record) for digest, record in records.items() if digest in others)
 
-    def frames(
-        self, node: str, labels: Labels, jobs: Sequence[str], more: Sequence[bytes] = ()
-    ) -> tuple[bytes, ...]:
-        """Return ``Assignment.releases`` for a vehicle, after ``hear``. ``jobs``: all of them;
-        ``more``: as for ``frames_of``.
-        """
+    def frames(self, node: str, labels: Labels, more: Sequence[bytes] = ()) -> tuple[bytes, ...]:
+        """Return ``Assignment.releases`` for a vehicle, after ``hear``; see ``frames_of``."""
         if node not in self._orders or self._orders[node][0] != labels:
             self._orders[node] = labels, self._order(node, labels)
-        own = sorted({self._rollouts[digest].job for digest in self._records.get(node, ())})
-        return frames_of(self._orders[node][1], [*own, *jobs], more)
+        return frames_of(self._orders[node][1], more)
 
     def _order(self, node: str, labels: Labels) -> VehicleOrder:
         rollouts = list(self._rollouts.values())

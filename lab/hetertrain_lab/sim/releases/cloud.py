@@ -189,6 +189,4 @@ class Cloud:
         """Return what a vehicle is told."""
         rollouts, records = list(self.stored.rollouts.values()), self.stored.records[node]
         order = release_order.order_for(node, self.fleet[node], rollouts, records)
-        return Assignment(
-            node=node, number=int(now), releases=release_order.frames_of(order, [JOB])
-        )
+        return Assignment(node=node, number=int(now), releases=release_order.frames_of(order))

@@ -39,8 +39,6 @@ ORDINARY_SIGNALS = (
     "Vehicle.Powertrain.TractionBattery.Charging.IsChargingCableConnected",
 )
 
-_OLDER_BEGINNING = re.compile(r"[A-Za-z][\w.]{0,127}(\s|[<>=!])")
-"""Agents of 9600e20 and 2f97f46 read only conditions that begin like this."""
 _WINDOW = re.compile(r"([01]\d|2[0-3]):([0-5]\d)-([01]\d|2[0-3]):([0-5]\d)")
 _OR, _IS = "; or ", ": it is "
 """What stands between conditions, and between one and what is the case, where they are shown."""
@@ -76,11 +74,6 @@ class Condition:
             return cls(text, found.name, found.sign, _values(found))
         except ValueError as error:
             raise ValueError(f"condition {text!r}: {error}") from None
-
-    @property
-    def is_portable(self) -> bool:
-        """Whether agents of every release can read it."""
-        return _OLDER_BEGINNING.match(self.text) is not None
 
     @property
     def is_ordinary(self) -> bool:

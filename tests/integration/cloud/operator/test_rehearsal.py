@@ -97,7 +97,7 @@ class Cloud:
         return "digest"
 
     def post(self, _path, body):
-        return body | {"nodes_eligible": 0}
+        return body | {"vehicles_eligible": 0}
 
 
 @pytest.fixture
@@ -153,7 +153,7 @@ def test_hub_files_are_exactly_those_that_the_task_uses(plan, create, tmp_path, 
         f".hetertrain/huggingface/models--our--net/snapshots/{commit}/used.txt",
         ".hetertrain/torch/hub/checkpoints/line.pth",
     ]
-    assert job["specification"]["needs"] == ["package_format >= 2"]
+    assert "needs" not in job["specification"]
 
 
 def test_a_token_in_the_code_is_not_sent_with_hub_files(plan, create):

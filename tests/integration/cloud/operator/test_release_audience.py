@@ -5,11 +5,9 @@ import json
 
 import pytest
 
-from hetertrain.errors import ControlError
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.upkeep.release_files import export_next
 from hetertrain_cloud.operator import publishing
-from hetertrain_cloud.operator.transport import Client
 from tests.support.cloud.control import JOB, enrol
 from tests.support.cloud.releases import PATH, create, keep_versions, run, weights_only
 
@@ -130,17 +128,7 @@ def test_a_shadow_and_its_promotion_ask_too(bench, client, run, typing):
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_an_older_cloud_cannot_count_so_the_labels_decide(
-    bench, client, typing, monkeypatch, is_deleted
-):
-    def older(self, request, send=Client.send):
-        if request.path.endswith("/release-previews"):
-            raise ControlError("path_unknown", request.path)
-        return send(self, request)
-
-    monkeypatch.setattr(Client, "send", older)
-    said = typing("\n", "release create fleet").err
-    assert ("any vehicles outside" in said, QUESTION in said, states(client)) == (True, True, {})
+def test_nobody_is_asked_if_the_labels_fit_or_the_job_is_deleted(bench, client, typing, is_deleted):
     create(client, labels={} if is_deleted else {"type": "van"})
     export_next(bench.plane)
     if is_deleted:

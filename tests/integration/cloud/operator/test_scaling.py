@@ -82,7 +82,7 @@ def test_job_create_takes_its_parameters_from_a_question(tmp_path, monkeypatch, 
             return {"/questions/q": result()}[path]
 
         def post(self, _path, body):
-            return body | {"nodes_eligible": 0}
+            return body | {"vehicles_eligible": 0}
 
     monkeypatch.setattr(calls, "connect", lambda _: nullcontext(stub_client(Cloud())))
     job = saved(tmp_path, {"task": "fleet.task:Range"})

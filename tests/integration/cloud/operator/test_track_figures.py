@@ -77,15 +77,12 @@ def test_tensorboard_replaces_a_figure_and_keeps_later_ones(tmp_path: Path) -> N
     assert curve(tmp_path, "hetertrain/nodes") == [(1, 3)]
 
 
-@pytest.mark.parametrize(("has_paging", "first"), [(True, 0), (False, 7)])
 def test_all_rows_that_the_cloud_offers_are_read(
-    has_paging: bool, first: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tracking, "METRICS_MAX", 5)
-    run_track(
-        Api([row(v) for v in range(12)], has_paging=has_paging).client, options(tmp_path, once=True)
-    )
-    assert [step for step, _ in curve(tmp_path)] == list(range(first, 12))
+    run_track(Api([row(v) for v in range(12)]).client, options(tmp_path, once=True))
+    assert [step for step, _ in curve(tmp_path)] == list(range(12))
 
 
 def test_an_outage_is_reported_once_and_retried(

@@ -65,9 +65,9 @@ def test_a_newer_clouds_keys_states_and_limits_are_accepted_and_kept():
     assert as_sent(job.specification) == sent["specification"]
 
 
-def test_what_an_older_cloud_lacks_has_a_default_but_is_not_printed():
+def test_a_missing_field_has_its_default_but_is_not_printed():
     job = parse(JobShown, {"name": "fuel"})
-    assert (job.split, job.headline, job.warnings) == ([], None, [])
+    assert job.split == []
     assert as_sent(job) == {"name": "fuel"}
 
 

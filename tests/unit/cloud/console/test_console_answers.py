@@ -33,6 +33,7 @@ from hetertrain_cloud.text.figure_text import number
 from tests.support.builders import note_metrics, note_results, note_text, note_version
 from tests.support.cloud.console import cells_of, text_of, visit
 from tests.support.cloud.control import TASK, control_plane, enrol, say
+from tests.support.cloud.job_arguments import UNEVALUATED
 
 MARKED = {"name": "fleet", "best": 2, "released": [1]}
 
@@ -48,8 +49,9 @@ def bench(tmp_path):
 
 
 def mae_chart(rows, shown):
-    measured = parse(list[Measurement], rows)
-    return quality.quality_chart(measured, "mae", "version", parse(JobShown, shown))
+    measured = parse(list[Measurement], [{"is_open": False} | row for row in rows])
+    job = parse(JobShown, UNEVALUATED | shown)
+    return quality.quality_chart(measured, "mae", "version", job)
 
 
 def chart_of(values, marks=MARKED, **more):
@@ -119,7 +121,7 @@ def test_a_thinned_curve_keeps_its_marked_versions(bench):
     for version in range(6):
         note_metrics(bench.plane.jobs_directory / "fleet", version)
     api = ApiClient(bench.app, bench.log_in("viewer").cookies[SESSION_COOKIE], "192.0.2.1")
-    rows = asyncio.run(quality.read_curve(api, parse(JobShown, MARKED), 2))
+    rows = asyncio.run(quality.read_curve(api, parse(JobShown, UNEVALUATED | MARKED), 2))
     assert [row.version for row in rows] == [0, 1, 2, 5]
 
 

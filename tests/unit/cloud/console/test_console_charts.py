@@ -15,15 +15,18 @@ from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from tests.support.builders import note_metrics, note_version
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, control_plane
+from tests.support.cloud.job_arguments import UNEVALUATED
 from tests.support.cloud.rollouts import Cloud
 
 ERRORS = (88.0, 31.0, 14.2, 13.4, 12.91, 12.8, 12.7, 12.62)
 
 
 def chart_of(values, direction="min", released=(), **more):
-    rows = [{"version": v, "metrics": {"m": value}} for v, value in enumerate(values)]
+    rows = [
+        {"version": v, "metrics": {"m": value}, "is_open": False} for v, value in enumerate(values)
+    ]
     shown = {"best": None, "released": released, "headline": {"name": "m", "direction": direction}}
-    job = parse(JobShown, shown)
+    job = parse(JobShown, UNEVALUATED | shown)
     chart, legend = quality.quality_chart(
         parse(list[Measurement], rows), "m", "version", job, **more
     )

@@ -18,6 +18,7 @@ from hetertrain_cloud.schemas.versions import Group, ResultShown, VersionShown
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.text import figure_text
 from tests.support.cloud.diagnosis import says
+from tests.support.cloud.job_arguments import UNEVALUATED
 from tests.support.cloud.printing import printed
 
 __all__ = ["printed"]
@@ -35,7 +36,7 @@ def evaluation(source="nodes", **more):
     return evaluation_shown(record).model_dump()
 
 
-OLDER_JOB = {
+PLAIN_JOB = {
     "name": "energy",
     "specification": {"parameters": {}, "eligible_labels": {"region": "far north"}},
     "waiting_for": {"code": "updates", "text": "updates", "summary": "updates"},
@@ -48,9 +49,13 @@ OLDER_JOB = {
     "best": 4,
     "nodes_online": 3,
     "nodes_eligible": 3,
+    "vehicles_online": 3,
+    "vehicles_eligible": 3,
+    **UNEVALUATED,
+    "warnings": [],
     "restarts": 0,
 }
-JOB = OLDER_JOB | {
+JOB = PLAIN_JOB | {
     "headline": {"name": "wh", "direction": "min"},
     "best_metrics": {"r2": 0.5, "wh": 10.1},
     "best_evaluation": evaluation(),
@@ -164,19 +169,23 @@ def test_job_status_prints_figures_and_what_qualifies_them(printed):
         ({"promoted": [4]}, "release list --job energy"),
         ({"best": 0}, "job status energy"),
         ({"best": None, "wanted": "stopped", "newest": None}, "job start energy"),
-        ({"best": None, "nodes_eligible": 0}, "enrolment-token create '--label=region=far north'"),
+        (
+            {"best": None, "vehicles_eligible": 0},
+            "enrolment-token create '--label=region=far north'",
+        ),
         ({"wanted": "paused"}, "job start energy"),
         ({"state": "failed"}, "alerts"),
     ],
 )
-def test_job_status_ends_with_the_next_step_even_for_an_older_cloud(printed, changes, step):
-    text = printed("job status", "energy", OLDER_JOB | changes)
+def test_job_status_ends_with_the_next_step(printed, changes, step):
+    text = printed("job status", "energy", PLAIN_JOB | changes)
     assert text.endswith(f"Next: hetertrain {step}\n")
 
 
 def test_job_status_does_not_take_gateways_for_vehicles(printed):
-    text = printed("job status", "energy", OLDER_JOB | {"best": None, "vehicles_eligible": 0})
-    assert "3 online, 3 eligible (0 vehicles and 3 gateways)" in text
+    gateways = {"best": None, "vehicles_eligible": 0, "vehicles_online": 0, "gateways_online": 3}
+    text = printed("job status", "energy", PLAIN_JOB | gateways)
+    assert "Vehicles     0 online, 0 eligible\n  Gateways     3 online" in text
     assert "Next: hetertrain enrolment-token create" in text
 
 
@@ -234,6 +243,7 @@ def test_a_release_prints_its_basis_and_caveat(printed, more, text):
     release = dict.fromkeys(texts.split(), "") | {"shares": [1.0], "stages": [], "labels": {}}
     release |= dict.fromkeys(("version", "stage", "good", "worse"), 0) | {"vehicles": {}}
     release["created_at"] = "2026-01-31T08:00:00Z"
+    release |= {"waiting_for": "", "is_stalled": False, "warnings": []}
     origin = {"metrics": {"wh": 10.1}, "parameters": {}, "package": None} | more
     assert text in printed("release show", "j-1", release | {"origin": origin})
 

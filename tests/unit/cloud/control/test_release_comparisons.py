@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from sqlalchemy import update
 
 from hetertrain.ota.canary import WEATHER
 from hetertrain.ota.detections import COUNTS, Detections
@@ -10,8 +11,7 @@ from hetertrain.ota.field_error import NO_WINDOW
 from hetertrain.ota.shadow import Paired, Reference
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens.releases import ONE
-from hetertrain_cloud.control.db.tables import Node, Release
-from hetertrain_cloud.schemas.releases import VehicleShown
+from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.schemas.shadows import ShadowStatus
 from hetertrain_cloud.text import release_text
 from tests.support.cloud.console import visit
@@ -94,11 +94,18 @@ def test_harmed_vehicles_are_named_until_the_retirement(fleet, monkeypatch):
         assert "car-" not in json.dumps(transaction.get(Release, "slope-2").origin_json)
 
 
-def test_forgetting_older_agents_does_not_turn_their_narrow_misses_into_a_rollback(fleet):
+def test_forgetting_vehicles_does_not_turn_stored_narrow_misses_into_a_rollback(fleet):
     cloud, why = fleet(6), "error is 1.1, asked for is <= 1.05"
     cloud.say(2, 0, 1, state="taken_back", is_good=False, why=why)
+    stored = Paired(1.1, 1.0, 0.105, 7200.0, 0, Reference.PHRASE).to_bytes()
+    cloud.rollouts.hear()
+    with cloud.bench.plane.database.begin() as transaction:
+        transaction.execute(
+            update(ReleaseVerdict).filter_by(release="slope-2").values(paired=stored)
+        )
+    cloud.restart()
     assert WEATHER in text(cloud)
-    assert "2 older agents rolled it back" in text(cloud)
+    assert "2 vehicles rolled it back" in text(cloud)
     forget(cloud, "car-0")
     forget(cloud, "car-1")
     assert (cloud.show(2)["state"], cloud.show(2)["canary"]) == ("rolling_out", None)
@@ -120,7 +127,7 @@ def test_a_detector_has_its_pooled_scores(fleet, limit, reference, old, shown):
     assert not cloud.show(2)["warnings"]
 
 
-def test_a_comparison_of_0_6_0_still_shows(fleet):
+def test_a_comparison_that_0_6_0_stored_still_shows(fleet):
     old = {"verdict": "better", "vehicles": 9, "failing": 0, "seconds": 600.0, "value": 0.9}
     old |= {"active": 1.0, "change": -0.1, "margin": 0.011}
     old |= {"metric": "mae", "groups": {"region=north": dict(old)}}
@@ -132,7 +139,6 @@ def test_a_comparison_of_0_6_0_still_shows(fleet):
     sent, shown = parse(ShadowStatus, old), parse(ShadowStatus, cloud.show(2)["shadow"])
     assert release_text.comparison(sent) == release_text.comparison(shown) == lines
     assert release_text.is_convincing(sent)
-    assert release_text.vehicle_ratio(parse(VehicleShown, {"change": -0.1})) == "0.900"
     assert "-10.0% ± 1.1%" in visit(cloud.bench, ONE, name="slope-2")
 
 

@@ -168,7 +168,7 @@ def test_a_release_shows_that_it_waits_for_the_job_and_for_the_export(monkeypatc
     monkeypatch.setattr(publishing, "POLL_SECONDS", 0)
     Keys.here().add("admin")
     arguments = cli._parse(["release", "create", "j", "--wait-seconds=9"], cli.installed_commands())
-    release = {"name": "j-1", "version": 1, "state": "exporting", "origin": {}}
+    release = {"name": "j-1", "version": 1, "state": "exporting", "origin": {}, "warnings": []}
     answers = [job("completed"), release | {"state": "failed", "reason": "no memory"}]
     client = MagicMock(**{"get.side_effect": answers, "post.return_value": release})
     with pytest.raises(TaskError, match="no memory"):

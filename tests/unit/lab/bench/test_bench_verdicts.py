@@ -52,12 +52,8 @@ def test_the_retrained_model_is_as_good_and_sometimes_the_better_one(logs):
 
 @pytest.mark.parametrize("agent", Agent)
 def test_only_pairs_keep_a_better_model_in_the_cold(agent):
-    case = replace(cases.BETTER, weather=cases.COLD, agents=(agent,))
+    case = replace(cases.BETTER, weather=cases.COLD, agent=agent)
     assert release(case, 5)["rolled_back"] == (agent is not Agent.PAIRED)
-
-
-def test_the_cloud_knows_an_older_agent_only_by_its_phrases():
-    assert last_comparison(cases.WORSE, Agent.OLDER)[0].reference is Reference.PHRASE
 
 
 def test_a_first_stage_shields_the_other_cars():

@@ -151,6 +151,7 @@ def test_limit_acts_where_it_is_shown_and_is_refused_elsewhere(run, monkeypatch)
         begin = cursor or 0
         end = min(begin + limit, 3)
         user = {"role": "viewer", "is_active": True, "created_at": "2026-01-31T08:00:00Z"}
+        user["locked_until"] = None
         items = [user | {"name": f"user-{number}"} for number in range(begin, end)]
         return {"items": items, "next_cursor": end if end < 3 else None}
 

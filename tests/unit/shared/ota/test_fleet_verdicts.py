@@ -16,7 +16,7 @@ from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import RECALLED, UNCHECKED
 from hetertrain.ota.rollout import KEPT, fill_stage, hear, step, to_retire
 from hetertrain.ota.rollout_state import Rollout
-from hetertrain.ota.shadow import Paired
+from hetertrain.ota.shadow import Paired, Reference
 from hetertrain.ota.stage_tally import are_too_many
 from hetertrain.ota.standing import ReasonCode, Standing
 
@@ -52,11 +52,17 @@ def paired(ratio, hours=2.0, noise=0.02):
     return {"is_good": hours >= 2 or None, "recent": NO_WINDOW + own.to_bytes()}
 
 
-def older(ratio):
-    """Return an older agent's heartbeats. After a pass, its window replaces its sentence."""
-    why = f"mae is {ratio}, asked for is <= 1.05"
+def unpaired(ratio):
+    """Return the heartbeats of a vehicle that compares with its earlier drives."""
+
+    def comparison(hours):
+        return Paired(ratio, 1.0, 0.15 / hours**0.5, 3600 * hours, 100, Reference.EARLIER_DRIVES)
+
     last = {"is_good": True, "recent": Window(6, ratio, 0.1, 1.05).to_bytes()}
-    return {"why": f"{why}; 50.0% of the time"}, last if ratio <= 1.05 else NAN | {"why": why}
+    if ratio > 1.8:
+        last = NAN | {"why": f"mae is {ratio}, asked for is <= 1.05", "recent": NO_WINDOW}
+    first = {"recent": NO_WINDOW + comparison(1).to_bytes()}
+    return first, last | {"recent": last["recent"] + comparison(2).to_bytes()}
 
 
 @pytest.mark.parametrize("size", [11, 300, 3000])
@@ -66,7 +72,7 @@ def test_two_broken_sensors_that_report_first_decide_nothing(size):
     assert fleet.add(size, paired(0.8)).step() == "complete"
 
 
-@pytest.mark.parametrize("heartbeats", [(NAN,), older(9.0)])
+@pytest.mark.parametrize("heartbeats", [(NAN,), unpaired(9.0)])
 def test_a_model_that_is_broken_everywhere_stops_after_five_of_3000(heartbeats):
     assert Fleet(3000).add(5, *heartbeats).step() == "taken_back"
 
@@ -108,22 +114,31 @@ def test_one_vehicle_neither_rejects_a_good_model_nor_saves_a_bad_one(size):
     assert Fleet(size).add(1, paired(0, 6)).add(size, paired(1.15, 6)).step() == "taken_back"
 
 
-def test_older_agents_figures_are_pooled_instead_of_their_verdicts():
-    assert Fleet(30).add(10, *older(1.15)).add(20, *older(0.92)).step() == "complete"
-    fleet = Fleet(30).add(20, *older(1.25)).add(10, *older(1.0))
+def test_comparisons_with_earlier_drives_are_pooled():
+    assert Fleet(30).add(10, *unpaired(1.15)).add(20, *unpaired(0.92)).step() == "complete"
+    fleet = Fleet(30).add(20, *unpaired(1.25)).add(10, *unpaired(1.0))
     assert fleet.step() == "taken_back"
     assert "weather" in fleet.reason
 
 
-def test_pairs_outweigh_older_agents_in_the_cold():
-    assert Fleet(30).add(24, *older(1.2)).add(6, paired(0.9)).step() == "complete"
+def test_pairs_outweigh_earlier_drives_in_the_cold():
+    assert Fleet(30).add(24, *unpaired(1.2)).add(6, paired(0.9)).step() == "complete"
 
 
-@pytest.mark.parametrize(("seconds", "state"), [(30, "taken_back"), (7200, "complete")])
-def test_an_older_agents_shadow_counts_only_if_it_lasted_the_rules_time(seconds, state):
-    shadow = {"state": "shadow", "recent": Paired(1, 1, 0, seconds, 30).to_bytes()[:20]}
-    passed = {"is_good": True, "why": "it has met the rule as a shadow"}
-    assert Fleet(5).add(5, shadow, older(1.9)[0], passed).step() == state
+@pytest.mark.parametrize(("seconds", "counts"), [(30, False), (7200, True)])
+def test_a_shadows_pairs_count_only_if_they_lasted_the_rules_time(seconds, counts):
+    shadow = {"state": "shadow", "recent": Paired(1, 1, 0, seconds, 30).to_bytes()}
+    fleet = Fleet(1).add(1, shadow, {"is_good": True})
+    assert (fleet.records["car-0"].comparison(fleet.rollout.rule) is not None) == counts
+
+
+@pytest.mark.parametrize(("ratio", "state"), [(1.15, "complete"), (9.0, "taken_back")])
+def test_stored_rollbacks_for_narrow_misses_are_no_failures(ratio, state):
+    fleet = Fleet(30).add(10, NAN).add(20, *unpaired(0.92))
+    stored = Paired(ratio, 1.0, 0.105, 7200, 0, Reference.PHRASE).to_bytes()
+    for node in list(fleet.records)[:10]:
+        fleet.records[node] = replace(fleet.records[node], paired=stored)
+    assert fleet.step() == state
 
 
 def detector(watch, new, old):
@@ -158,7 +173,7 @@ def test_five_of_1000_decide_nothing_by_attaching_counts_or_pairs(num, claim, ra
     rare = counted((10, 10 * ratio**4), (10, 10))
     fleets = (
         Fleet(1000).add(1000 - num, paired(ratio, 6)),
-        Fleet(1000).add(1000 - num, *older(ratio)),
+        Fleet(1000).add(1000 - num, *unpaired(ratio)),
         Fleet(1000, f1).add(1000 - num, paired(1 / ratio, 6)),
         Fleet(1000, f1).add(30, rare).add(970 - num, quiet),
     )
@@ -200,14 +215,14 @@ def test_a_narrow_miss_counts_only_if_it_is_no_accident_of_a_few_vehicles(num, s
     assert fleet.step() == state
 
 
-@pytest.mark.parametrize("heartbeats", [(paired(1.28, 6),), older(1.15)])
+@pytest.mark.parametrize("heartbeats", [(paired(1.28, 6),), unpaired(1.28)])
 def test_a_parked_vehicle_is_no_evidence_for_a_bad_model(heartbeats):
     assert Fleet(2).add(1, *heartbeats).step() == "taken_back"
 
 
 @pytest.mark.parametrize(("old", "new"), [(1.8, 1.0), (0.8, 1.15)])
 def test_five_vehicles_first_minutes_of_pairs_do_not_outvote_the_rest(old, new):
-    assert Fleet(45).add(40, *older(old)).add(5, paired(new, 0.1)).step() == "rolling_out"
+    assert Fleet(45).add(40, *unpaired(old)).add(5, paired(new, 0.1)).step() == "rolling_out"
 
 
 def test_no_healthy_vehicle_turns_a_few_gross_misses_into_a_rollback():
@@ -224,12 +239,12 @@ def test_a_detector_is_not_judged_without_events(watch):
 def test_a_pass_that_leaves_the_decision_to_the_fleet_needs_its_figures():
     said = {"is_good": True, "why": "f1 is 0.5, asked for is >= 0.7; the fleet decides"}
     fleet = Fleet(3, "f1 >= 0.7 for 2h").add(3, said)
-    assert (fleet.step(), "gateway" in fleet.reason) == ("rolling_out", True)
+    assert (fleet.step(), "without finite metrics" in fleet.reason) == ("rolling_out", True)
 
 
 def test_one_vehicles_huge_numbers_decide_nothing():
-    fleet = Fleet(30).add(1, {"why": "mae is 1e+308, asked for is <= -1e+308"})
-    assert fleet.add(2, *older(1.06)).add(27, *older(0.8)).step() == "complete"
+    fleet = Fleet(30).add(1, {"recent": NO_WINDOW + Paired(3e38, -3e38, 0, 7200, 9).to_bytes()})
+    assert fleet.add(2, *unpaired(1.06)).add(27, *unpaired(0.8)).step() == "complete"
 
 
 @pytest.mark.parametrize("num_undefined", [20, 30])
@@ -239,6 +254,6 @@ def test_a_pass_whose_comparison_is_not_finite_ends_no_stage(num_undefined):
 
 
 @pytest.mark.parametrize(("ratio", "state"), [(0.9, "complete"), (1.3, "taken_back")])
-def test_an_older_agents_failed_shadow_does_not_hide_its_canary_period(ratio, state):
-    shadow = {"state": "shadow", "recent": Paired(float("nan"), 1, 0, 9000, 30).to_bytes()[:20]}
-    assert Fleet(5).add(5, shadow, *older(ratio)).step() == state
+def test_a_failed_shadow_does_not_hide_its_canary_period(ratio, state):
+    shadow = {"state": "shadow", "recent": Paired(float("nan"), 1, 0, 9000, 30).to_bytes()}
+    assert Fleet(5).add(5, shadow, *unpaired(ratio)).step() == state

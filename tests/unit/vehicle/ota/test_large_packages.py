@@ -10,7 +10,7 @@ from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Assignment, NodeState, WantedJob
 from hetertrain.logging import silent_logger
 from hetertrain.ota.file_server import FileServer
-from hetertrain.ota.package_outline import FORMAT_NEED, Libraries, read_outline
+from hetertrain.ota.package_outline import Libraries, read_outline
 from hetertrain.ota.packages import files_of, write_package
 from hetertrain.storage.files import sha256_of
 from hetertrain.wire.files import FileRequest
@@ -46,7 +46,8 @@ class Trip(Run):
 
     def _assigned(self, settings):
         settings.directory.mkdir(exist_ok=True)
-        job = WantedJob(job=JOB, task="task:A", package=self._package.name, needs=(FORMAT_NEED,))
+        needs = ("package_format >= 2",)  # As in a stored job.
+        job = WantedJob(job=JOB, task="task:A", package=self._package.name, needs=needs)
         made = Choice(settings, silent_logger())
         made.take(Assignment(node=NODE, number=self._number, jobs=(job,)))
         return made

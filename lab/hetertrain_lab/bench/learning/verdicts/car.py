@@ -12,10 +12,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hetertrain.core.messages import ReleaseState
 from hetertrain.ota import installation
 from hetertrain.ota.disagreement import DisagreementReport
-from hetertrain.ota.field_error import NO_WINDOW
 from hetertrain.ota.progress import Inventory, Progress
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import Manifest, ReleaseFile
@@ -138,7 +136,6 @@ class Car:
         if not self._machine.is_saved or (may_restart and not loses_power):
             self._perform_effects()
         states = release_states(self._machine, NO_REASON, self._now)
-        states = list(map(_as_older, states)) if self._agent is Agent.OLDER else states
         self.records = hear(self.records, states, self._rollouts, self._now, is_online=True)
         if loses_power:
             self._start()
@@ -147,7 +144,6 @@ class Car:
     def _start(self) -> None:
         self._machine = installation.Installation(
             Progress.model_validate(self._saved),
-            hides_verdicts=self._agent is Agent.OLDER,
             allows_shadows=self._agent is Agent.PAIRED,
         )
         self._machine.take(self._order, self._now)
@@ -164,7 +160,3 @@ class Car:
                     self._disk = replace(self._disk, shadow=release)
             found = self._disk if isinstance(effect, installation.Verify) else None
             self._machine.done(found, "", self._now)
-
-
-def _as_older(state: ReleaseState) -> ReleaseState:
-    return replace(state, codes=0, recent=state.recent[: len(NO_WINDOW)].removeprefix(NO_WINDOW))

@@ -18,8 +18,6 @@ class Agent(Enum):
     PAIRED = auto()
     UNPAIRED = auto()
     """Its application runs only the active model."""
-    OLDER = auto()
-    """It judges alone, and sends neither codes nor a comparison, like an agent of 0.6.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +33,7 @@ class Case:
     metric: metrics.Metric = metrics.MAE
     reports: int = 20
     shares: tuple[float, ...] = (1.0,)
-    agents: tuple[Agent, ...] = (Agent.PAIRED,)
+    agent: Agent = Agent.PAIRED
     harm: tuple[float, float] | None = None
     """A share of the cars, which is at least one car, and the ``factor`` in them."""
     trips: Path | None = None
@@ -50,11 +48,6 @@ _IN_WEATHER = (
     replace(BETTER, model="10 % better, cold", weather=COLD),
     replace(WORSE, model="15 % worse, mild", weather=MILD),
 )
-_AGENTS = {
-    "no pairs": (Agent.UNPAIRED,),
-    "older agents": (Agent.OLDER,),
-    "half older agents": (Agent.PAIRED, Agent.OLDER),
-}
 FURTHER = (
     *(replace(each, setting="--share 5%", shares=(0.05, 0.25, 1.0)) for each in (AS_GOOD, WORSE)),
     replace(AS_GOOD, setting="a tenth twice as bad", harm=(0.1, 2.0)),
@@ -62,8 +55,7 @@ FURTHER = (
     *(replace(each, setting="broken everywhere") for each in (Case("NaN", nan), THRICE)),
 )
 OTHER_AGENTS = tuple(
-    replace(each, setting=setting, agents=agents)
-    for setting, agents in _AGENTS.items()
+    replace(each, setting="no pairs", agent=Agent.UNPAIRED)
     for each in (AS_GOOD, WORSE, *_IN_WEATHER)
 )
 OTHER_METRICS = tuple(

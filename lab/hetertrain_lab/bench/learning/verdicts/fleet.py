@@ -22,7 +22,7 @@ from hetertrain.ota.rollout import fill_stage, step
 from hetertrain.ota.rollout_state import Fleet, Rollout
 from hetertrain_lab.bench.harness import Results
 from hetertrain_lab.bench.learning.verdicts.car import Course, draw_course, rollout_of
-from hetertrain_lab.bench.learning.verdicts.cases import Agent, Case
+from hetertrain_lab.bench.learning.verdicts.cases import Case
 from hetertrain_lab.bench.learning.verdicts.intervals import covers
 from hetertrain_lab.bench.learning.verdicts.schedules import DAY, Schedules, draw_schedules
 from hetertrain_lab.bench.learning.verdicts.sources import Values
@@ -34,7 +34,7 @@ LARGE_FLEET = 100
 class Pool(NamedTuple):
     """The courses that the fleets of a case draw from."""
 
-    by_agent: list[list[Course]]
+    usual: list[Course]
     harmed: list[Course]
 
 
@@ -46,20 +46,18 @@ def draw_pool(rng: np.random.Generator, routes: Values, case: Case, size: int) -
     """
     ranked = sorted(routes, key=case.metric.contrast)
 
-    def run(own: Case, agent: Agent, num: int) -> list[Course]:
+    def run(own: Case, num: int) -> list[Course]:
         ranks = (np.arange(num) + rng.random(num)) * len(ranked) / num
-        return [draw_course(rng, ranked[int(rank)], own, agent) for rank in ranks]
+        return [draw_course(rng, ranked[int(rank)], own, case.agent) for rank in ranks]
 
-    by_agent = [run(case, agent, size // len(case.agents)) for agent in case.agents]
-    if case.harm is None:
-        return Pool(by_agent, [])
-    return Pool(by_agent, run(replace(case, factor=case.harm[1]), case.agents[0], size // 2))
+    usual = run(case, size)
+    return Pool(usual, run(replace(case, factor=case.harm[1]), size // 2) if case.harm else [])
 
 
 def release(rng: np.random.Generator, pool: Pool, case: Case, size: int) -> Results:
     """Release a model to a new fleet, and return what becomes of it."""
     num_harmed = max(1, round(case.harm[0] * size)) if case.harm else 0
-    kinds = ([pool.harmed] * num_harmed + pool.by_agent * size)[:size]
+    kinds = ([pool.harmed] * num_harmed + [pool.usual] * size)[:size]
     cars = [kind[int(luck * len(kind))] for kind, luck in zip(kinds, rng.random(size), strict=True)]
     fleet: Fleet = {str(index): {} for index in range(size)}
     rollout = fill_stage(replace(rollout_of(case), name=rng.bytes(4).hex()), fleet)

@@ -99,7 +99,7 @@ def test_a_vehicle_is_in_all_stages_after_its_first_and_others_keep_the_release_
     frames = [row.frame for row in rows]
     rollouts = Rollouts(bench.plane)
     rollouts.hear()
-    wanted = [rollouts.frames(f"car-{i}", {}, []) for i in range(10)]
+    wanted = [rollouts.frames(f"car-{i}", {}) for i in range(10)]
     assert sorted(frames.index(found[0]) for found in wanted) == [0] * 3 + [1] * 7
 
 

@@ -42,7 +42,7 @@ class Fleet:
     def told(self, car):
         """Return the numbers of a car's offer, and of its shadows."""
         self.rollouts.advance()
-        offer, *rest = map(unpack, self.rollouts.frames(car, {"region": "north"}, []))
+        offer, *rest = map(unpack, self.rollouts.frames(car, {"region": "north"}))
         shadows = [unpack(each) for m in rest if isinstance(m, Shadows) for each in m.releases]
         return [json.loads(each.manifest)["number"] for each in (offer, *shadows)]
 
@@ -68,7 +68,7 @@ def test_a_first_release_completes_but_is_shown_as_unchecked(fleet, run):
 def test_unchecked_vehicles_neither_end_a_stage_nor_outvote_failures(fleet, run):
     run(f"release create fleet {RULE}")
     fleet.say(2, CARS[:8], why=f"mae is 9; {UNCHECKED}")
-    fleet.say(2, CARS[:8], is_good=True)  # An older agent no longer says why.
+    fleet.say(2, CARS[:8], is_good=True)
     assert fleet.show(2)["waiting_for"] == "0/1 required passes; 2 not reporting yet"
     fleet.say(2, CARS[8:9], "taken_back", is_good=False, why="mae is 9, asked for is <= 1.05")
     assert (fleet.show(2)["state"], fleet.show(2)["unchecked"]) == ("taken_back", 8)

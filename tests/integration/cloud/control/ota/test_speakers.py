@@ -1,4 +1,4 @@
-"""Only a vehicle gives its verdict: by its signature, or as an older agent by its usual route."""
+"""Only a vehicle gives its verdict: by its signature, or without a key by its usual route."""
 
 from dataclasses import replace
 from itertools import count
@@ -78,7 +78,7 @@ def fleet(bench):
 
 @pytest.mark.parametrize(("verdict", "outcome"), [("good", "complete"), ("bad", "taken_back")])
 @pytest.mark.parametrize("usual", [DIRECT, "depot"])
-def test_an_older_agents_verdict_counts_only_by_its_usual_route(fleet, usual, verdict, outcome):
+def test_an_unsigned_verdict_counts_only_by_its_usual_route(fleet, usual, verdict, outcome):
     said = (getattr(fleet, verdict),)
     fleet.hear(usual)
     fleet.hear(usual, is_online=False)
@@ -108,7 +108,7 @@ def test_another_gateway_takes_over_only_after_a_week_of_its_own_without_the_usu
     assert fleet.hear("depot", lambda _: (fleet.good,)) == "complete"
 
 
-def test_an_older_agent_counts_at_once_in_the_shard_that_the_cloud_sends_it_to(fleet):
+def test_an_unsigned_verdict_counts_at_once_in_the_shard_that_the_cloud_sends_it_to(fleet):
     enrol(fleet.bench, fleet.client, ["depot_fleet"], role="edge")
     with fleet.bench.plane.change("test") as change:
         where = {"host": "shard", "port": 1, "state": "serving", "seen_at": change.now}

@@ -82,7 +82,7 @@ def test_vehicles_get_it_as_the_next_release_with_a_delta_and_a_way_back(jobs):
     assert made["fallback"] == "its vehicles would return to fleet-1"
     assert "fleet-1" in [each["having"] for each in made["origin"]["downloads"]]
     (rollouts := Rollouts(jobs.bench.plane)).advance()
-    manifest = json.loads(unpack(rollouts.frames("car-0", {}, [])[0]).manifest)
+    manifest = json.loads(unpack(rollouts.frames("car-0", {})[0]).manifest)
     assert [manifest[key] for key in ("job", "number", "trained_by")] == ["fleet", 2, "next"]
     assert (jobs.in_use("fleet"), jobs.in_use("next")) == ((), (7,))
 

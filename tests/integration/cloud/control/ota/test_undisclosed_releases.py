@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain_cloud.control.ota import releases
+from hetertrain_cloud.control.ota import cautions, releases
 from tests.support.cloud.rollouts import ORIGIN, Cloud
 
 
@@ -46,5 +46,5 @@ def test_the_first_staged_release_of_a_private_job_warns(cloud, share):
     with cloud.bench.plane.change("test") as change:
         wanted = releases.NewRelease(job="slope", watch="error <= 1 for 5s", share=share)
         row = releases.create(change, wanted, 1, ORIGIN.changed(privacy={"epsilon": 1.0}))
-        found = releases.warnings(change.transaction, row)
+        found = cautions.warnings(change.transaction, row)
     assert ["disclose no result" in text for text in found] == [True] * (share < 1)
