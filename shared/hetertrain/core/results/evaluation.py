@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from math import fsum, isfinite, isnan, nan
 from statistics import median_low
-from typing import Annotated, Literal
+from typing import Annotated
 
 from pydantic import Field
 
@@ -30,11 +30,11 @@ from hetertrain.core.results.names import (
     pooling_function,
     words,
 )
+from hetertrain.core.results.names import Direction as Direction
 from hetertrain.core.results.names import denotes_error as denotes_error
 from hetertrain.core.results.pooling import Statistic, pool
 from hetertrain.core.results.sample import Sample
 
-Direction = Literal["min", "max"]
 NAMED_MAX = 20
 """A summary counts all nodes that lack a value, and names this many."""
 DOMINANCE_NODES_MIN = 3
