@@ -57,6 +57,7 @@ def card_of(name: str, release: ReleaseStory, proof: Proof, fleet_key: str = "")
         found, num_erased = facts.read(proof.facts)
     except ValueError as error:
         raise CredentialError(f"the facts of {name} cannot be verified: {error}") from error
+    accepted, sealed = map(as_sent, release.origin.accepted), found[facts.ABOUT].get("accepted", ())
     return {
         "release": name,
         "digest": digest_of(proven.text),
@@ -78,6 +79,7 @@ def card_of(name: str, release: ReleaseStory, proof: Proof, fleet_key: str = "")
         | {
             "canary": release.canary and as_sent(release.canary),
             "promotion": promotion and as_sent(promotion),
+            "accepted": [each for each in accepted if each not in sealed],
         },
         "proof": as_sent(proof),
     }

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hetertrain.acceptance import RELEASE_REFUSALS, accept_option
 from hetertrain.cli import KeyValues
 from hetertrain.errors import ControlError
 from hetertrain.text import printable
@@ -33,6 +34,7 @@ NAME = argument("name", help="the release's name, such as driving-3")
 PUBLISHER = argument(
     "--publisher", help="the signing publisher; required if this machine has several"
 )
+ACCEPT = argument("--accept", **accept_option(RELEASE_REFUSALS))
 NOTHING_TO_RELEASE_EXIT_CODE = 14
 NOTHING_TO_RELEASE = frozenset(
     {
@@ -227,6 +229,7 @@ RELEASE_COMMANDS = (
             help="first wait at most this long for the job to end, for example through its "
             "stop_when",
         ),
+        ACCEPT,
         PUBLISHER,
     ),
     listing(
@@ -256,6 +259,7 @@ RELEASE_COMMANDS = (
             type=_share,
             help="share of the vehicles in the first stage, such as 5%% (that of the shadow)",
         ),
+        ACCEPT,
         PUBLISHER,
     ),
     command(
@@ -282,6 +286,7 @@ RELEASE_COMMANDS = (
             action=argparse.BooleanOptionalAction,
             help="refuse unless it is a shadow; --no-shadow: refuse if it is one",
         ),
+        ACCEPT,
         PUBLISHER,
     ),
     call(

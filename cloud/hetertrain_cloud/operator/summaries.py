@@ -324,6 +324,8 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
     yield "Stalled" if release.is_stalled else "Waiting", release.waiting_for
     for warning in release.warnings:
         yield "Warning", warning
+    for refusal in origin.accepted:
+        yield "Accepted", release_text.accepted(refusal)
     yield "Model", f"{release.job}, version {release.version}"
     yield "Model name", release.model * (release.model != release.job)
     yield "Began from", origin.parent or ""

@@ -9,6 +9,7 @@ from pydantic import Field
 
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.record_options import RecordingSpan
+from hetertrain_cloud.schemas.acceptance import Accepted
 from hetertrain_cloud.schemas.coverage import Coverage
 from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown
@@ -100,6 +101,7 @@ class Origin(Body):
     )
     export_caveat: str = Field("", exclude=True)  # The release itself has it, also in lists.
     doubts: list[str] = Field([], description="why the version may not be the one to release")
+    accepted: list[Accepted] = Field([], description="the refusals that it went ahead despite")
     downloads: list[DownloadShown] = Field([], description="empty: it is not exported yet")
     exporters: list[str] = Field([], exclude=True)  # The export's attempts, kept beside the rest.
     improvement: str = Field("", description="why `if_better` let it be released; else empty")

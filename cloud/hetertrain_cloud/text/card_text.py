@@ -11,6 +11,7 @@ from hetertrain.labels import label
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.text import many, printable, size
 from hetertrain_cloud.client.parsing import parse
+from hetertrain_cloud.schemas.acceptance import Accepted
 from hetertrain_cloud.schemas.coverage import Coverage
 from hetertrain_cloud.schemas.jobs import PrivacyShown
 from hetertrain_cloud.text import figure_text, release_text
@@ -63,7 +64,7 @@ def _blocks(card: Row, release: ReleaseStory) -> Iterator[str]:
         yield _table(("Node", "Share of the work"), shares)
     yield "## Approvals and rollout"
     yield UNSIGNED
-    yield _table(("Event", "Record"), (each for each in _records(release) if each[1]))
+    yield _table(("Event", "Record"), (each for each in _records(card, release) if each[1]))
 
 
 def _about(card: Row) -> Iterator[tuple[str, object]]:
@@ -87,6 +88,7 @@ def _about(card: Row) -> Iterator[tuple[str, object]]:
         yield "Date range", "unknown"
     yield "ε spent", figure_text.epsilon(parse(PrivacyShown, about.get("privacy")))
     yield "Rule", manifest["watch"] or "none"
+    yield from _accepted(about.get("accepted", ()))
     yield "Verified with", manifest["runtime"]
     yield "Caveat", manifest["caveat"]
     yield "Evaluated model's digest", about.get("digest")
@@ -118,13 +120,14 @@ def _counted(signed: Row) -> str:
     return text
 
 
-def _records(release: ReleaseStory) -> Iterator[tuple[str, object]]:
+def _records(card: Row, release: ReleaseStory) -> Iterator[tuple[str, object]]:
     yield "Created", f"{_time(release.created_at)} by {release.created_by}"
     yield "Audience", _pairs(release.labels) or "all vehicles"
     promotion = release.origin.promotion
     yield "Shadow approved by", promotion and promotion.shadow_approved_by
     yield from _comparison(release.shadow, "shadow")
     yield "Promoted", promotion and f"{_time(promotion.at)} by {promotion.by}"
+    yield from _accepted(card["records"]["accepted"])
     yield "Approved by", release.approved_by or "no second user"
     yield from _comparison(release.canary, "canary")
     for stage in release.stages:
@@ -133,6 +136,11 @@ def _records(release: ReleaseStory) -> Iterator[tuple[str, object]]:
     state = f"{label(release.state)} since {_time(release.state_at)}"
     yield "State", ": ".join(filter(None, (state, release.reason)))
     yield "Canary results", release_text.verdicts(release)
+
+
+def _accepted(refusals: Iterable[Row]) -> Iterator[tuple[str, str]]:
+    for each in refusals:
+        yield "Accepted", release_text.accepted(parse(Accepted, each))
 
 
 def _comparison(status: ShadowStatus | None, period: str) -> Iterator[tuple[str, str]]:

@@ -10,6 +10,7 @@ from hetertrain.text import many
 from hetertrain_cloud.text.figure_text import number
 
 if TYPE_CHECKING:
+    from hetertrain_cloud.schemas.acceptance import Accepted
     from hetertrain_cloud.schemas.jobs import JobShown
     from hetertrain_cloud.schemas.releases import (
         ReleasePreview,
@@ -200,6 +201,11 @@ def harms_many(status: ShadowStatus, found: DifferenceShown) -> bool:
     """Tell whether a release fails or is clearly worse on at least ``HARMED_SHARE``."""
     num = side_counts(status, found).get("worse", 0) + found.failing
     return bool(num and num >= HARMED_SHARE * (found.vehicles + found.failing))
+
+
+def accepted(refusal: Accepted) -> str:
+    """Write which refusal was accepted, by whom, and what was known."""
+    return f"{refusal.code}, by {refusal.by}: {refusal.text}"
 
 
 def is_convincing(status: ShadowStatus) -> bool:

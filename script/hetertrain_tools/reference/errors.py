@@ -9,6 +9,7 @@ from pathlib import Path
 
 import hetertrain_cloud
 from hetertrain import errors
+from hetertrain.acceptance import RELEASE_REFUSALS
 from hetertrain.cli import INTERRUPTED, OUTPUT_CLOSED
 from hetertrain.doctor.run import EXIT_CODES
 from hetertrain_cloud.operator.release_commands import NOTHING_TO_RELEASE_EXIT_CODE
@@ -64,6 +65,9 @@ def page() -> Iterator[str]:
             for status in sorted({status for _, status in found})
         ),
     )
+    yield "## Refusals that you can accept"
+    yield "`--accept CODE` lets a release [go ahead](releases.md#refusals) despite these."
+    yield table(("Code", "Meaning"), ((code(n), text) for n, text in RELEASE_REFUSALS.items()))
 
 
 def _classes() -> Iterator[tuple[str, ...]]:
@@ -77,6 +81,7 @@ def _classes() -> Iterator[tuple[str, ...]]:
 
 def problems() -> Iterator[Problem]:
     """Yield each way in which the cloud's source refuses a request."""
+    yield from ((name, "409") for name in RELEASE_REFUSALS)
     for path in Path(hetertrain_cloud.__file__).parent.rglob("*.py"):
         source = path.read_text(encoding="utf-8")
         if re.search(r"\b(ProblemError|conflict)\(", source):

@@ -407,7 +407,8 @@ async def build_one(view: View) -> None:
         news.show(now, key=_news_key(now))
         compared.show(now, key=(now.shadow, now.canary, now.origin.promotion))
         rollout.show(now)
-        warnings.show(now.warnings)
+        accepted = (f"accepted {release_text.accepted(each)}" for each in now.origin.accepted)
+        warnings.show([*accepted, *now.warnings])
         held_out.show(now.origin, key=now.origin.caveat)  # The export can add a caveat.
         terms = now.origin, now.labels, now.watch, now.input, now.model
         about.show(now, key=(terms, now.publisher, now.approved_by))

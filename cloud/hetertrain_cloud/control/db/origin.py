@@ -90,6 +90,15 @@ class Promotion(Document):
     share: float
 
 
+class Accepted(Document):
+    """A refusal that applied, and who has accepted it."""
+
+    code: str
+    text: str
+    by: str
+    at: str
+
+
 class Origin(Document):
     """What is recorded about the making of a release."""
 
@@ -113,6 +122,7 @@ class Origin(Document):
     caveat: str = ""
     doubts: list[str] = []
     improvement: str = ""
+    accepted: list[Accepted] = []
 
     is_shadow: bool = False
     other_interface: bool = False

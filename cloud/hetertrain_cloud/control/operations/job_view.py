@@ -273,7 +273,8 @@ def _pending(job: Job, history: JobHistory) -> list[str]:
 def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> list[str]:
     found = [headline.warning] if headline is not None and headline.warning else []
     rule = job.specification.get("stop_when")
-    found += reversed_rule("stop_when", rule, headline)
+    if wrong := reversed_rule("stop_when", rule, headline):
+        found.append(f"{wrong.finding}. {wrong.remedy}")
     if newest is None:
         return found
     summary = newest.summary

@@ -11,18 +11,20 @@ from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_fou
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.nodes.fleet import Fleet
 from hetertrain_cloud.control.ota import releases as rules
+from hetertrain_cloud.control.ota.acceptance import settle
 from hetertrain_cloud.control.ota.evidence import check_carried, evidence_for
 from hetertrain_cloud.control.ota.improvement import (
     check_better,
     check_coverage,
     check_none_under_way,
 )
+from hetertrain_cloud.control.ota.refusals import of_rules
 from hetertrain_cloud.control.ota.released_versions import model_of, releases_of, taken_back
 from hetertrain_cloud.control.ota.succession import succession_of
 from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.doubts import figure_doubts, release_doubts, reversed_rule
+from hetertrain_cloud.control.training.doubts import figure_doubts, release_doubts
 from hetertrain_cloud.control.training.groups import check_worst
 from hetertrain_cloud.control.training.jobs import promote
 from hetertrain_cloud.control.training.models import model_file
@@ -61,12 +63,15 @@ def create(
     if not wanted.without_metrics:
         check_carried(evidence, version, needed)
     current, parent, of_line = succession_of(stores, job, wanted, version)
-    if wanted.worst is not None:
+    headline = history.headline()
+    refusals = of_rules(headline, watch=wanted.watch, worst=wanted.worst)
+    # A reversed rule fails a good model, which would hide the mistake.
+    if wanted.worst is not None and all(each.code in wanted.accept for each in refusals):
         check_worst(evidence.groups, wanted.worst, current.groups if current else None)
     span = fleet.census(stores.now()).recording_span(job)
     if metadata_of(model_file(models, version, is_promoted=True))["digest"] != digest:
         raise conflict("version_changed", f"version {version} was evaluated just now: try again")
-    shown, headline = evaluation_shown(evidence.record), history.headline()
+    shown = evaluation_shown(evidence.record)
     origin = origin.changed(
         digest=digest,
         metrics=evidence.metrics,
@@ -77,8 +82,6 @@ def create(
         coverage=coverage and coverage.model_dump(),
         doubts=[
             *caution(coverage),
-            *reversed_rule("--watch", wanted.watch, headline),
-            *reversed_rule("--worst", wanted.worst, headline),
             *warnings,
             *of_line,
             *release_doubts(history, wanted.job, version, best=history.best()),
@@ -93,7 +96,9 @@ def create(
     )
     with stores.change(actor) as change:
         promote(change, wanted.job, version)
-        return rules.create(change, wanted, version, origin)
+        release = rules.create(change, wanted, version, origin)
+        settle(change, release, refusals, wanted.accept)
+        return release
 
 
 def _check_ready(stores: Stores, job: Job, wanted: rules.NewRelease) -> None:

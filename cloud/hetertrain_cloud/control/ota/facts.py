@@ -16,8 +16,9 @@ from typing import Any
 
 ABOUT, GROUP, CONTRIBUTOR = KINDS = "about", "group", "contributor"
 REQUIRED = ("job", "task", "code", "counted", "digest", "parameters", "parent", "data", "privacy")
-"""The facts of the kind ``about``. They come first, and are never erased. The coverage follows
-them, except in releases of 0.6."""
+"""The facts of the kind ``about``. They come first, and are never erased."""
+FOLLOWING = ("coverage", "accepted")
+"""The facts of that kind that come next, in the releases that have them."""
 Facts = dict[str, dict[str, Any]]
 """By kind and name."""
 
@@ -61,8 +62,9 @@ def read(sealed: Sequence[str]) -> tuple[Facts, int]:
     for place, text in enumerate(sealed):
         if _is_kept(text):
             _, kind, name, value = json.loads(text)
-            if (kind, name) == (ABOUT, "coverage") and place != len(REQUIRED):
-                raise ValueError("the coverage is out of place")
+            is_following = kind == ABOUT and name in FOLLOWING
+            if is_following and place != len(REQUIRED) + FOLLOWING.index(name):
+                raise ValueError(f"the fact {name} is out of place")
             if name in found.setdefault(kind, {}):
                 raise ValueError(f"{name} is stated twice")
             found[kind][name] = value

@@ -47,6 +47,7 @@ def facts_of(stores: Stores, job: Job, name: str) -> Facts:
         "data": origin.data,
         "privacy": origin.privacy,
         "coverage": origin.coverage,
+        "accepted": [each.as_json() for each in origin.accepted],
     }
     # A group's problems name vehicles, which could then not be erased.
     groups = {

@@ -14,6 +14,7 @@ from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota import shadows
+from hetertrain_cloud.schemas.acceptance import AcceptedCodes
 from hetertrain_cloud.schemas.fields import Body, Name
 
 
@@ -25,6 +26,7 @@ class NewSignature(Body):
         strict=False, description="the frame of the list that names the publisher"
     )
     signature: Base64Bytes = Field(strict=False)
+    accept: AcceptedCodes = Field([])
 
 
 class NewPromotion(NewSignature):

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from hetertrain.acceptance import Refusal
 from hetertrain.core.results.evaluation import Figure, Headline
 from hetertrain.core.rules.comparison import ORDERS, Comparison
 from hetertrain_cloud.control.db.problems import some_names
@@ -50,21 +51,20 @@ def far_behind(history: JobHistory, version: int, best: int | None = None) -> It
         yield f"version {version} {what} far behind the newest, {newest}: {why}"
 
 
-def reversed_rule(option: str, rule: str | None, headline: Headline | None) -> Iterator[str]:
-    """Warn if an option's rule asks for bad values of the headline metric.
-
-    Such a rule is not refused, because it is a way to force a rollback or the end of a job.
-    """
+def reversed_rule(option: str, rule: str | None, headline: Headline | None) -> Refusal | None:
+    """Say so if an option's rule asks for bad values of the headline metric."""
     if not rule or headline is None:
-        return
+        return None
     compared, is_higher_better = Comparison.parse(rule), headline.direction == "max"
     is_ordered = compared.name == headline.name and compared.sign in ORDERS
     if is_ordered and compared.sign.startswith(">") != is_higher_better:
         word, sign = ("higher", ">=") if is_higher_better else ("lower", "<=")
-        yield (
-            f"the {option} rule '{rule}' accepts a bad model and rejects a good one: {word} "
-            f"{headline.name} is better, so compare with {sign}"
+        finding = (
+            f"the {option} rule '{rule}' accepts a bad model and rejects a good one, because "
+            f"{word} {headline.name} is better"
         )
+        return Refusal("rule_reversed", finding, f"Compare with {sign}")
+    return None
 
 
 def _last_evaluated(history: JobHistory) -> int:

@@ -211,9 +211,10 @@ def higher_r2_is_better(bench, client):  # noqa: ARG001  # the client creates th
         ({"worst": "r2 > 0 by region"}, False),
     ],
 )
-def test_a_rule_that_asks_for_bad_values_causes_a_warning(client, rule, is_reversed):
-    warnings = " ".join(create(client, **rule)["warnings"])
-    assert ("higher r2 is better, so compare with >=" in warnings) == is_reversed
+def test_a_rule_that_asks_for_bad_values_is_refused(client, rule, is_reversed):
+    answer = client.post(PATH, json={"job": "fleet"} | rule)
+    assert answer.status_code == (409 if is_reversed else 201)
+    assert ("higher r2 is better. Compare with >=." in answer.text) == is_reversed
 
 
 @pytest.mark.usefixtures("higher_r2_is_better")

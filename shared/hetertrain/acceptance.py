@@ -1,0 +1,43 @@
+"""Refusals that a user can accept by name, with ``--accept CODE``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+RELEASE_REFUSALS = {
+    "rule_reversed": "A `--watch` or `--worst` rule passes a bad model and fails a good one.",
+}
+"""The refusals of a release that can be accepted, with the meaning of each code."""
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """Something that is known to be wrong, and that stops a command unless it is accepted."""
+
+    code: str
+    finding: str
+    """What is known, with figures. It can be signed, so it names no vehicle."""
+    remedy: str
+    """A sentence without its full stop."""
+
+
+def refusal_text(refusals: Sequence[Refusal]) -> str:
+    """Write the findings, their remedies, and how to accept them. The error has the first code."""
+    first, *others = refusals
+    lines = [f"{first.finding}. {first.remedy}."]
+    lines += [f"{each.code}: {each.finding}. {each.remedy}." for each in others]
+    flags = " ".join(dict.fromkeys(f"--accept {each.code}" for each in refusals))
+    return "\n".join([*lines, f"To go ahead regardless, add {flags}"])
+
+
+def accept_option(codes: Collection[str]) -> dict[str, Any]:
+    """Return the keyword arguments that declare ``--accept`` for a command with these refusals."""
+    return {
+        "action": "append",
+        "default": [],
+        "choices": sorted(codes),
+        "metavar": "CODE",
+        "help": "go ahead despite the refusal with this error code; can be repeated",
+    }
