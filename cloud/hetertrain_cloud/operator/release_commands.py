@@ -118,6 +118,22 @@ def _note(release: ReleaseShown) -> str:
     return " ".join(filter(None, (caveat, decay_note(release))))
 
 
+class _Audience(KeyValues):
+    """Gathers the labels of ``--to``, and notes ``all`` as ``to_all``."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        value: object,
+        option: str | None = None,
+    ) -> None:
+        if value == "all":
+            namespace.to_all = True
+        else:
+            super().__call__(parser, namespace, value, option)
+
+
 def _share(text: str) -> float:
     """Read 5%, or 0.05."""
     return float(text.removesuffix("%")) / 100 if text.endswith("%") else float(text)
@@ -176,16 +192,16 @@ RELEASE_COMMANDS = (
         argument(
             "--to",
             dest="labels",
-            action=KeyValues,
+            action=_Audience,
             default={},
             metavar="label:KEY=VALUE",
-            help="only to vehicles with this label",
+            help="only to vehicles with this label, and with the job's other eligible_labels; "
+            "--to all ignores the job's labels",
         ),
         argument(
             "--eligible-only",
             action="store_true",
-            help="only to vehicles with the job's eligible_labels; otherwise a terminal asks "
-            "before other vehicles get it",
+            help="refuse a --to that goes beyond the job's eligible_labels",
         ),
         argument(
             "--share",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from hetertrain.ota.fleet_comparison import describe_interval
@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from hetertrain_cloud.schemas.acceptance import Accepted
     from hetertrain_cloud.schemas.jobs import JobShown
     from hetertrain_cloud.schemas.releases import (
-        ReleasePreview,
         ReleaseShown,
         ReleaseStory,
         StageEnded,
@@ -40,7 +39,6 @@ HARMED_SHARE = 0.05
 """A release that is clearly worse on this share of the vehicles needs a look. Chance alone puts a
 few vehicles of a large fleet there, and only a part of a harmed tenth has a clear result."""
 PERIODS = {"shadow": "As a shadow", "canary": "As a canary"}
-RECREATE = "To leave them out, roll it back and create it with --eligible-only"
 UNVERIFIED = "not verified"
 BEFORE_EXPORT = "measured before the export"
 _CHANGES = {
@@ -89,19 +87,6 @@ def rule(release: ReleaseStory) -> str:
     if release.canary and not release.canary.is_disagreement:
         text += "; the fleet's comparison decides, so a vehicle can pass despite a small miss"
     return text
-
-
-def outsiders(preview: ReleasePreview) -> str:
-    """Say how many of a release's vehicles lack its job's labels; empty if none does."""
-    if not (num := preview.outside):
-        return ""
-    who = f"{num:,} of its {many(preview.vehicles, 'vehicle')} {'is' if num == 1 else 'are'}"
-    return f"{who} outside {job_labels(preview.eligible_labels)}"
-
-
-def job_labels(eligible: Mapping[str, str]) -> str:
-    """Name the labels that a job asks of its vehicles."""
-    return f"the job's eligible_labels ({', '.join(map('='.join, eligible.items()))})"
 
 
 def vehicle_ratio(vehicle: VehicleShown) -> str:

@@ -11,7 +11,6 @@ from hetertrain.ota.lifecycle import Phase
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import (
-    cautions,
     creation,
     in_use,
     release_view,
@@ -21,7 +20,7 @@ from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.signing import NewPromotion, NewSignature
 from hetertrain_cloud.control.pki import publisher_list
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.schemas.fields import Body, Labels, LongLine, Name, like
+from hetertrain_cloud.schemas.fields import Body, LongLine, Name, like
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.releases import (
     ModelsInUse,
@@ -36,13 +35,6 @@ READ, WRITE = [needs("releases:read")], [needs("releases:write")]
 ReleaseName = Annotated[
     str, like(r"[A-Za-z0-9][A-Za-z0-9._-]{0,75}", "MODEL-NUMBER"), Path(description="its name")
 ]
-
-
-class Audience(Body):
-    """Whom a release is for."""
-
-    job: Name
-    labels: Labels = Field({}, description="only vehicles with all of these labels")
 
 
 class WhyBack(Body):
@@ -75,10 +67,10 @@ def list_models_in_use(plane: Plane) -> ModelsInUse:
 
 
 @router.post("/release-previews", dependencies=WRITE)
-def preview_release(body: Audience, plane: Plane) -> ReleasePreview:
+def preview_release(body: rules.Audience, plane: Plane) -> ReleasePreview:
     """Count the vehicles that a release would be for. Nothing is created."""
     with plane.database.read() as transaction:
-        return cautions.preview(transaction, body.job, body.labels)
+        return rules.preview(transaction, body)
 
 
 @router.post("/releases", status_code=201, dependencies=WRITE)

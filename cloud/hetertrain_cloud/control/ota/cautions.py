@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
@@ -26,13 +26,10 @@ from hetertrain_cloud.control.ota.disagreements import MISFIT, is_misfit
 from hetertrain_cloud.control.ota.releases import (
     active_vehicles,
     earlier_records,
-    eligible_labels,
     input_of,
     rollout_of,
 )
 from hetertrain_cloud.control.ota.verdicts import has_code, read
-from hetertrain_cloud.schemas.releases import ReleasePreview
-from hetertrain_cloud.text.release_text import RECREATE, outsiders
 
 REASONS_SHOWN, GROUPS_SHOWN = 3, 10
 UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
@@ -48,7 +45,7 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
     """Say where a release is less protected than its creator may think."""
     found = [UNWATCHED] if not release.watch and release.state not in ENDED else []
     if release.state not in ENDED and release.tally is None:
-        found += _beyond_job(transaction, release) + _left_out(transaction, release)
+        found += _left_out(transaction, release)
         if (declared := input_of(release)) is not None:
             found += _beyond_predictions(release, declared) + _held_back(transaction, release)
     if release.state in UNDER_WAY:
@@ -180,23 +177,6 @@ def _held_back(transaction: Transaction, release: Release) -> list[str]:
     if rest := sum(num for _, num, _ in rows[REASONS_SHOWN:]):
         found.append(f"it does not run on {many(rest, 'more vehicle')}, for other reasons")
     return found
-
-
-def _beyond_job(transaction: Transaction, release: Release) -> list[str]:
-    """Warn of vehicles that get a model which was trained on other kinds of vehicles only."""
-    if eligible_labels(transaction, release.job).items() <= release.labels.items():
-        return []  # Most releases need no look at the fleet.
-    text = outsiders(preview(transaction, release.job, release.labels))
-    return [f"{text}. {RECREATE}"] if text else []
-
-
-def preview(transaction: Transaction, job: str, labels: Mapping[str, str]) -> ReleasePreview:
-    """Count the vehicles with a release's labels, and those that its job did not train for."""
-    eligible = eligible_labels(transaction, job)
-    fleet = (each.items() for each in active_vehicles(transaction).values())
-    reached = [each for each in fleet if labels.items() <= each]
-    outside = sum(not eligible.items() <= each for each in reached)
-    return ReleasePreview(eligible_labels=eligible, vehicles=len(reached), outside=outside)
 
 
 def _left_out(transaction: Transaction, release: Release) -> list[str]:

@@ -1,42 +1,12 @@
-"""Which vehicles a release reaches: its job's labels, and what their owners accept."""
+"""Which vehicles a release reaches: what their owners accept."""
 
 from __future__ import annotations
 
 import pytest
 
-from hetertrain_cloud.control.db.problems import ProblemError
-from tests.support.cloud.control import TASK, enrol
 from tests.support.cloud.rollouts import Cloud
 from tests.support.nodes.car import Car
 from tests.support.nodes.releases import make_release, whole_number
-
-
-@pytest.fixture
-def cloud(bench):
-    """A job for the two trucks among seven vehicles."""
-    made = Cloud(bench, 5)
-    enrol(bench, made.client, ["truck-0", "truck-1"], labels={"kind": "truck"})
-    job = {"name": "slope", "specification": {"task": TASK, "eligible_labels": {"kind": "truck"}}}
-    assert made.client.post("/api/v1/jobs", json=job).is_success
-    return made
-
-
-def test_a_release_says_how_many_vehicles_outside_its_jobs_labels_it_reaches(cloud):
-    cloud.release()
-    shown = cloud.show(1)
-    assert shown["num_vehicles"] == 7
-    warning = shown["warnings"][0]
-    assert "5 of its 7 vehicles are outside the job's eligible_labels (kind=truck)" in warning
-    assert "--eligible-only" in warning
-
-
-def test_one_flag_restricts_a_release_to_its_jobs_labels(cloud):
-    with pytest.raises(ProblemError, match="kind=bus contradicts"):
-        cloud.release(eligible_only=True, labels={"kind": "bus"})
-    cloud.release(eligible_only=True)
-    shown = cloud.show(1)
-    assert (shown["num_vehicles"], shown["labels"]) == (2, {"kind": "truck"})
-    assert "eligible_labels" not in str(shown["warnings"])
 
 
 def car_with(directory, **settings):
