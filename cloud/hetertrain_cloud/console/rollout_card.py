@@ -186,9 +186,10 @@ def awaited(release: ReleaseStory) -> str:
 
 def _terms(release: ReleaseStory) -> dict[str, str]:
     labels = ", ".join(words.label_texts(release.labels))
+    is_watching = bool(release.watch) and release.state in UNDER_WAY
     return {
         "Waiting for": awaited(release),
-        "To pass": release_text.rule(release) * (release.state in UNDER_WAY),
+        "To pass": release_text.rule(release) if is_watching else "",
         "Target": f"Active vehicles with {labels}" if labels else "All active vehicles",
     }
 

@@ -149,10 +149,10 @@ def _margin(text: str) -> float:
 
 def _rule(text: str) -> str:
     """Read a rule into the form that a manifest has."""
-    from hetertrain.ota.release import portable_watch
+    from hetertrain.ota.release import chosen_watch
 
     try:
-        return portable_watch(text)
+        return chosen_watch(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
 
@@ -206,25 +206,26 @@ RELEASE_COMMANDS = (
         argument(
             "--share",
             type=_share,
-            default=1.0,
-            help="share of these vehicles in the first stage, such as 5%% (100%%)",
+            help="share of these vehicles in the first stage, such as 5%% (that of the release in "
+            "use, or else a small one in a large fleet)",
         ),
         argument(
             "--watch",
-            default="",
             metavar="RULE",
-            help="roll it back unless this rule holds, such as 'error <= 1.05 * current for 2h', "
-            "or 'disagreement <= 0.4 for 10m' in vehicles without true values; "
-            "without one, nothing rolls it back",
+            help="roll it back unless this rule holds, such as 'error <= 1.05 * current for 2h'; "
+            "none turns that off (the rule of the release in use, or else one on the metric that "
+            "applications report)",
         ),
         argument(
             "--reports",
             type=int,
-            default=20,
-            help="minimum number of reports before a vehicle passes or fails it (20)",
+            help="minimum number of reports before a vehicle passes or fails it (20, unless an "
+            "inherited or default rule has another number)",
         ),
         argument(
-            "--vehicles", type=int, default=1, help="minimum number of vehicles in a stage (1)"
+            "--vehicles",
+            type=int,
+            help="minimum number of vehicles in a stage (that of the release in use, or else 1)",
         ),
         argument(
             "--worst",
@@ -273,7 +274,8 @@ RELEASE_COMMANDS = (
         argument(
             "--share",
             type=_share,
-            help="share of the vehicles in the first stage, such as 5%% (that of the shadow)",
+            help="share of the vehicles in the first stage, such as 5%% (that of the shadow, "
+            "or the default of release create if the shadow ran everywhere)",
         ),
         ACCEPT,
         PUBLISHER,
@@ -295,7 +297,9 @@ RELEASE_COMMANDS = (
         NAME,
         argument("--job", help="refuse unless this job has trained it"),
         argument("--version", type=int, help="refuse unless it is of this version"),
-        argument("--watch", type=_rule, metavar="RULE", help="refuse unless it has this rule"),
+        argument(
+            "--watch", type=_rule, metavar="RULE", help="refuse unless it has this rule, or none"
+        ),
         argument("--reports", type=int, help="refuse unless its rule needs this many reports"),
         argument(
             "--shadow",

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.errors import CredentialError
-from hetertrain.ota.release import Manifest
+from hetertrain.ota.release import NO_WATCH, Manifest
 from hetertrain_cloud.operator.proofs import name_of
 
 if TYPE_CHECKING:
@@ -64,8 +64,9 @@ class Terms:
     @property
     def command(self) -> str:
         """The command that signs these terms and no others."""
+        values = asdict(self) | {"watch": self.watch or NO_WATCH}
         names = ("job", "version", "watch", "reports")
-        flags = (f"--{n} {shlex.quote(str(getattr(self, n)))}" for n in names)
+        flags = (f"--{n} {shlex.quote(str(values[n]))}" for n in names)
         kind = "--shadow" if self.shadow else "--no-shadow"
         return " ".join(("release sign", shlex.quote(self.name), *flags, kind))
 

@@ -106,6 +106,8 @@ class Origin(Body):
     exporters: list[str] = Field([], exclude=True)  # The export's attempts, kept beside the rest.
     improvement: str = Field("", description="why `if_better` let it be released; else empty")
     without_metrics: bool = Field(False, description="whoever created it has waived them")
+    has_default_rule: bool = Field(False, description="the cloud has written its rule")
+    has_default_stages: bool = Field(False, description="the cloud has chosen its shares")
     privacy: PrivacyShown | None = Field(None, description="null: the job is not private")
 
 
@@ -186,6 +188,7 @@ class ReleaseStory(ReleaseShown):
     publisher: str | None = Field(description="who signed it")
     input: SignalInput | None = Field(None, description="as in the manifest; null: it has none")
     origin: Origin
+    eligible_labels: dict[str, str] = Field({}, description="those of its job")
     stages: list[StageEnded]
     reach: Reach | None = Field(None, description="null: it has failed, or its records are deleted")
     waiting_for: str = Field(description="why its stage has not ended; empty: none is under way")

@@ -103,15 +103,17 @@ def ungrouped(field: FieldStatus) -> str:
 
 
 def successor_command(
-    job: str, labels: Mapping[str, str], share: float, watch: str, *, is_comparable: bool = True
+    job: str, labels: Mapping[str, str], eligible: Mapping[str, str], *, is_comparable: bool = True
 ) -> str:
     """Write the command that replaces a release by a better one, for the same vehicles.
 
-    It keeps the first stage's ``share`` and the ``watch`` rule, which guard the successor.
+    The release has the ``labels``, and its job the ``eligible`` ones. Its successor inherits the
+    rule and the stages.
     ``is_comparable`` is false if the job's code has changed, because ``--if-better`` then fails.
     """
     words = ["hetertrain", "release", "create", job, *["--if-better", "3%"] * is_comparable]
+    is_wider = not eligible.keys() <= labels.keys()
+    words += ["--to", "all"] * is_wider
     for key, value in labels.items():
-        words += ["--to", f"label:{key}={value}"]
-    words += ["--share", f"{100 * share:g}%"] * (share < 1) + ["--watch", watch] * bool(watch)
+        words += ["--to", f"label:{key}={value}"] * (is_wider or eligible.get(key) != value)
     return shlex.join(words)

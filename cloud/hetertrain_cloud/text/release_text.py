@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from hetertrain.ota.default_rule import for_pairs
 from hetertrain.ota.fleet_comparison import describe_interval
+from hetertrain.ota.release import WatchRule
 from hetertrain.text import many
 from hetertrain_cloud.text.figure_text import number
 
@@ -30,7 +32,7 @@ NO_DISAGREEMENTS = (
     "a hetertrain.runner of 0.9 or later"
 )
 ONLY_A_CHANGE = "the disagreement shows how much the outputs change, not which model is better"
-EXAMPLE_RULE = "disagreement <= 0.4 for 10m"
+EXAMPLE_RULE = "disagreement <= 0.1 for 10m"
 IF_INTENDED = (
     "If the change is intended, as when the old model is the faulty one, release this version "
     "again with a higher limit or another rule. Otherwise check its export and its training."
@@ -38,6 +40,7 @@ IF_INTENDED = (
 HARMED_SHARE = 0.05
 """A release that is clearly worse on this share of the vehicles needs a look. Chance alone puts a
 few vehicles of a large fleet there, and only a part of a harmed tenth has a clear result."""
+NO_RULE = "none, so nothing watches this release"
 PERIODS = {"shadow": "As a shadow", "canary": "As a canary"}
 UNVERIFIED = "not verified"
 BEFORE_EXPORT = "measured before the export"
@@ -79,12 +82,15 @@ def verdict(vehicle: VehicleShown) -> str:
 
 
 def rule(release: ReleaseStory) -> str:
-    """Write a release's rule, and what a stage needs to end; empty if it has no rule."""
+    """Write a release's rule, and what a stage needs to end."""
     if not release.watch:
-        return ""
+        return NO_RULE
     least = f"{many(release.reports_min, 'report')} per vehicle, from half of a stage's vehicles"
     text = f"{release.watch} (needs {least} and at least {release.vehicles_min})"
-    if release.canary and not release.canary.is_disagreement:
+    if release.origin.has_default_rule:
+        factor = for_pairs(WatchRule.parse(release.watch)).factor
+        text += f"; as a default rule, it holds the fleet's pairs to {factor:g} * current"
+    elif release.canary and not release.canary.is_disagreement:
         text += "; the fleet's comparison decides, so a vehicle can pass despite a small miss"
     return text
 

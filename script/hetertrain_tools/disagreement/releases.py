@@ -17,7 +17,6 @@ from statistics import fmean
 
 import numpy as np
 
-from hetertrain_cloud.text.release_text import EXAMPLE_RULE
 from hetertrain_lab.bench.harness import Results
 from hetertrain_lab.bench.learning.verdicts import fleet
 from hetertrain_lab.bench.learning.verdicts.car import NEW, OLD, Car, Course
@@ -39,7 +38,7 @@ def main() -> None:
     """Print the outcomes by the kind of the new model and the size of the fleet."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--table", type=Path, default=Path(__file__).with_name("camvid.csv"))
-    parser.add_argument("--watch", default=EXAMPLE_RULE)
+    parser.add_argument("--watch", default="disagreement <= 0.4 for 10m")
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     rng, case = np.random.default_rng(arguments.seed), Case("", 1, metric=Metric(arguments.watch))

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from statistics import median
 
 from hetertrain.core.rules.comparison import holds
+from hetertrain.ota.default_rule import for_pairs
 from hetertrain.ota.fleet_comparison import (
     FEW_SHARE,
     PAIRED_VEHICLES_MIN,
@@ -54,6 +55,7 @@ def judge_stage(
     num_fleet: int,
     is_due: bool,
     is_last: bool,
+    is_default: bool = False,
 ) -> Judgement:
     """Judge a release by its vehicles' comparisons.
 
@@ -64,11 +66,15 @@ def judge_stage(
         num_fleet: the same for all stages.
         is_due: enough vehicles have driven the rule's time for the stage to end.
         is_last: no later stage can add evidence.
+        is_default: it is a ``default_rule``, which asks more of pairs, and awaits no event.
 
     Returns:
         False for a rollback, None if the stage must wait, and True if only the vehicles' own
         verdicts can still hold it up.
     """
+    if is_default:
+        used = best_evidence(comparisons(rule, records)).values()
+        rule = rule if any(each.is_unpaired for each in used) else for_pairs(rule)
     evidence = _Evidence(rule, records, num_able, num_fleet)
     found, judged = evidence.found, evidence.judged
     num_judged = sum(each.is_good is not None for each in records.values())
@@ -80,7 +86,7 @@ def judge_stage(
         is_good = evidence.verdict(is_last=is_last)
     else:
         is_good = False if evidence.fails_early() else None
-    if is_good is not False and evidence.lacks_events:
+    if is_good is not False and evidence.lacks_events and not is_default:
         return Judgement(None, f"no vehicle has had a true positive for {rule.metric} yet")
     why = _describe(rule, found)
     return Judgement(is_good, f"more driving is needed: {why}" if is_good is None else why)

@@ -34,6 +34,7 @@ INPUT_BYTES_MAX = MANIFEST_BYTES_MAX // 2
 _UNPACKED_BYTES_MAX = 1 << 20
 FILES_MAX = 32
 WATCH_CHARACTERS_MAX = 128
+NO_WATCH = "none"
 SURE_ERRORS = 4.0
 """The default margin of an early verdict, in standard errors. It suits independent reports only."""
 ZERO_ERRORS = 2.0
@@ -213,6 +214,11 @@ def portable_watch(text: str) -> str:
     time = split_ending(text, "for")[1]
     written = f"{rule.metric} {rule.sign} {factor}{limit} for {plain(_number(time[:-1]))}{time[-1]}"
     return written if is_portable_watch(written) and len(written) <= WATCH_CHARACTERS_MAX else text
+
+
+def chosen_watch(text: str) -> str:
+    """Return ``portable_watch`` of a rule that a person has given, or nothing for ``none``."""
+    return "" if text.strip().lower() == NO_WATCH else portable_watch(text)
 
 
 def check_watch(text: str) -> str:

@@ -40,6 +40,10 @@ class Rollout:
     """Its rule; empty if it has none."""
     shadow_frame: bytes = b""
     """Its signed message as a shadow; empty if it has never been one."""
+    has_default_rule: bool = False
+    """The cloud has written its rule (``default_rule``)."""
+    has_default_stages: bool = False
+    """The cloud has chosen its shares."""
 
     @property
     def rule(self) -> WatchRule | None:

@@ -36,7 +36,8 @@ class Stage:
         self, rollout: Rollout, records: Mapping[str, Record], unchecked: set[str]
     ) -> None:
         """The ``unchecked`` vehicles keep the release, but their passes end no stage."""
-        self.rollout, self.unchecked, rule = rollout, unchecked & records.keys(), rollout.rule
+        self.rollout, self.unchecked, rule = rollout, unchecked, rollout.rule
+        self._num_keeping = len(unchecked & records.keys())
         self.records = records = {n: each for n, each in records.items() if n not in unchecked}
         against = sorted(node for node, each in records.items() if each.is_against)
         self.failed = [node for node in against if not (rule and is_excused(rule, records[node]))]
@@ -61,7 +62,7 @@ class Stage:
         num_tried = max(sum(each.has_tried for each in records.values()), self.num_judged)
         # Any vehicle can see NaN or a silence, but an unchecked one cannot see a missed limit.
         missed = [node for node in failed if ReasonCode.CHECKED in records[node].codes]
-        for nodes, more in ((failed, len(self.unchecked)), (missed, 0)):
+        for nodes, more in ((failed, self._num_keeping), (missed, 0)):
             tried, able = num_tried + more, self.num_able + more
             is_outvoted = able >= OUTVOTING_VEHICLES or self.rollout.state == Phase.COMPLETE
             if len(nodes) > is_outvoted and are_too_many(len(nodes), max(tried, self.quorum), able):
@@ -76,9 +77,10 @@ class Stage:
             f"{len(nodes)} of {num} vehicle{'s' * (num != 1)} {what}; {nodes[0]}: {reworded(why)}"
         )
 
-    def verdicts_needed(self) -> int:
+    def verdicts_needed(self, num_absent: int = 0) -> int:
         """Return how many more passes the stage needs: a share of its vehicles that disclose their
-        verdicts. Those not heard yet are taken to disclose as often as the others.
+        verdicts. Those not heard yet are taken to disclose as often as the others. ``num_absent``
+        vehicles are not waited for, as long as three others pass.
         """
         # A vehicle with a verdict has disclosed it, whatever state it claims.
         states = [
@@ -96,9 +98,12 @@ class Stage:
             if self.rollout.is_last_stage and num_heard >= needed:
                 quorum = min(quorum, num_open)
             needed = needed * num_open / num_heard
+        present = 1 - num_absent / max(self.num_willing, 1)
+        needed = max(needed * present, min(needed, OUTVOTING_VEHICLES))
         if num_failed > 1 and not self.rollout.is_last_stage:
             # A larger stage would dilute failures that may yet prove too many for this one.
-            quorum = max(quorum, min(round(num_failed / WORSE_SHARE_MAX), self.num_able))
+            num_present = self.num_able - num_absent
+            quorum = max(quorum, min(round(num_failed / WORSE_SHARE_MAX), num_present))
         return max(ceil(needed), quorum - num_failed) - self.num_passed
 
     def compare(self, num_fleet: int, *, is_due: bool) -> Judgement:
@@ -111,7 +116,10 @@ class Stage:
             records = {node: records[node] for node in sorted(records.keys() - set(self.failed))}
         sizes = {"num_able": self.num_able, "num_fleet": num_fleet}
         is_last = self.rollout.is_last_stage
-        return judge_stage(rule, records, **sizes, is_due=is_due, is_last=is_last)
+        is_default = self.rollout.has_default_rule
+        return judge_stage(
+            rule, records, **sizes, is_due=is_due, is_last=is_last, is_default=is_default
+        )
 
 
 def are_too_many(num_failed: int, num_tried: int, num_vehicles: int) -> bool:

@@ -11,7 +11,7 @@ from hetertrain import cli
 from hetertrain.ota.record import Record
 from hetertrain.ota.rollout import fill_stage, step
 from hetertrain.ota.rollout_state import Rollout
-from hetertrain_cloud.control.ota.releases import LATER_SHARES
+from hetertrain_cloud.control.ota.defaults import LATER_SHARES
 from hetertrain_cloud.operator.new_task import TEMPLATE
 from tests.support.paths import ROOT
 from tests.support.processes.page import Command, Page

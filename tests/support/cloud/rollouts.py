@@ -40,7 +40,7 @@ class Cloud:
         with self.bench.plane.change("test") as change:
             new = releases.NewRelease(job="slope", watch=watch, **wanted)
             row = releases.create(change, new, 1, ORIGIN.changed(is_shadow=new.shadow))
-            self.digests[row.number], signed, _ = make_release(self.store, row.number, watch)
+            self.digests[row.number], signed, _ = make_release(self.store, row.number, row.watch)
             releases.end_export(change, row.name, signed.manifest.decode(), signed.packed, "")
             self._signed = signed
             signed = unpack(as_shadow(signed).releases[0]) if new.shadow else signed

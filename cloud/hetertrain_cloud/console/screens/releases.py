@@ -312,10 +312,10 @@ def _alert(view: View, subject: str, text: str, advice: str, remedy: Remedy | No
     alert_box(view, first_sentence(text), Details(subject, text, advice), remedy)
 
 
-def show_field_news(view: View, release: ReleaseShown) -> None:
+def show_field_news(view: View, release: ReleaseStory) -> None:
     """Say if a release has degraded, has outliers, or stays although vehicles have failed it."""
     field = release.field
-    terms = release.job, release.labels, release.shares[0], release.watch
+    terms = release.job, release.labels, release.eligible_labels
     replace = f"Then release a better version: `{field_text.successor_command(*terms)}`."
     if field.state == "decayed":
         text = "The release has degraded: it breaks its rule in production. Vehicles keep it."
@@ -366,7 +366,7 @@ def show_facts(release: ReleaseStory) -> None:
             "Initial weights": parent and (lambda: link(parent, to(url_path("releases", parent)))),
             **input_facts(release.input),
             "Download": "; ".join(map(figure_text.download, origin.downloads)),
-            "Rule": release.watch or "none: vehicles keep the release",
+            "Rule": release.watch or release_text.NO_RULE,
             "Created": lambda: moment(release.created_at, ago=False),
             "Created by": release.created_by,
             "Signed by": release.publisher or "nobody yet",

@@ -48,7 +48,8 @@ def _in_the_field(transaction: Transaction, heard: Heard) -> Iterator[Alert]:
         row = transaction.get_one(Release, name)
         if status.decayed_at is not None:
             what = field_text.figure(status) if status.vehicles else "it has no recent reports"
-            command = field_text.successor_command(job, row.labels, row.shares[0], row.watch)
+            eligible = releases.eligible_labels(transaction, job)
+            command = field_text.successor_command(job, row.labels, eligible)
             advice = f"Vehicles keep it. {_retraining(transaction, job)}, then run `{command}`"
             advice += f". {field_text.IF_RETRAINING_FAILS}"
             text = f"{name} has degraded: {what}."

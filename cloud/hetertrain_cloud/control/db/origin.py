@@ -127,6 +127,8 @@ class Origin(Document):
     is_shadow: bool = False
     other_interface: bool = False
     without_metrics: bool = False
+    has_default_rule: bool = False
+    has_default_stages: bool = False
 
     exporters: list[str] = []
     """The control planes that began the export, and were not heard of again."""

@@ -84,12 +84,12 @@ def standings_of(stores: Stores, job: Job, *, is_diverging: bool) -> Standings |
     command = None
     if replaced is not None:
         is_comparable = replaced.version >= code_at(history).first_version
-        command = _successor_command(replaced, is_comparable=is_comparable)
+        command = _successor_command(job, replaced, is_comparable=is_comparable)
     return Standings(comparison, headline.name, names, drift, command)
 
 
-def _successor_command(release: Release, *, is_comparable: bool = True) -> str:
-    terms = release.job, release.labels, release.shares[0], release.watch
+def _successor_command(job: Job, release: Release, *, is_comparable: bool = True) -> str:
+    terms = release.job, release.labels, job.specification["eligible_labels"]
     return successor_command(*terms, is_comparable=is_comparable)
 
 
@@ -118,7 +118,7 @@ def _drift(
         beats = verdict_text(metric, gain, f"version {model.version}")
         advice.append(f"The best version, {best}, {beats}.")
     if is_replaceable:
-        advice.append(f"Release it: `{_successor_command(used[model.version])}`.")
+        advice.append(f"Release it: `{_successor_command(job, used[model.version])}`.")
     elif is_beaten and best in used:
         advice.append(f"It is released as {used[best].name}, but not yet for all vehicles.")
     elif not is_diverging:

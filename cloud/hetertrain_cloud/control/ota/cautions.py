@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
 
+from hetertrain.core.results.names import has_no_mean
 from hetertrain.export import GRAPH
 from hetertrain.ota.detections import COSTS, COUNTS
 from hetertrain.ota.lifecycle import ENDED, UNDER_WAY
@@ -32,18 +32,11 @@ from hetertrain_cloud.control.ota.releases import (
 from hetertrain_cloud.control.ota.verdicts import has_code, read
 
 REASONS_SHOWN, GROUPS_SHOWN = 3, 10
-UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
-_NO_MEAN = re.compile(
-    r"(?:^|[_/.])(?:auc|auroc|auprc|r2|average_precision|quantile|percentile|[pq](?:50|75|9\d+))"
-    r"(?:$|[_/.])(?!loss)",
-    re.IGNORECASE,
-)
-"""The names of metrics whose mean over reports is not their value on all the data."""
 
 
 def warnings(transaction: Transaction, release: Release) -> list[str]:
     """Say where a release is less protected than its creator may think."""
-    found = [UNWATCHED] if not release.watch and release.state not in ENDED else []
+    found: list[str] = []
     if release.state not in ENDED and release.tally is None:
         found += _left_out(transaction, release)
         if (declared := input_of(release)) is not None:
@@ -60,10 +53,11 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
                 "each stage waits for all of them instead"
             )
         is_staged = release.stage + 1 < len(release.shares)
+        is_staged &= not release.origin.has_default_stages  # These allow for such vehicles.
         if is_staged and (who := _undisclosed(transaction, release, nodes)):
             found.append(
                 f"{who}: a stage stalls if too few of its vehicles report a result. If most are "
-                "pinned, release without --share"
+                "pinned, release with --share 100%"
             )
     return found
 
@@ -87,7 +81,7 @@ def _of_rule(transaction: Transaction, release: Release, nodes: set[str]) -> lis
             f"the default {DISAGREEMENT} is at most 1, so only a measure of the application's own "
             "can break its --watch rule"
         )
-    if _NO_MEAN.search(rule.metric):
+    if has_no_mean(rule.metric):
         found.append(
             f"its --watch rule averages the reports of {rule.metric}, so it cannot see false "
             "alarms on vehicles without events: if events are rare, watch f1 or a mean error"
@@ -95,7 +89,8 @@ def _of_rule(transaction: Transaction, release: Release, nodes: set[str]) -> lis
     if rule.limit is None or rule.metric in COSTS:
         earlier = [each for each in earlier_records(transaction, release) if each[0] in nodes]
         found += _without_counts(transaction, release, earlier) if rule.metric in COSTS else []
-        found += _unchecked(transaction, release, nodes, earlier) if rule.limit is None else []
+        if rule.limit is None and not release.origin.has_default_rule:
+            found += _unchecked(transaction, release, nodes, earlier)
     return found
 
 
@@ -142,6 +137,8 @@ def _beyond_predictions(release: Release, declared: SignalInput) -> list[str]:
     """Warn of what ``hetertrain.predictions`` does not do for a release."""
     if GRAPH not in Manifest.model_validate_json(release.manifest).files:
         return [f"it has no {GRAPH}, so hetertrain.predictions cannot run it"]
+    if release.origin.has_default_rule:
+        return []  # Its metric is one that applications report.
     if release.watch and WatchRule.parse(release.watch).bounds_disagreement:
         return []
     reported = () if declared.target is None else TARGET_METRICS

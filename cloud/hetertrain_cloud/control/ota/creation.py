@@ -64,7 +64,7 @@ def create(
         check_carried(evidence, version, needed)
     current, parent, of_line = succession_of(stores, job, wanted, version)
     headline = history.headline()
-    refusals = of_rules(headline, watch=wanted.watch, worst=wanted.worst)
+    refusals = of_rules(headline, watch=wanted.watch or "", worst=wanted.worst)
     # A reversed rule fails a good model, which would hide the mistake.
     if wanted.worst is not None and all(each.code in wanted.accept for each in refusals):
         check_worst(evidence.groups, wanted.worst, current.groups if current else None)

@@ -153,6 +153,6 @@ def lacking_evidence(rollout: Rollout, records: Mapping[str, Record], now: float
     return [
         f"its rule waits for true values: {len(blank):,} of the {many(len(running), 'vehicle')} "
         f"that run it have no {rule.metric} yet. If the application gets no true values, roll it "
-        f"back, and create it again with its `--version` and `--watch '{EXAMPLE_RULE}'`, which "
-        "needs none"
+        "back, and create it again with its `--version` and `--watch none`. For its predecessor's "
+        f"weights in another form, such as 8 bits, `--watch '{EXAMPLE_RULE}'` needs no true values"
     ]

@@ -94,6 +94,7 @@ def story(
             release,
             publisher=None if signed is None else signed.publisher,
             origin=release.origin_json,
+            eligible_labels=rules.eligible_labels(transaction, release.job),
             input=rules.input_of(release),
             reach=in_use.reach(transaction, release),
             waiting_for="" if step is None or step.ends_stage else step.reason,

@@ -29,6 +29,11 @@ _NEGATION = re.compile(
 )
 _NOUNS = re.compile(r"(?: (?:score|index|coef\w*|correlation|similarity))*")
 """What may follow a score without changing it, as in ``f1_score``."""
+_NO_MEAN = re.compile(
+    r"(?:^|[_/.])(?:auc|auroc|auprc|r2|average_precision|quantile|percentile|[pq](?:50|75|9\d+))"
+    r"(?:$|[_/.])(?!loss)",
+    re.IGNORECASE,
+)
 
 
 @lru_cache(maxsize=1024)
@@ -115,6 +120,11 @@ def denotes_error(name: str) -> bool:
 
 def _is_negated(name: str) -> bool:
     return name.startswith(("-", "1-", "1 -")) or bool(words(name) & _INVERTING_WORDS)
+
+
+def has_no_mean(name: str) -> bool:
+    """Tell whether a metric's mean over reports is not its value on all the data, as for an AUC."""
+    return _NO_MEAN.search(name) is not None
 
 
 def is_placeholder(name: str, value: float) -> bool:

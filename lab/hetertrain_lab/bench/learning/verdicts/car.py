@@ -53,18 +53,15 @@ def rollout_of(case: Case, digest: str = NEW) -> Rollout:
         labels={},
         shares=case.shares,
         vehicles_min=1,
-        watch=case.metric.watch,
+        watch="" if case.has_defaults and digest == OLD else case.metric.watch,
+        has_default_rule=case.has_defaults,
+        has_default_stages=case.has_defaults,
     )
 
 
 def draw_course(rng: np.random.Generator, route: Values, case: Case, agent: Agent) -> Course:
-    """Let a car use the old release for two to eight hours, and then try the new one."""
-    car, history = Car(case, agent), rng.integers(*HISTORY_MINUTES)
-    route = np.roll(route, rng.integers(ROUTE_MINUTES), axis=1)
-    car.install(OLD)
-    for values in _minutes(rng, case, route[:, -history:]):
-        car.drive(values)
-    car.heartbeat()
+    """Let a car use the old release, and then try the new one."""
+    car, route, _ = use_old_release(rng, route, case, agent)
     car.install(NEW)
     route *= case.weather * np.array([[1.0], [case.factor]])
     records, cuts = [car.heartbeat()[NEW]], set[float]()
@@ -72,7 +69,8 @@ def draw_course(rng: np.random.Generator, route: Values, case: Case, agent: Agen
         cuts = set(draw_schedules(rng, 1, case.trips).lengths.cumsum().round().tolist())
     for minute, values in enumerate(_minutes(rng, case, route[:, :MINUTES_MAX]), 1):
         car.drive(values)
-        if minute in HEARTBEAT_MINUTES or cuts & {minute, minute + 1} or not car.is_comparing:
+        is_due = minute in HEARTBEAT_MINUTES or (values and case.report_minutes > 1)
+        if is_due or cuts & {minute, minute + 1} or not car.is_comparing:
             car.heartbeat(loses_power=minute in cuts)
         records.append(car.records[NEW])
         if not car.is_comparing:
@@ -80,10 +78,24 @@ def draw_course(rng: np.random.Generator, route: Values, case: Case, agent: Agen
     return Course(records, case.metric.contrast(route))
 
 
+def use_old_release(
+    rng: np.random.Generator, route: Values, case: Case, agent: Agent
+) -> tuple[Car, Values, int]:
+    """Return a car after two to eight hours, the route from there on, and the minutes driven."""
+    car, history = Car(case, agent), rng.integers(*HISTORY_MINUTES)
+    route = np.roll(route, rng.integers(ROUTE_MINUTES), axis=1)
+    car.install(OLD)
+    for values in _minutes(rng, case, route[:, -history:]):
+        car.drive(values)
+    car.heartbeat()
+    return car, route, int(history)
+
+
 def _minutes(rng: np.random.Generator, case: Case, errors: Values) -> Iterator[Minute]:
     columns = {name: each.tolist() for name, each in case.metric.reports(rng, errors).items()}
     for minute in range(errors.shape[1]):
-        yield {name: (old[minute], new[minute]) for name, (old, new) in columns.items()}
+        due = columns.items() if minute % case.report_minutes == 0 else ()
+        yield {name: (old[minute], new[minute]) for name, (old, new) in due}
 
 
 class Car:
@@ -110,7 +122,7 @@ class Car:
         files = {"model": ReleaseFile(sha256=str(RELEASES.index(name)) * 64, bytes=0)}
         number, watch, reports = (
             RELEASES.index(name) + 1,
-            self._case.metric.watch,
+            self._rollouts[name].watch,
             self._case.reports,
         )
         manifest = Manifest(
@@ -126,7 +138,8 @@ class Car:
         self._now += 60
         machine.progress.pass_time(60, self._disk)
         own = active, {name: pair[active == NEW] for name, pair in values.items()}
-        machine.report([own, PairReport(shadow, active, values)] if shadow else [own])
+        if values or disagreements:
+            machine.report([own, PairReport(shadow, active, values)] if shadow else [own])
         machine.report(DisagreementReport(shadow, active, each) for each in disagreements)
 
     def heartbeat(self, *, loses_power: bool = False) -> dict[str, Record]:

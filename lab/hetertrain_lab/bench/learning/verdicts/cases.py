@@ -38,6 +38,12 @@ class Case:
     """A share of the cars, which is at least one car, and the ``factor`` in them."""
     trips: Path | None = None
     """A table of real trips, each of which ends with a power cut."""
+    report_minutes: int = 1
+    """The application reports one minute's error in so many."""
+    offline_days: int = 0
+    """Half of the cars are behind a depot that is online for a day after so many days."""
+    has_defaults: bool = False
+    """The cloud has chosen the rule and the stages, and the old release has no rule."""
 
 
 BETTER, AS_GOOD, WORSE = Case("10 % better", 0.9), Case("as good", 1.0), Case("15 % worse", 1.15)

@@ -13,6 +13,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hetertrain.ota.canary import comparisons
 from hetertrain.ota.fleet_comparison import best_evidence
@@ -36,6 +37,19 @@ class Pool(NamedTuple):
 
     usual: list[Course]
     harmed: list[Course]
+
+
+class Depot(NamedTuple):
+    """The depot of every second car. It is online for a day after each ``offline_days``."""
+
+    offline_days: int
+    phase: float
+
+    def connected(self, num_cars: int, now: float) -> NDArray[np.bool_]:
+        """Tell for each car whether offers and news pass between it and the cloud."""
+        period = self.offline_days + 1
+        is_online = (now / DAY + self.phase * period) % period < 1
+        return np.asarray((np.arange(num_cars) % 2 == 0) | is_online)
 
 
 def draw_pool(rng: np.random.Generator, routes: Values, case: Case, size: int) -> Pool:
@@ -62,7 +76,8 @@ def release(rng: np.random.Generator, pool: Pool, case: Case, size: int) -> Resu
     fleet: Fleet = {str(index): {} for index in range(size)}
     rollout = fill_stage(replace(rollout_of(case), name=rng.bytes(4).hex()), fleet)
     schedules = draw_schedules(rng, size, case.trips)
-    rollout, records, minutes = _roll_out(rollout, fleet, cars, schedules)
+    depot = Depot(case.offline_days, rng.random() if case.offline_days else 0.0)
+    rollout, records, minutes = _roll_out(rollout, fleet, cars, schedules, depot)
     used = best_evidence(comparisons(case.metric.rule, records))
     final = {node: cars[int(node)].records[-1] for node in fleet}
     if rollout.state == Phase.COMPLETE:  # Late failures still count.
@@ -82,21 +97,24 @@ def release(rng: np.random.Generator, pool: Pool, case: Case, size: int) -> Resu
 
 
 def _roll_out(
-    rollout: Rollout, fleet: Fleet, cars: Sequence[Course], schedules: Schedules
+    rollout: Rollout, fleet: Fleet, cars: Sequence[Course], schedules: Schedules, depot: Depot
 ) -> tuple[Rollout, dict[str, Record], float]:
     """Return the rollout at its decision, the records then, and the minutes until then."""
     now, stage, records = 0.0, (-1, -1), dict[str, Record]()
     driven_before, ends = np.full(len(cars), np.inf), [len(car.records) for car in cars]
-    heard = np.zeros(len(cars), int)
+    heard, reached = np.zeros(len(cars), int), np.zeros(len(cars), bool)
     while rollout.state == Phase.ROLLING_OUT and now < DAYS_MAX * DAY:
         if is_new_stage := stage != (rollout.stage, rollout.place_max):
-            offered = np.where(list(map(rollout.reaches, fleet)), schedules.driven(now), np.inf)
+            reached = np.array(list(map(rollout.reaches, fleet)))
             stage = rollout.stage, rollout.place_max
-            driven_before = np.minimum(driven_before, offered)
+        if (offered := reached & depot.connected(len(cars), now) & np.isinf(driven_before)).any():
+            driven_before = np.where(offered, schedules.driven(now), driven_before)
         now += _minutes_to_next_look(now - rollout.since / 60, len(cars))
         begun = np.ceil(schedules.driven(now) - driven_before).clip(0, ends).astype(int)
+        begun = np.where(depot.connected(len(cars), now), begun, heard)
         news, heard = np.flatnonzero(begun != heard).tolist(), begun
-        records |= {str(car): cars[car].records[begun[car] - 1] for car in news}
+        for car in news:
+            records[str(car)] = replace(cars[car].records[begun[car] - 1], heard_at=60 * now)
         if news or is_new_stage:
             rollout = step(rollout, fleet, records, 60 * now, measured=fleet).rollout
     return rollout, records, now

@@ -38,7 +38,7 @@ class Metric(NamedTuple):
         if self.slope == 1:
             return {self.rule.metric: self.offset + errors}
         chances = abs(self.slope) * errors
-        if self == F1:
+        if self.rule.metric == "f1":
             events = rng.random(errors.shape[1]) < EVENTS_A_MINUTE
             misses = events * _wrong_share(rng, chances, 1)
             alarms = _wrong_share(rng, EVENTS_A_MINUTE * chances, 1)

@@ -65,7 +65,7 @@ def test_decay_raises_an_alert_that_outlasts_a_restart_and_clears(any_bench):
         "the rule requires <= 0.2000."
     }
     (alert,) = (each for each in alerts.alerts(cloud.bench.plane) if each.kind == "release")
-    assert "create slope --if-better 3% --watch 'error <= 0.2 for 5s'`" in alert.advice
+    assert "create slope --if-better 3%`" in alert.advice
     assert "old recordings" in alert.advice
     page = visit(cloud.bench, ONE, name="slope-1")
     assert (

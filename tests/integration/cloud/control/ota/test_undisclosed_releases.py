@@ -38,7 +38,7 @@ def test_a_release_never_spreads_further_without_a_verdict(cloud):
     cloud.release(share=0.99)
     cloud.say(1, *range(10), state="undisclosed")
     assert cloud.show(1)["stage"] == 0
-    assert "release without --share" in cloud.alerts()["release_stalled"]
+    assert "release with --share 100%" in cloud.alerts()["release_stalled"]
 
 
 @pytest.mark.parametrize("share", [0.1, 1.0])

@@ -87,11 +87,13 @@ def printed_status(rounds, capsys):
         ({}, ""),
         (
             {"labels": {"region": "north"}, "share": 0.1, "watch": "mae <= 1 for 2h"},
-            " --to label:region=north --share 10% --watch 'mae <= 1 for 2h'",
+            " --to label:region=north",
         ),
     ],
 )
-def test_advice_to_release_keeps_the_terms_of_the_present_release(rounds, capsys, terms, options):
+def test_advice_to_release_keeps_the_audience_of_the_present_release(
+    rounds, capsys, terms, options
+):
     command = f"hetertrain release create fleet --if-better 3%{options}"
     rounds.release(**terms)
     rounds.play(20, {20: [0.55] * 3, 8: [0.5] * 3})
