@@ -294,7 +294,7 @@ class JobOptions(BaseModel):
         None,
         Section.EVALUATION,
         description="whether min or max of the headline metric is better; unset: the task's "
-        "choice, else inferred from the metric's name",
+        "choice, else that of a known error or score",
     )
     max_versions: int | None = option(
         None, Section.END, ge=1, lt=1 << 62, description="end the job at this version; unset: never"

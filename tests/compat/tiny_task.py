@@ -6,6 +6,8 @@ from hetertrain import Task
 
 
 class Tiny(Task):
+    headline_direction = "max"
+
     def model(self, node=None):  # noqa: ARG002
         layers = torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1)
         return torch.nn.Sequential(*layers)

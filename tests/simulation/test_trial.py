@@ -149,7 +149,18 @@ def test_each_vehicle_has_its_own_task_object_and_weighs_by_examples(run, capsys
     assert found["alone_own"] < 0.01
     assert found["alone_mean"] == pytest.approx((45 + 45 + 20) / 3, rel=0.01)
     assert found["basis"]["fleet"] == "3 nodes, 10 examples"
-    assert "mse looks like an error" in capsys.readouterr().out
+    assert "headline_direction" not in capsys.readouterr().out
+
+
+class Unnamed(Level):
+    def evaluate(self, model, node):
+        found = super().evaluate(model, node)
+        return {"deviation": found.pop("mse"), **found} if "mse" in found else found
+
+
+def test_a_metric_without_a_direction_is_refused(run) -> None:
+    with pytest.raises(TaskError, match=r"'deviation' is neither .* headline_direction"):
+        run("Unnamed")
 
 
 @pytest.mark.slow

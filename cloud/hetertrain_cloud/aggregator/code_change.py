@@ -74,6 +74,9 @@ class CodeChange:
 
     def best(self) -> Checkpoint | None:
         """Return the best model so far, for the new code; None: no trained one fits."""
+        noted = JobHistory(self._files.directory).noted_headline()
+        if noted is not None and noted.direction is None:
+            return None  # A mark on the disk is left from a guess.
         if (version := self._files.best) and not self.has_new_model:
             with suppress(StoreError):
                 path = checkpoint_path(self._files.directory / BEST, version)

@@ -101,7 +101,7 @@ class SpreadCard:
             )
         with tag("div", "", "row"):
             if not _is_all_named(spread):
-                tag("span", "Worst:", "muted")
+                tag("span", "Worst:" if spread.direction else "Most unusual:", "muted")
                 for node, value in list(spread.worst.items())[:3]:
                     link(f"{node} ({number(value)})", to(url_path("nodes", node)))
             link(

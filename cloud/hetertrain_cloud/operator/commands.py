@@ -203,6 +203,11 @@ PRIORITY = argument(
     help="a vehicle that is eligible for several jobs takes the highest priority; equal jobs "
     "share the fleet",
 )
+DIRECTION = argument(
+    "--headline-direction",
+    choices=("min", "max"),
+    help="whether a lower or a higher headline metric is better",
+)
 SET = argument("--set", **PARAMETERS)
 CODE = (
     argument("--scaling", **SCALING),
@@ -383,6 +388,7 @@ COMMANDS = (
         FILE,
         SET,
         PRIORITY,
+        DIRECTION,
         BOUNDS,
         *CODE,
         argument("--start", action="store_true", help="also start the job"),
@@ -402,6 +408,7 @@ COMMANDS = (
             help="reset a task parameter to its default",
         ),
         PRIORITY,
+        DIRECTION,
         BOUNDS,
         *CODE,
         argument(

@@ -61,6 +61,8 @@ def _specification(a: argparse.Namespace) -> Any:
     found["parameters"] = found.get("parameters", {}) | given
     if bounds := getattr(a, "bounds", None):
         found["headline_bounds"] = bounds
+    if direction := getattr(a, "headline_direction", None):
+        found["headline_direction"] = direction
     if getattr(a, "new_run", False):
         found["new_run"] = True
     return found | ({} if a.priority is None else {"priority": a.priority})
@@ -124,6 +126,8 @@ def _add_code(
         specification["initial_model"] = _upload(client, a.initial_model, "initial model")
     if a.task is not None:
         is_private = specification.get("privacy") is not None
+        headline = specification.get("headline_metric"), specification.get("headline_direction")
+        evaluates = is_private or specification.get("evaluate_on_nodes", True)
         with prepare(
             a.task,
             a.publisher,
@@ -134,6 +138,7 @@ def _add_code(
             exports=exports,
             hub_files=hub_files,
             from_cloud=from_cloud,
+            headline=headline if evaluates else None,
         ) as made:
             num_values = count_values(made.initial_model)
             if is_private:

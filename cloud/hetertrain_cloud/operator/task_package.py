@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.cli.progress import working
+from hetertrain.core.results.names import Direction
 from hetertrain.errors import SettingsError, TaskError, install_advice
 from hetertrain.logs.signal_task import dbc_files_in
 from hetertrain.ota.compression import compressed_sizes
@@ -60,11 +61,13 @@ def prepare(
     exports: bool = True,
     hub_files: bool = False,
     from_cloud: Collection[str] = (),
+    headline: tuple[str | None, Direction | None] | None = (None, None),
 ) -> Iterator[Prepared]:
     """Make a package of a task, after a rehearsal in a sandbox like a vehicle's. ``sample``: data
     as a vehicle has it. ``warm_start``: the weights to begin with. ``exports``: rehearse the export
     too. ``hub_files``: add what the task loads from hubs. The initial model of a private job
     records how suitable the model is. ``from_cloud`` names the parameters that the cloud supplied.
+    ``headline`` is as in ``Rehearsal``.
 
     Raises:
         CredentialError: nobody can sign it.
@@ -97,6 +100,7 @@ def prepare(
             parameters=parameters,
             node=None if sample is None else Node(id="sample", data_directory=sample),
             warm_start=warm_start,
+            headline=headline,
             exports=exports,
             is_own_code=True,
             source=source,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from pydantic import Field
 
 from hetertrain_cloud.schemas.fields import Body
@@ -22,6 +24,11 @@ class Spread(Body):
     """The distribution of one metric of a version over the vehicles that have evaluated it."""
 
     metric: str = Field(description="empty: the job has no metric yet")
+    direction: Literal["min", "max"] | None = Field(
+        None,
+        description="which values are better; null: that is unknown, so `worst` begins with the "
+        "vehicles that are farthest from the median",
+    )
     vehicles: int = Field(0, description="that have a finite value")
     missing: int = Field(0, description="further vehicles, which have answered without one")
     sampled_from: int | None = Field(

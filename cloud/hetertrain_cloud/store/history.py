@@ -25,8 +25,9 @@ from typing import Any, TypeVar
 from pydantic import TypeAdapter
 
 from hetertrain.core.aggregator import NewVersion
-from hetertrain.core.results.evaluation import Headline, Result, denotes_error
+from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain.core.results.metrics import statistics_of, with_statistics
+from hetertrain.core.results.names import direction_of
 from hetertrain.core.results.outliers import Probed
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
@@ -35,6 +36,7 @@ from hetertrain.storage.notes import seal, unseal
 from hetertrain.storage.store import FILE, Store
 from hetertrain.storage.store import LADDER as COMMON_LADDER
 from hetertrain_cloud.store.evaluation_record import Record, Source
+from hetertrain_cloud.store.headline_record import NotedHeadline, read_headline
 
 _EVALUATIONS = """
 CREATE TABLE evaluations (version INTEGER, source TEXT, record TEXT, PRIMARY KEY (source, version));
@@ -379,17 +381,17 @@ SELECT result FROM $results WHERE version = :version AND node > :after ORDER BY 
         return {row["name"]: text for row in rows if (text := unseal(row["text"])) is not None}
 
     def headline(self) -> Headline | None:
-        """Return the metric that picked the best version; None: it is not fixed yet."""
-        for row in self._read("SELECT text FROM $notes WHERE name = :name", name=HEADLINE_NOTE):
-            if text := unseal(row["text"]):
-                return Headline(**json.loads(text))
+        """Return the metric that picked the best version; None: it or its direction is unknown."""
+        return noted.headline if (noted := self.noted_headline()) else None
+
+    def noted_headline(self) -> NotedHeadline | None:
+        """Return what the aggregator has stored of its headline; None: no metric is fixed yet."""
+        if noted := read_headline(self.notes([HEADLINE_NOTE]).get(HEADLINE_NOTE)):
+            return noted
         for row in self.metrics(1):
             if row["metrics"] and not self.evaluations([row["version"]]):
-                name = next(iter(row["metrics"]))
-                warning = (
-                    f"an earlier software version maximised {name}: start the job to choose again"
-                )
-                return Headline(name, "max", warning if denotes_error(name) else "")
+                name = next(iter(row["metrics"]))  # Before there were notes, it was maximised.
+                return NotedHeadline(name, "max", may_be_guessed=direction_of(name) != "max")
         return None
 
     def thinned_metrics(self, points: int) -> list[dict[str, Any]]:

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from hetertrain.core.results.evaluation import Result, denotes_error
+from hetertrain.core.results.evaluation import Headline, Result
+from hetertrain.core.results.names import direction_of
 from hetertrain.storage.files import write_whole
 from hetertrain_cloud.store.exclusions_file import FileFollower
 
@@ -28,9 +29,10 @@ def are_too_many(num: int, share: float, num_fleet: int) -> bool:
     return share > LOST_SHARE_MAX and (num > 1 or num > LOST_SHARE_MAX * num_fleet)
 
 
-def failure_of(result: Result, metric: str) -> str:
+def failure_of(result: Result, metric: str, headline: Headline | None) -> str:
     """Say how an evaluation failed; empty: it did not. A score without events may well be NaN."""
-    is_broken = denotes_error(metric) and result.is_non_finite(metric)
+    direction = headline.direction if headline and headline.name == metric else direction_of(metric)
+    is_broken = direction == "min" and result.is_non_finite(metric)
     return result.failure or f"{metric} is not finite" * is_broken
 
 

@@ -23,11 +23,13 @@ from rich.console import Console
 from rich.live import Live
 
 from hetertrain.core.policy import SYNC_PRESETS
+from hetertrain.core.results.evaluation import check_direction
 from hetertrain.errors import HetertrainError
 from hetertrain.storage.outputs import replacing
 from hetertrain.task import build_model, find_task, load_task, read_tensors
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
+from hetertrain_cloud.store.best_again import newest_results
 from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.demo.at_work import ask, put_to_work
@@ -122,12 +124,16 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
     interrupted = listen_for_interrupts()
     machine = MachineWatch()
     plans = [plan := plan_fleet(settings, "sap")]
+    task = load_task(plan.task)
+    check_direction((), task.headline_metric, task.headline_direction)
     runs = [run_fleet(settings, plan, machine, console, interrupted)]
+    history = JobHistory(plan.aggregator().directory)
+    if (headline := history.headline()) is None:
+        check_direction(newest_results(history), task.headline_metric, task.headline_direction)
     if settings.has_baseline and not interrupted.is_set():
         plans.append(baseline := plan_fleet(settings, "fedavg"))
         runs.append(run_fleet(settings, baseline, machine, console, interrupted))
-    headline = JobHistory(plan.aggregator().directory).headline()
-    tensors = read_tensors(build_model(load_task(plan.task), None))
+    tensors = read_tensors(build_model(task, None))
     report = Report(
         title=f"{settings.task}: {settings.num_vehicles} vehicles, {settings.num_edges} gateways",
         settings={

@@ -17,7 +17,6 @@ from rich.table import Table
 from rich.text import Text
 
 from hetertrain.core.messages import NodeState
-from hetertrain.core.results.evaluation import Result, choose_headline
 from hetertrain.ota.phrases import reworded
 from hetertrain.text import size
 from hetertrain.wire.reports import AggregatorStatus
@@ -44,12 +43,8 @@ class FleetView:
         """Draw the newest states of all nodes, and the status of the job's aggregator."""
         metrics = {} if self._cloud is None else self._cloud.metrics
         if cloud is not None and cloud.metrics and cloud.metrics != metrics:
-            headline = choose_headline(
-                [Result(node=cloud.cell, metrics=cloud.metrics)], self._metric
-            )
-            if headline is not None:
-                self._metric = headline.name
-                self._history.append(cloud.metrics.get(headline.name, float("nan")))
+            name = self._metric = self._metric or next(iter(cloud.metrics))
+            self._history.append(cloud.metrics.get(name, float("nan")))
         self._nodes, self._cloud = nodes, cloud
         progress = Table.grid(padding=(0, 1), expand=True)
         progress.add_column(ratio=1)

@@ -16,7 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.core.messages import NodeState
-from hetertrain.core.results.evaluation import Headline, Result, Summary, choose_headline
+from hetertrain.core.results.evaluation import (
+    Headline,
+    Result,
+    Summary,
+    check_direction,
+    choose_headline,
+)
 from hetertrain.core.results.metrics import EXAMPLES
 from hetertrain.storage.outputs import check_entries, replacing
 from hetertrain.text import duration
@@ -141,8 +147,11 @@ class Report:
     @property
     def goal(self) -> Headline:
         """The headline, given or derived."""
-        derived = choose_headline([Result(node="fleet", metrics=self.runs[0].final)])
-        return self.headline or derived or Headline("metric", "max")
+        if self.headline is not None:
+            return self.headline
+        results = [Result(node="fleet", metrics=self.runs[0].final)]
+        check_direction(results)
+        return choose_headline(results) or Headline("metric", "max")  # There is nothing to rank.
 
     @property
     def metric(self) -> str:
@@ -186,8 +195,8 @@ def evaluation_warnings(
     *,
     is_private: bool = False,
 ) -> list[str]:
-    """Say why a direction or a mean may be wrong, and which nodes lack a value."""
-    found = [headline.warning] if headline is not None and headline.warning else []
+    """Say why a mean may be wrong, and which nodes lack a value."""
+    found = []
     if headline is not None and summary is not None:
         found += summary.averaging_warnings(is_private=is_private)
     if summary is not None and summary.num_problems:

@@ -14,7 +14,13 @@ from torch import nn
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import differing
 from hetertrain.core.layout import matches
-from hetertrain.core.results.evaluation import Headline, Result, choose_headline, is_better
+from hetertrain.core.results.evaluation import (
+    Headline,
+    Result,
+    check_direction,
+    choose_headline,
+    is_better,
+)
 from hetertrain.errors import TaskError, TrainError
 from hetertrain.task import (
     Node,
@@ -171,10 +177,15 @@ class Selection:
         self.best: dict[str, Result] = {}
 
     def offer(self, results: list[Result]) -> bool:
-        """Take the next model's results; tell whether it is the best so far."""
+        """Take the next model's results; tell whether it is the best so far.
+
+        Raises:
+            TaskError: the direction of the headline metric is unknown.
+        """
         task, by_node = self._task, {result.node: result for result in results}
         if self.headline is None and task is not None:
             job = self._options.with_headline(task.headline_metric, task.headline_direction)
+            check_direction(results, job.headline_metric, job.headline_direction)
             self.headline = choose_headline(results, job.headline_metric, job.headline_direction)
         if self.headline is None or not is_better(self.headline, by_node, self.best):
             return False

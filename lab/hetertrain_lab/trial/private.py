@@ -17,7 +17,14 @@ from pydantic import ValidationError
 
 from hetertrain.cli.progress import track
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.results.evaluation import Headline, Result, Summary, choose_headline, summarise
+from hetertrain.core.results.evaluation import (
+    Headline,
+    Result,
+    Summary,
+    check_direction,
+    choose_headline,
+    summarise,
+)
 from hetertrain.errors import SettingsError, TaskError, TrainError
 from hetertrain.key_holder.noise import simulated_noise
 from hetertrain.privacy.accounting import DELTA
@@ -98,7 +105,9 @@ class PrivateTrial:
         self._trainers += map(task.trainer, self.nodes[1:])
         self._has_cloud_data = bool(task.in_cloud(task.initial).metrics)
         name, direction = task.task.headline_metric, task.task.headline_direction
-        headline = choose_headline(self._results(task.initial), name, direction)
+        results = self._results(task.initial)
+        check_direction(results, name, direction)
+        headline = choose_headline(results, name, direction)
         if headline is None:
             raise TaskError("evaluate gives no metric, on the cloud's data or on a vehicle's")
         self._headline = headline

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.bundles import own_bundle
+from hetertrain.core.results.names import Direction
 from hetertrain.errors import TaskError
 from hetertrain.ota import hub_files, stages
 from hetertrain.ota.sandbox import Sandbox
@@ -78,6 +79,8 @@ class Rehearsal:
     """A safetensors file with the weights to begin with."""
     private_origin: str | None = None
     """The job is private, and the initial model is to record a ``Suitability`` of this origin."""
+    headline: tuple[str | None, Direction | None] | None = (None, None)
+    """The job's own headline metric and direction, where it sets them; None: it never evaluates."""
     exports: bool = True
     stage_seconds: float = stages.SECONDS
     is_own_code: bool = False
@@ -220,5 +223,6 @@ def _question(plan: Rehearsal) -> dict[str, Any]:
         "data": data and str(data.resolve()),
         "warm_start": plan.warm_start and str(plan.warm_start.resolve()),
         "private_origin": plan.private_origin,
+        "headline": plan.headline,
         "exports": plan.exports,
     }

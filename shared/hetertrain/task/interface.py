@@ -119,8 +119,8 @@ class Task(ABC):
     """The name of the metric that selects the best version. The default is the first metric that
     ``evaluate`` returns."""
     headline_direction: Direction | None = None
-    """Whether a lower (``"min"``) or a higher (``"max"``) headline metric is better. By default the
-    metric is maximised, unless its name denotes an error, as ``mae`` does."""
+    """Whether a lower (``"min"``) or a higher (``"max"``) headline metric is better. It may be left
+    out only if the metric's name is a known error, such as ``mae``, or a known score."""
     onnx_outputs: tuple[str, ...] = ()
     """The names of the model's outputs in a release's ONNX file, in order."""
     onnx_dynamic_axes: Mapping[str | int, Mapping[int, str]] | None = None

@@ -12,6 +12,7 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
+from hetertrain.core.results.names import direction_of
 from hetertrain.errors import TaskError
 
 OPTIONS = (
@@ -31,7 +32,6 @@ _LOGGED = re.compile(r"""(?:\.log\(\s*(?:name=)?|[{,]\s*(?=\S+\s*:))(f?)["']([^"
 """Matches the name in a call of ``log``, and a key of a dict, each after its prefix."""
 _LOCATION = re.compile(r"(^|_)(path|file|filename|csv|dir|directory|root|folder)$")
 _LENGTH = re.compile(r"trainer\.(estimated_stepping_batches|max_epochs)")
-_SCORE = re.compile(r"(?<![a-z])(acc(uracy)?|f1|auc|auroc|m?iou|dice|r2|map|psnr|ssim)(?![a-z])")
 _DRAFT = """\
 {module} is a LightningModule, and needs a task. Save this as {file} beside it, check the \
 metric and the arguments, and use that file:
@@ -71,7 +71,8 @@ def refuse_bare_module(source: ModuleType, candidates: Iterable[object]) -> None
     data = _choose(source, vars(source).values(), "LightningDataModule")
     code, metric = _source_of(module), _metric_of(module)
     reads_data = data is None and "def train_dataloader" in code
-    is_score = _SCORE.search(metric.lower()) and "loss" not in metric.lower()
+    direction = direction_of(metric)
+    note = "" if direction else '  # "min" or "max"' if metric else "  # as validation logs it"
     options = _options_of(source, code)
     text = _DRAFT.format(
         module=module.__name__,
@@ -79,8 +80,8 @@ def refuse_bare_module(source: ModuleType, candidates: Iterable[object]) -> None
         source=source.__name__,
         names=", ".join(each.__name__ for each in (module, data) if each),
         metric=metric or "...",
-        direction="max" if is_score else "min",
-        note="" if metric else "  # as validation logs it",
+        direction=direction or "...",
+        note=note,
         options=f"\n    trainer_options = {json.dumps(options)}" if options else "",
         node=", node" * reads_data,
         model=_call(module, "node and {}" * reads_data, source),

@@ -22,6 +22,7 @@ CARS = ("direct", "roadside")
 JOB = """
 pace_seconds = 2
 headline_metric = "rows"
+headline_direction = "max"
 
 [privacy]
 epsilon = 100

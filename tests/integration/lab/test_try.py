@@ -29,6 +29,7 @@ class Parameters(BaseModel):
 
 
 class Slopes(Task):
+    headline_direction = "max"
     Parameters = Parameters
 
     def model(self, node):

@@ -104,6 +104,8 @@ import torch
 from hetertrain import Task
 
 class Flat(Task):
+    headline_direction = "max"
+
     def model(self, node):
         return torch.nn.Linear(1, 1)
 

@@ -18,12 +18,13 @@ OPTIONS = {"evaluate_on_nodes": True, "stop_when": "mae < 0.5", "outliers": "sus
 
 
 class ReportedJob:
-    def __init__(self, folder):
+    def __init__(self, folder, metric="mae"):
+        self.metric, self.options = metric, dict(OPTIONS)
         self.folder, self.now, self.history = folder, 0.0, JobHistory(folder)
         self.start()
 
     def start(self):
-        setup = EvaluationSetup(JobOptions(**OPTIONS))
+        setup = EvaluationSetup(JobOptions(**self.options))
         self.driver = start(self.folder, check=lambda *_: True, evaluation=setup)
         self.driver.start(self.now)
         self.on_nodes = self.driver.evaluation.on_nodes
@@ -60,9 +61,9 @@ class ReportedJob:
         """Report an error that grows with the version."""
         for node in nodes:
             for each in [entry.candidate for entry in self.rounds.on_offer]:
-                metrics = {"mae": factor * each.version, AGREEMENT: agreement}
-                said = {"version": each.version, "request": each.request} | changes
-                result = Result(node=node, metrics=metrics, **said)
+                metrics = {self.metric: factor * each.version, AGREEMENT: agreement}
+                said = {"version": each.version, "request": each.request, "metrics": metrics}
+                result = Result(node=node, **said | changes)
                 frame = pack(EvaluationReport(node=via or node, results=(result,)))
                 topic = topics.up("fleet", "cloud", "t2", via or node)
                 self.driver.take(mqtt.Received(topic, frame), self.now)

@@ -129,7 +129,7 @@ def pools_a_metric(liar, has_statistics):
 
 def minimises_the_guessed_headline(liar, is_positive):
     found = choose_headline(results(liar, "mae", 100 if is_positive else -100).values())
-    return found.direction == "min" if found.name == "mae" else None
+    return found is not None and (found.direction == "min" if found.name == "mae" else None)
 
 
 def names_another_car_as_an_outlier(liar, is_faulty):

@@ -20,6 +20,7 @@ class Parameters(BaseModel):
 
 
 class Slope(Task):
+    headline_direction = "max"
     Parameters = Parameters
 
     def model(self, node):

@@ -20,6 +20,7 @@ SHARED = 64
 class CanaryTask(Task):
     """Fits a line to the bytes of a file."""
 
+    headline_direction = "max"
     local = ("personal.*",)
 
     def model(self, node: Node | None) -> nn.Module:

@@ -209,6 +209,7 @@ def examples_of(seed: int) -> TensorDataset:
 class OddTask(Task):
     """Fits a sum of odd models."""
 
+    headline_direction = "max"
     pieces = PIECES
 
     @property

@@ -23,6 +23,8 @@ def stage(inputs: int, outputs: int) -> nn.Sequential:
 class SignsTask(Task):
     """Trains ResNet-18 without its shortcuts, or only its last stage with the label part=last."""
 
+    headline_direction = "max"
+
     def model(self, node: Node | None) -> nn.Module:
         stem = convolution(3, 64, 7, 2), nn.MaxPool2d(3, 2, 1)
         front = nn.Sequential(*stem, stage(64, 64), stage(64, 128), stage(128, 256))

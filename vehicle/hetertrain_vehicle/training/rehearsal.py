@@ -22,7 +22,7 @@ from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.description import differing
 from hetertrain.core.layout import Integers, Vector
 from hetertrain.core.messages import TrainCommand
-from hetertrain.core.results.evaluation import Result, choose_headline
+from hetertrain.core.results.evaluation import Result, check_direction, headline_name
 from hetertrain.errors import TaskError
 from hetertrain.export.check import InputsError
 from hetertrain.export.verdict import Verdict
@@ -122,7 +122,9 @@ class _Rehearsal:
         node, trainer, metadata = self._node(), None, {}
         for text in inspection.inspect_frozen(self._cloud.task, self._cloud.model, self._new_task):
             self._warn(text, self._class.model)
-        if node is not None:
+        if node is None:
+            self._check_direction(self._cloud.task, [])
+        else:
             try:
                 trainer = self._live(node)
             except TaskError as error:
@@ -280,9 +282,7 @@ class _Rehearsal:
                 f"headline_metric is {name!r}, but evaluate returns {', '.join(metrics)}: name one "
                 "of these"
             )
-        result = Result(node=trainer.node.id, metrics=metrics)
-        if headline := choose_headline([result], name, task.headline_direction):
-            self._warnings += filter(None, [headline.warning])
+        self._check_direction(task, [Result(node=trainer.node.id, metrics=metrics)])
         if bad := [name for name, value in metrics.items() if not isfinite(value)]:
             self._warn(
                 f"evaluate returns no finite {bad[0]}, and such a value does not count: check the "
@@ -296,6 +296,18 @@ class _Rehearsal:
                 "its data",
                 task.model,
             )
+
+    def _check_direction(self, task: Task, results: list[Result]) -> None:
+        """Refuse a headline without a direction, unless the job never evaluates."""
+        if self._asked["headline"] is None:
+            return
+        name, direction = self._asked["headline"]
+        own = headline_name(results, task.headline_metric)
+        if name in (None, task.headline_metric):
+            name, direction = own, direction or task.headline_direction
+        check_direction(results, name, direction)
+        if name == own and direction != task.headline_direction and direction and results:
+            task.headline_direction = direction  # The later stages judge by it.
 
     def _inspect(self, trainer: Trainer | None, *, is_private: bool) -> None:
         """Warn of training that goes nowhere, as far as the data allows."""

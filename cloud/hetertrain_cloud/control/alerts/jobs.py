@@ -23,6 +23,8 @@ from hetertrain_cloud.control.findings.outliers import outliers
 from hetertrain_cloud.control.nodes.fleet import Census
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.questions.job_results import JobResults
+from hetertrain_cloud.control.training.headline import direction_remedy, why_no_best
 from hetertrain_cloud.control.training.job_state import job_state
 from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.system import Severity
@@ -89,6 +91,7 @@ def check(
         yield from job_alerts(job, waiting, times, plane.live, now)
         yield from check_coverage(plane.stores, job, now)
         if _is_watched(job, now):
+            yield from _undirected(plane, job)
             yield from _worsening(plane, job)
             yield from misfit_alerts(job.name, plane.history(job.name))
         yield from _outliers(plane, job, now)
@@ -190,6 +193,12 @@ def _is_parked(times: Sequence[float], now: datetime) -> bool:
     """Tell from the times of a job's newest versions whether a wait for its nodes is usual."""
     has_gaps = any(later - earlier > PARKED_GAP_SECONDS for earlier, later in pairwise(times))
     return has_gaps and now.timestamp() - times[-1] < PARKED.total_seconds()
+
+
+def _undirected(plane: ControlPlane, job: Job) -> Iterator[Alert]:
+    if metric := JobResults(plane.stores, job).undirected:
+        text, advice = f"{why_no_best(job.name, metric)}.", f"{direction_remedy(job.name)}."
+        yield raised("job_direction_unknown", text, name=job.name, advice=advice)
 
 
 def _worsening(plane: ControlPlane, job: Job) -> Iterator[Alert]:

@@ -26,6 +26,7 @@ from hetertrain_cloud.control.questions.evaluation_view import measurements
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.training import versions
 from hetertrain_cloud.control.training.groups import read_groups
+from hetertrain_cloud.control.training.headline import job_headline
 from hetertrain_cloud.control.training.spread import read_spread
 from hetertrain_cloud.schemas.fields import LabelKey
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
@@ -149,8 +150,8 @@ def show_spread(
     """Show how a version's metric is spread over the vehicles that have evaluated it. It counts
     none for a private job, or for a version whose model is no longer kept.
     """
-    plane.database.find(Job, name)
-    return read_spread(plane.history(name), version, metric)
+    headline = job_headline(plane.stores, plane.database.find(Job, name)).headline
+    return read_spread(plane.history(name), headline, version, metric)
 
 
 @router.get("/jobs/{name}/versions/{version}/results", dependencies=READ)

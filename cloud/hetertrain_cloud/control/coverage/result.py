@@ -14,6 +14,7 @@ from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import Job, Node, Participation
 from hetertrain_cloud.control.nodes.job_news import LOST, Part, Report
 from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.control.training.headline import job_headline
 from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES, Cause, Coverage
 from hetertrain_cloud.store.evaluation_record import Record
@@ -47,7 +48,7 @@ def _of_evaluation(
     stores: Stores, job: Job, tally: Tally, record: Record
 ) -> tuple[Coverage, list[Cause]]:
     history, summary = stores.history(job.name), record.summary
-    headline, rule = history.headline(), job.specification.get("stop_when")
+    headline, rule = job_headline(stores, job).headline, job.specification.get("stop_when")
     metric = headline.name if headline else next(iter(summary.figures), "")
     target = StopRule.parse(rule).metric if rule else metric
     results = {
@@ -60,7 +61,8 @@ def _of_evaluation(
     failed = {
         node: Report(Part.FAILED, f"evaluation: {why}")
         for node in able
-        if (why := failure_of(results[node], metric) or failure_of(results[node], target))
+        for result in [results[node]]
+        if (why := failure_of(result, metric, headline) or failure_of(result, target, headline))
     }
     covered = summary.figures[metric].nodes if metric in summary.figures else 0
     if results:  # Only versions whose models are kept still have them.

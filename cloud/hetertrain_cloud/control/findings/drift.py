@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.released_versions import in_use_of, releases_of, taken_back
 from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.control.training.headline import job_headline
 from hetertrain_cloud.schemas.evaluations import ComparedShown, ComparisonShown, DriftShown
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.comparison_record import Compared, Comparison, read_comparison
@@ -59,7 +60,8 @@ def standings_of(stores: Stores, job: Job, *, is_diverging: bool) -> Standings |
     If the job ``is_diverging`` too, the advice on drift follows on from the advice on that.
     """
     history = stores.history(job.name)
-    if (comparison := read_comparison(history)) is None or (headline := history.headline()) is None:
+    comparison = read_comparison(history)
+    if comparison is None or (headline := job_headline(stores, job).applied) is None:
         return None
     with stores.database.read() as transaction:
         releases = releases_of(transaction, job)

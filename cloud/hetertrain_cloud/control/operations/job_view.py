@@ -33,8 +33,10 @@ from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown,
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.training import jobs as rules
 from hetertrain_cloud.control.training.doubts import dominated, far_behind, reversed_rule
+from hetertrain_cloud.control.training.headline import direction_remedy, why_no_best
 from hetertrain_cloud.control.training.job_libraries import count_libraries
 from hetertrain_cloud.control.training.job_state import job_state
+from hetertrain_cloud.control.training.models import best
 from hetertrain_cloud.control.training.private_jobs import (
     budget_warnings,
     depot_warnings,
@@ -145,6 +147,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
         candidate=evaluation_shown(next((e for e in rounds[:1] if not e.is_complete), None)),
         warnings=[
             *filter(None, (standing.problem, standing.loss)),
+            *_undirected(plane, job, history.undirected),
             *([blocked] if blocked else cautions),
             *(budget_warnings(job, census) if is_unspent else ()),
             *(() if version else privacy_warnings(job, num_vehicles, plane.key_holders)),
@@ -270,8 +273,18 @@ def _pending(job: Job, history: JobHistory) -> list[str]:
     return [f"the job's parameters have not taken effect yet: its newest version has {used}"]
 
 
+def _undirected(plane: ControlPlane, job: Job, metric: str) -> list[str]:
+    """Say why the job names no best version, if its headline metric has no direction."""
+    if not metric:
+        return []
+    text = why_no_best(job.name, metric)
+    if (marked := best(plane.stores.models(job.name))) is not None:
+        text += f"; version {marked}, which was chosen earlier, is still kept"
+    return [f"{text}. {direction_remedy(job.name)}"]
+
+
 def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> list[str]:
-    found = [headline.warning] if headline is not None and headline.warning else []
+    found = []
     rule = job.specification.get("stop_when")
     if wrong := reversed_rule("stop_when", rule, headline):
         found.append(f"{wrong.finding}. {wrong.remedy}")

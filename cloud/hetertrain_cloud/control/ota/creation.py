@@ -26,6 +26,7 @@ from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.doubts import figure_doubts, release_doubts
 from hetertrain_cloud.control.training.groups import check_worst
+from hetertrain_cloud.control.training.headline import direction_remedy, why_no_best
 from hetertrain_cloud.control.training.jobs import promote
 from hetertrain_cloud.control.training.models import model_file
 from hetertrain_cloud.key_holders import KeyHolders
@@ -114,6 +115,8 @@ def _check_ready(stores: Stores, job: Job, wanted: rules.NewRelease) -> None:
 
 
 def _best(job: str, history: JobResults, key_holders: KeyHolders) -> int:
+    if metric := history.undirected:
+        raise conflict("direction_unknown", f"{why_no_best(job, metric)}. {direction_remedy(job)}")
     if awaited := history.awaited(key_holders):
         raise conflict("evaluation_open", f"{job} has no best version yet, because {awaited}")
     if (version := history.best()) is None:

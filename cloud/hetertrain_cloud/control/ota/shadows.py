@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping
 
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.results.evaluation import denotes_error
 from hetertrain.core.results.influence import speak_for
+from hetertrain.core.results.names import direction_of
 from hetertrain.ota import canary
 from hetertrain.ota.detections import COSTS
 from hetertrain.ota.fleet_comparison import best_evidence, difference_of, ratio_of
@@ -136,7 +136,7 @@ def _worse(release: Release, metric: str) -> int:
         return WatchRule.parse(release.watch).worse
     if (headline := release.origin.headline) and headline.name == metric:
         return -1 if headline.direction == "max" else 1
-    return int(denotes_error(metric))
+    return {"min": 1, "max": -1, None: 0}[direction_of(metric)]
 
 
 def _status(results: Mapping[str, Paired], fleet: Fleet, metric: str, worse: int) -> ShadowStatus:

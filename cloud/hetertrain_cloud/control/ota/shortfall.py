@@ -10,7 +10,8 @@ import re
 from collections.abc import Mapping
 from math import inf, isfinite
 
-from hetertrain.core.results.evaluation import denotes_error, perfect_value
+from hetertrain.core.results.evaluation import perfect_value
+from hetertrain.core.results.names import direction_of
 from hetertrain.ota.detections import Detections
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.record import Record
@@ -110,9 +111,7 @@ def _direction(origin: Origin, metric: str, sign: str) -> int:
         return 1 if origin.headline.direction == "min" else -1
     if sign:
         return 1 if sign.startswith("<") else -1
-    return (
-        1 if denotes_error(metric) else -bool(perfect_value(metric, origin.metrics.get(metric, 0)))
-    )
+    return {"min": 1, "max": -1, None: 0}[direction_of(metric)]
 
 
 def _limit(metric: str, held_out: float, worse: int, num_reporting: int) -> float:

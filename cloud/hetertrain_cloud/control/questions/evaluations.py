@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import re
 import secrets
-from contextlib import suppress
 from dataclasses import dataclass
 
 from pydantic import Field
-from safetensors import SafetensorError
 from sqlalchemy import select
 
-from hetertrain.arrays import HEADLINE_KEY
 from hetertrain.core.private import PRIVATE_NEED
-from hetertrain.core.results.evaluation import Headline
-from hetertrain.core.results.names import denotes_error
+from hetertrain.core.results.names import Direction
 from hetertrain.privacy.evaluation import SECONDS_MAX, SECONDS_MIN, Evaluation
 from hetertrain.privacy.records import explain
 from hetertrain.privacy.statistics import Column
@@ -26,8 +21,8 @@ from hetertrain_cloud.control.db.shared_tables import Placement
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.questions import rules
 from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.control.training.headline import declared_headline
 from hetertrain_cloud.control.training.models import model_file
-from hetertrain_cloud.control.training.parameters import headline_of
 from hetertrain_cloud.control.training.private_jobs import privacy_of
 from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.privacy_options import PrivacyOptions
@@ -100,29 +95,14 @@ class Subject:
             each.is_reserved for each in self.questions
         )
 
-    def headline(self) -> Headline | None:
-        """Return the metric that job or task declare, or that the cloud's data has fixed."""
-        specification = self.job.specification
-        name, direction = map(specification.get, ("headline_metric", "headline_direction"))
-        known = self.stores.history(self.job.name).headline()
-        declared: tuple[str | None, str | None]
-        if known is not None and name in (None, known.name):
-            declared = known.name, known.direction
-        elif specification.get("package"):
-            declared = self._packaged_headline()
-        else:
-            declared = headline_of(specification["task"]) if specification["task"] else (None, None)
-        if name in (None, declared[0]):
-            name, direction = declared[0], direction or declared[1]
-        return None if name is None else guessed(name, direction)
-
-    def _packaged_headline(self) -> tuple[str | None, str | None]:
-        file = self.stores.files.fetch(self.job.specification["initial_model"])
-        with suppress(SafetensorError, OSError, LookupError, TypeError, ValueError):
-            if file is not None:
-                name, direction = json.loads(metadata_of(file)[HEADLINE_KEY])
-                return name, direction
-        return None, None
+    def declared(self) -> tuple[str | None, Direction | None]:
+        """Return the metric and direction of job or task, or those fixed by the cloud's data."""
+        name, direction = map(self.job.specification.get, ("headline_metric", "headline_direction"))
+        noted = self.stores.history(self.job.name).noted_headline()
+        if noted is not None and noted.headline and name in (None, noted.name):
+            return noted.name, direction or noted.direction
+        name, direction = declared_headline(self.stores, self.job)
+        return name or (noted.name if noted else None), direction
 
     def metric(self, name: str | None = None, bounds: tuple[float, ...] | None = None) -> Column:
         """Complete a metric and its bounds from the job's.
@@ -130,11 +110,11 @@ class Subject:
         Raises:
             ProblemError: 422, one of them is unknown.
         """
-        headline = self.headline()
+        headline, _ = self.declared()
         if name is None and headline is None:
             raise ProblemError(422, "metric_unknown", NO_METRIC)
-        if headline is not None and name in (None, headline.name):
-            name, bounds = headline.name, bounds or self.job.specification.get("headline_bounds")
+        if headline is not None and name in (None, headline):
+            name, bounds = headline, bounds or self.job.specification.get("headline_bounds")
         assert name is not None, "it was given, or is the headline's"
         if bounds is None and not _FRACTION.fullmatch(name.lower()):
             text = f"the bounds of {name} are unknown: give --bounds LOW:HIGH"
@@ -248,12 +228,6 @@ class Subject:
             if placement is not None and not placement.is_published:
                 return None
         return self.stores.history(self.job.name).newest() or None
-
-
-def guessed(name: str, direction: str | None = None) -> Headline:
-    """Return a headline; without a direction, an error is minimised."""
-    is_least = denotes_error(name) if direction is None else direction == "min"
-    return Headline(name, "min" if is_least else "max")
 
 
 def has_reserve(question: Question) -> bool:

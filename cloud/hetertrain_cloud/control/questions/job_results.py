@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 from hetertrain.core.results.evaluation import Figure, Headline, Summary
+from hetertrain.core.results.names import direction_of
 from hetertrain.privacy import estimates
 from hetertrain.privacy.accounting import compose, epsilon_of, mu_of
 from hetertrain.privacy.estimates import MetricFigures, expected_metric
@@ -19,10 +21,12 @@ from hetertrain.privacy.plan import Terms
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.question_tables import Question
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subject, guessed
+from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subject
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.models import best
+from hetertrain_cloud.control.training.headline import JobHeadline, job_headline
+from hetertrain_cloud.control.training.models import best, evaluated
 from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.store.best_again import choose_again
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import ALL, JobHistory
@@ -113,19 +117,38 @@ class JobResults(JobHistory):
         found: list[Record] = [*self._open[:1], *done]
         return found[:limit]
 
+    @cached_property
+    def _headline(self) -> JobHeadline:
+        if self.subject is None or self._history.metrics(1):
+            return job_headline(self._stores, self._job)
+        name, direction = self.subject.declared()
+        first = (metric for record in self._done.values() for metric in record.estimates)
+        if (name := name or next(first, None)) is None:
+            return JobHeadline()
+        if (direction := direction or direction_of(name)) is None:
+            return JobHeadline(undirected=name)
+        return JobHeadline(Headline(name, direction) if self._decides else self._history.headline())
+
     def headline(self) -> Headline | None:
         """See ``JobHistory``; if none is declared, the first metric that was evaluated."""
-        if self.subject is None or not self._decides:
-            return self._history.headline()
-        first = next(iter(self._done.values()))
-        return self.subject.headline() or guessed(next(iter(first.estimates)))
+        return self._headline.headline
+
+    @property
+    def undirected(self) -> str:
+        """The name of the headline metric if its direction is unknown, or else an empty text."""
+        return self._headline.undirected
 
     def best(self) -> int | None:
         """Return the best version. Of private evaluations it is the newest version, unless an
         older one is better beyond both intervals: else the noise would choose.
         """
-        if not self._decides or (headline := self.headline()) is None:
-            return best(self._stores.models(self._job.name))
+        headline, models = self.headline(), self._stores.models(self._job.name)
+        if self.undirected:
+            return None
+        if not self._headline.is_applied:  # The aggregator will choose the same when it starts.
+            return choose_again(self._history, headline, evaluated(models)) if headline else None
+        if not self._decides or headline is None:
+            return best(models)
         first = code_at(self._history).first_version  # Other code has other metrics.
         scores = {
             version: sorted(map(headline.score, (found.mean.low, found.mean.high)))

@@ -46,6 +46,12 @@ def kept(models: Models) -> set[int]:
     return {version for folder in folders for version in versions_in(names, folder)}
 
 
+def evaluated(models: Models) -> set[int]:
+    """Return the versions of a job whose models are kept as they were evaluated."""
+    names = _store(models).names(BEST, EVALUATED)
+    return {*versions_in(names, BEST), *versions_in(names, EVALUATED)}
+
+
 def best(models: Models) -> int | None:
     """Return the best version of a job; None: nothing was measured."""
     return max(versions_in(_store(models).names(BEST), BEST), default=None)

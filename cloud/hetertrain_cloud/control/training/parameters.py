@@ -20,6 +20,7 @@ from safetensors import SafetensorError
 
 from hetertrain.arrays import LAYOUT_KEY, load_initial
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.results.names import Direction
 from hetertrain.errors import FrameError, TaskError
 from hetertrain.ota.task_process import INITIAL_MODEL, try_task
 from hetertrain_cloud.control.db.problems import ProblemError
@@ -92,7 +93,7 @@ def _schema_of(task: str, package: StoredPackage | None) -> dict[str, Any] | Non
 
 
 @lru_cache(SCHEMAS_KEPT)
-def headline_of(task: str) -> tuple[str | None, str | None]:
+def headline_of(task: str) -> tuple[str | None, Direction | None]:
     """Return the metric and direction that an installed task declares; None: it does not, or
     cannot be loaded.
     """

@@ -8,7 +8,8 @@ from collections.abc import Collection
 from itertools import pairwise
 from math import floor, inf, log10
 
-from hetertrain.core.results.evaluation import denotes_error
+from hetertrain.core.results.evaluation import Headline
+from hetertrain.core.results.names import direction_of
 from hetertrain.ota.field_error import VALUE_MAX
 from hetertrain_cloud.schemas.spread import NAMED_MAX, Bin, Spread
 from hetertrain_cloud.store.history import JobHistory
@@ -46,9 +47,11 @@ def histogram(values: Collection[float], *, are_ratios: bool = False) -> list[Bi
     ]
 
 
-def read_spread(history: JobHistory, version: int, metric: str | None) -> Spread:
+def read_spread(
+    history: JobHistory, headline: Headline | None, version: int, metric: str | None
+) -> Spread:
     """Describe the results behind a version's fleet metric; without a name, the headline's."""
-    headline, record = history.headline(), history.evaluations([version], "nodes").get(version)
+    record = history.evaluations([version], "nodes").get(version)
     if record is None:
         return Spread(metric=metric or (headline.name if headline else ""))
     summary, left_out = record.summary, set(record.left_out)
@@ -59,18 +62,20 @@ def read_spread(history: JobHistory, version: int, metric: str | None) -> Spread
         if each.node not in left_out
         and (summary.sample is None or summary.sample.counts(each.node))
     }
-    is_error = denotes_error(metric)
-    if headline and headline.name == metric:
-        is_error = headline.direction == "min"
-
-    def rank(node: str) -> float:
-        value = values[node]
-        return inf if value is None else -value if is_error else value
-
+    direction = headline.direction if headline and headline.name == metric else direction_of(metric)
     ranked = sorted(value for value in values.values() if value is not None)
     last, fleet = len(ranked) - 1, summary.sample.fleet if summary.sample else 0
+
+    def rank(node: str) -> float:
+        if (value := values[node]) is None:
+            return inf
+        if direction is None:
+            return -abs(value - ranked[last // 2])
+        return -value if direction == "min" else value
+
     return Spread(
         metric=metric,
+        direction=direction,
         vehicles=len(ranked),
         missing=len(values) - len(ranked),
         sampled_from=fleet if fleet > summary.answered else None,

@@ -23,7 +23,7 @@ from math import isfinite, sqrt
 from statistics import median_low
 
 from hetertrain.core.results.evaluation import DOMINANCE_NODES_MIN, Figure, Headline
-from hetertrain.core.results.names import denotes_error
+from hetertrain.core.results.names import direction_of
 
 WINDOW = 64
 """The newest evaluations that are judged."""
@@ -260,7 +260,7 @@ class _Scale:
             for before, value, after in zip(values, values[1:], values[2:], strict=False)
         )
         noise = strays[3 * len(strays) // 4] if strays else 0.0
-        is_signed = _SIGNED.search(headline.name) and not denotes_error(headline.name)
+        is_signed = _SIGNED.search(headline.name) and direction_of(headline.name) != "min"
         is_error = max(map(headline.score, values)) <= (-SCORE_SIZE_MIN if is_signed else 0)
         return cls(headline, untrained, noise, len(values) < NOISE_VALUES_MIN, is_error)
 

@@ -26,14 +26,16 @@ from hetertrain.core.results.influence import (
 from hetertrain.core.results.metrics import EXAMPLES, METRICS_MAX, Reading
 from hetertrain.core.results.names import (
     SCORE_WORDS,
+    direction_of,
     is_placeholder,
     pooling_function,
+    sign_of,
     words,
 )
 from hetertrain.core.results.names import Direction as Direction
-from hetertrain.core.results.names import denotes_error as denotes_error
 from hetertrain.core.results.pooling import Statistic, pool
 from hetertrain.core.results.sample import Sample
+from hetertrain.errors import TaskError
 
 NAMED_MAX = 20
 """A summary counts all nodes that lack a value, and names this many."""
@@ -110,8 +112,6 @@ class Headline:
 
     name: MetricName
     direction: Direction
-    warning: str = ""
-    """Why the direction may be wrong; empty: there is no reason to doubt it."""
 
     def score(self, value: float) -> float:
         """Return a value with the sign under which higher is better."""
@@ -222,36 +222,76 @@ class Summary:
         return f"pooled over {text}" if figure is not None and figure.pooled else text
 
 
-def choose_headline(
-    results: Iterable[Result], name: str | None = None, direction: Direction | None = None
-) -> Headline | None:
-    """Complete what was declared of a headline from a first evaluation; None: it has no metric.
-
-    Without a name it is the first metric of the node that has most. Without a direction, a name
-    that denotes an error is minimised, unless its values are negative: then the task has negated
-    it. Either guess carries a warning, and neither follows a node that is an exception.
+def headline_name(results: Iterable[Result], name: str | None = None) -> str | None:
+    """Return the declared name, or else the first metric of the node that has most, unless that
+    node is an exception; None: there is no metric.
     """
     found = sorted(results, key=lambda result: (-len(result.metrics), result.node))
     firsts = Counter(next(iter(result.metrics)) for result in found if result.metrics)
-    name = name or max(firsts, key=lambda n: speak_for(firsts[n], firsts.total()), default=None)
-    if name is None:
+    return name or max(firsts, key=lambda n: speak_for(firsts[n], firsts.total()), default=None)
+
+
+def choose_headline(
+    results: Collection[Result], name: str | None = None, direction: Direction | None = None
+) -> Headline | None:
+    """Complete what was declared of a headline from a first evaluation. No direction is guessed.
+
+    Returns:
+        None if there is no metric, if it is ``without_direction``, or if it is an undeclared error
+        that has no value yet.
+    """
+    name = headline_name(results, name)
+    if name is None or without_direction(results, name, direction):
         return None
-    if direction is not None or not denotes_error(name):
-        return Headline(name, direction or "max")
-    values = [value for result in found if (value := result.value(name)) is not None]
-    if not values:
+    if direction is None and sign_of(name) and all(each.value(name) is None for each in results):
         return None
-    advice = 'set headline_direction to "min" or "max" in the task or the job'
-    if speak_for(sum(value < 0 for value in values), len(values)):
-        return Headline(name, "max", f"{name} is negative, so it is maximised: {advice}")
-    return Headline(name, "min", f"{name} looks like an error, so it is minimised: {advice}")
+    direction = direction or direction_of(name)
+    assert direction is not None, "it is declared, or follows from the name"
+    return Headline(name, direction)
+
+
+def without_direction(
+    results: Collection[Result], name: str | None = None, direction: Direction | None = None
+) -> str:
+    """Return the headline's name if nothing says whether less or more is better, or else "".
+
+    That is so if the name is unknown, or if the values contradict it: a negative ``loss`` may have
+    been negated, or not.
+    """
+    if direction is not None or (name := headline_name(results, name)) is None:
+        return ""
+    values = [value for result in results if (value := result.value(name)) is not None]
+    num_against = sum(sign_of(name) * value < 0 for value in values)
+    is_contradicted = bool(num_against) and speak_for(num_against, len(values))
+    return name if is_contradicted or direction_of(name) is None else ""
+
+
+def check_direction(
+    results: Collection[Result], name: str | None = None, direction: Direction | None = None
+) -> None:
+    """Refuse a headline that is ``without_direction``.
+
+    Raises:
+        TaskError: it is, and the message says what to declare.
+    """
+    if not (name := without_direction(results, name, direction)):
+        return
+    why = "is neither a known error nor a known score"
+    if direction_of(name) is not None:
+        why = f"is {'negative' if sign_of(name) > 0 else 'positive'}, unlike what its name says"
+    others = (n for each in results for n in each.metrics if n != name and direction_of(n))
+    instead = f", or set headline_metric to {other!r}" if (other := next(others, "")) else ""
+    raise TaskError(
+        f"the headline metric {name!r} {why}, so it cannot choose the best version. In the task, "
+        f'set headline_direction = "min" if lower is better, or "max" if higher is{instead}'
+    )
 
 
 def perfect_value(name: str, usual: float, *, is_maximised: bool = False) -> float:
     """Guess a metric's best possible value from its name and a usual value: 1 for a score, 100 for
     one in per cent, else 0. An accuracy that rises from 0.98 to 0.99 has halved its error.
     """
-    if words(name) & SCORE_WORDS and not denotes_error(name):
+    if words(name) & SCORE_WORDS and direction_of(name) != "min":
         return 1.0 if usual <= 1 else 100.0
     return 1.0 if is_maximised and 0 < usual <= 1 else 0.0
 

@@ -10,10 +10,6 @@ from hetertrain.core.results import directions
 
 Direction = Literal["min", "max"]
 SCORE_WORDS = frozenset({"accuracy", "acc", "auc", "f1", "precision", "recall", "r2"})
-_ERROR_WORD = re.compile(
-    r"(.*loss|errors?|err|n?r?msl?e|n?mae|[sw]?mape|medae|nll|b?ce|(cross)?entropy|perplexity|ppl"
-    r"|[wc]er|(min)?[af]de|brier|huber|crps)\d*|l[12]"
-)
 _INVERTING_WORDS = frozenset({"neg", "negative", "negated", "minus", "inv", "inverse"})
 _MAP = r"map\d*|ap\d+|ap[sml]?$|mean average precision"
 _IOU = r"(m|mean)?iou|jaccard"
@@ -50,6 +46,13 @@ def direction_of(name: str) -> Direction | None:
     if negation := _NEGATION.match(text):
         return "max" if _direction_in(text[negation.end() :]) == "min" else None
     return _direction_in(text)
+
+
+def sign_of(name: str) -> int:
+    """Return the sign of a metric's usual values: 1 for an error, -1 for a negated one, else 0."""
+    direction = direction_of(name)
+    is_negated = direction == "max" and _NEGATION.match(_terms_of(name))
+    return -1 if is_negated else int(direction == "min")
 
 
 def _terms_of(name: str) -> str:
@@ -111,11 +114,8 @@ def _spaced(name: str) -> str:
     return " ".join(re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
 
 
-def denotes_error(name: str) -> bool:
-    """Tell whether a metric's name suggests that lower is better, as ``val_loss`` or ``MAE``."""
-    found = words(name)
-    is_inverted = _is_negated(name) or found & SCORE_WORDS
-    return not is_inverted and any(_ERROR_WORD.fullmatch(word) for word in found)
+def _has_error(name: str) -> bool:
+    return any(direction == "min" for _, _, direction in _metrics_in(_terms_of(name)))
 
 
 def _is_negated(name: str) -> bool:
@@ -141,4 +141,4 @@ def _denotes(name: str, pattern: str) -> bool:
     # The capitals of mAP and mIoU begin no word.
     texts = _spaced(name), _spaced(name.lower())
     has, has_other = (any(re.search(rf"\b({p})\b", t) for t in texts) for p in (pattern, _OTHER))
-    return has and not (has_other or denotes_error(name) or _is_negated(name))
+    return has and not (has_other or _has_error(name) or _is_negated(name))

@@ -1,5 +1,6 @@
 """Results become figures, and figures pick a best version."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from math import inf, nan
 
@@ -13,16 +14,19 @@ from hetertrain.core.frames import pack
 from hetertrain.core.results.evaluation import (
     Headline,
     Result,
+    check_direction,
     choose_headline,
     is_better,
     summarise,
 )
+from hetertrain.errors import TaskError
 from hetertrain.storage.store import FILE, Store
 from hetertrain.wire import topics
 from hetertrain.wire.evaluation import Blob, Candidate, EvaluationReport
 from hetertrain.wire.events import FrameRefused
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry, Rounds
+from hetertrain_cloud.store.headline_record import NotedHeadline
 from hetertrain_cloud.store.history import LADDER, JobHistory, open_store
 from tests.support.builders import note_row, note_version
 
@@ -71,19 +75,25 @@ def test_any_results_give_finite_figures_in_any_order(pairs):
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "direction", "warns"),
+    ("name", "value", "direction"),
     [
         *(
-            (name, 1.0, "min", True)
+            (name, 1.0, "min")
             for name in ("mae", "val_loss", "RMSE", "error (kWh)", "valMse", "mae10", "l1", "huber")
         ),
-        ("loss", -1.0, "max", True),
-        *((name, 0.5, "max", False) for name in ("r2", "neg_mae", "error_recall", "terrain")),
+        ("r2", -0.5, "max"),
+        ("neg_mae", -0.5, "max"),
+        ("loss", -1.0, None),
+        *((name, 0.5, None) for name in ("neg_loss", "error_recall", "terrain", "deviation")),
     ],
 )
-def test_an_error_is_never_maximised_without_a_warning(name, value, direction, warns):
-    headline = choose_headline([result("a", **{name: value})])
-    assert (headline.direction, bool(headline.warning)) == (direction, warns)
+def test_a_direction_is_known_or_must_be_declared(name, value, direction):
+    results = [result("a", **{name: value}, accuracy=0.5)]
+    assert choose_headline(results) == (direction and Headline(name, direction))
+    assert choose_headline(results, None, "max") == Headline(name, "max")
+    refused = pytest.raises(TaskError, match=r"headline_direction.*headline_metric to 'accuracy'")
+    with nullcontext() if direction else refused:
+        check_direction(results)
 
 
 def test_versions_are_compared_on_the_nodes_that_evaluated_both():
@@ -183,6 +193,6 @@ def test_a_history_without_evaluations_is_read_before_and_after_its_migration(tm
         history = JobHistory(tmp_path)
         assert history.row(5)["metrics"] == {"mae": 2.0}
         assert history.evaluations([5]) == {}
-        assert "maximised mae" in history.headline().warning
+        assert history.noted_headline() == NotedHeadline("mae", "max", may_be_guessed=True)
         open_store(tmp_path).close(0.0)
     assert "history_unreadable" not in "".join(capsys.readouterr())

@@ -188,9 +188,8 @@ def test_the_dry_run_warns_of_a_release_only_if_a_hook_scales_the_inputs(name, t
     case = CASES[name] | {"options": {"max_epochs": 3} | CASES[name].get("options", {})}
     members = {"headline_metric": None, "inputs": lambda _: torch.zeros(2, 3)}
     warnings = dry_run(type("Any", (type(task_of(**case)),), members), tmp_path)
-    others = [each for each in warnings if "looks like an error" not in each]
-    assert len(others) == (name == "data module")
-    assert all("Rows.on_after_batch_transfer changes the model's inputs" in each for each in others)
+    assert len(warnings) == (name == "data module")
+    assert all("Rows.on_after_batch_transfer changes the model's inputs" in w for w in warnings)
     assert "release" not in capsys.readouterr().err
 
 

@@ -322,7 +322,7 @@ def test_try_names_an_attribute_that_only_a_late_epoch_sets(tmp_path, capsys):
 
 
 class Detects(Segments):
-    headline_metric = "score"
+    headline_metric, headline_direction = "score", "max"
 
     def model(self):
         return Listed(prior=0)

@@ -26,7 +26,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree
 
 from hetertrain.core.layout import FLOATS, Integers, ParameterLayout, Role, Vector
-from hetertrain.core.results.evaluation import Result, choose_headline
+from hetertrain.core.results.evaluation import Result, headline_name
 from hetertrain.task import Node, evaluate
 from hetertrain.task.device import called_from_processor
 from hetertrain.text import first_of
@@ -54,11 +54,11 @@ def inspect_evaluation(trainer: Trainer, metrics: Mapping[str, float]) -> list[s
     # To fail on other weights is to depend on them.
     with suppress(Exception, SystemExit), restored(trainer) as version:
         task, result = trainer.task, Result(node=trainer.node.id, metrics=dict(metrics))
-        headline = choose_headline([result], task.headline_metric, task.headline_direction)
-        value = None if headline is None else result.value(headline.name)
-        if headline and value is not None and _is_ignored(trainer, version, headline.name, value):
+        name = headline_name([result], task.headline_metric)
+        value = None if name is None else result.value(name)
+        if name and value is not None and _is_ignored(trainer, version, name, value):
             return [
-                f"evaluate returns the same {headline.name} ({value:.4g}) for other weights, so "
+                f"evaluate returns the same {name} ({value:.4g}) for other weights, so "
                 "that metric cannot choose the best version. Compute it from the argument 'model', "
                 "not from an averaged copy, an attribute, a checkpoint or a cache. If it is a "
                 'baseline, set another headline_metric; without held-out data, return {"examples": '
