@@ -204,7 +204,7 @@ class JobOptions(BaseModel):
         Section.MORE,
         jobs="plain",
         description="fix BatchNorm's statistics after a short start: on, off, or auto (with sap, "
-        "if vehicles differ, and unless the job began before version 0.8.0)",
+        "if vehicles differ)",
     )
     shared_moment: Literal["auto", "off"] = option(
         "auto",
@@ -217,7 +217,7 @@ class JobOptions(BaseModel):
         Section.MORE,
         jobs="plain",
         description="in turns, vehicles report their class shares and offset a classifier's logits "
-        "by them: auto (with sap, unless the job began before version 0.9.0) or off",
+        "by them: auto (with sap) or off",
     )
     parameters: dict[str, bool | int | float | str] = option(
         {},

@@ -46,7 +46,7 @@ MEANINGS: dict[str, str] = {
     Status.DISK_FULL: "the disk is full or failing",
     Status.DECLINED: "the vehicle declines the job",
     Status.STOPPED: "the job has ended, or the owner has erased the recordings",
-    TOO_OLD: "the agent or its gateway is too old to record",
+    TOO_OLD: "the agent cannot record",
     NOT_TOLD: "the vehicle has not confirmed the assignment yet",
     TOO_MANY_JOBS: f"the vehicle records for {RECORDING_JOBS_MAX} other jobs, which is its limit",
     UNDISCLOSED: "not disclosed: the vehicle or the job is private",

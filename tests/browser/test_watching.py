@@ -16,7 +16,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from tests.browser.conftest import MARKUP
 from tests.browser.looking import ALL, PHONE, Looker, go, reads, until
-from tests.support.builders import make_state
+from tests.support.builders import make_state, unmet_rule
 from tests.support.processes.production import Production
 from tests.support.waiting import WAIT_SECONDS
 
@@ -193,7 +193,7 @@ def test_a_long_name_of_a_signal_stays_on_the_page_of_a_phone(
     connection, events = fleet.connect("wordy")
     try:
         assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
-        for doing, waits in (("training", ""), (NOT_ELIGIBLE, f"{SIGNAL}: it is false")):
+        for doing, waits in (("training", ""), (NOT_ELIGIBLE, unmet_rule(SIGNAL, "false"))):
             state = make_state("wordy", doing=doing, waiting_for=waits)
             connection.publish(
                 (Outgoing(topics.state("wordy", "fleet", "cloud"), pack(state), retain=True),)

@@ -1,4 +1,4 @@
-"""Long turns in real processes, through a kill and beside an agent that knows only short ones."""
+"""Long turns in real processes, through a kill and beside an agent of the last release."""
 
 import json
 import os
@@ -13,6 +13,7 @@ from hetertrain.core.frames import unpack_as
 from hetertrain_vehicle.saved_progress import FILE, SavedVector
 from tests.support.compat.old_nodes import TODAY, processes, start_job
 from tests.support.compat.releases import extract
+from tests.support.compat.stored import OLDEST_PEER
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -49,15 +50,15 @@ def test_a_killed_long_turn_is_merged_and_so_are_a_whole_one_and_an_older_agents
     kept = saved_steps()
     assert not history.newest()
 
-    nodes = {"killed": TODAY, "older": extract("4dcaa275"), "whole": TODAY}
+    nodes = {"killed": TODAY, "older": extract(OLDEST_PEER), "whole": TODAY}
     turns = [turn(node, nodes[node], index) for index, node in enumerate(nodes)]
     steps, weights = np.transpose(turns)
-    assert steps.tolist() == [kept + 8, 8, 120]
+    assert steps.tolist() == [kept + 8, 120, 120]
     assert min(weights) > 0.7
 
     processes.start("reader", TODAY, LOOP, "reader", "3", "0.5")
     wait_until(lambda: "model 3 " in processes.log("reader"), "the model with all three turns")
     model = json.loads(re.findall(r"model 3 (\[.*\])", processes.log("reader"))[0])
-    sent = [sqrt(8 * kept) + 8, 8, sqrt(8 * 120)]
+    sent = [sqrt(8 * kept) + 8, sqrt(8 * 120), sqrt(8 * 120)]
     pushed = 2 - (15 / 16) ** np.array([3, 2, 1])
     assert model[:3] == pytest.approx(weights * sent * pushed, rel=0.05)

@@ -1,4 +1,4 @@
-"""The fleet's second moment in real processes, beside an agent that knows nothing of it."""
+"""The fleet's second moment in real processes, beside an agent of the last release."""
 
 import os
 import signal
@@ -16,6 +16,7 @@ from hetertrain_cloud.aggregator.replay import replay
 from tests.support.builders import make_state
 from tests.support.compat.old_nodes import TODAY, fleet, processes
 from tests.support.compat.releases import extract
+from tests.support.compat.stored import OLDEST_PEER
 from tests.support.processes.over_the_air import TASK, create, fleet_of, write_data
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -27,6 +28,7 @@ pytestmark = [
     pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support"),
 ]
 JOB, BEHIND = "slope", ("behind-1", "behind-2")
+CONNECTED = '"cell": "cloud", "event": "connected"'
 ADAM = TASK.replace("optim.SGD", "optim.Adam").replace(
     "def loss(self, model, batch):",
     "def loss(self, model, batch):\n        import time; time.sleep(0.02)",  # This spares the CPU.
@@ -53,14 +55,14 @@ def hear(fleet, node, topic, is_wanted, *said):
     return found[0]
 
 
-def test_moments_pass_a_gateway_and_survive_a_killed_cloud_beside_an_agent_of_0_6(fleet, processes):
+def test_moments_pass_a_gateway_and_survive_a_killed_cloud_beside_an_agent_of_0_9(fleet, processes):
     fleet.run("publisher", "create", "anna")
     write_data(fleet.directory / "sample")
     (options := fleet.directory / "job.toml").write_text('pacing = "fixed"\nkeep_journal = true')
     create(fleet, JOB, ADAM, str(options))
     processes.enrolled(fleet, TODAY, "gateway", "edge-1")
-    processes.enrolled(fleet, extract("c47eadba"), "vehicle", "old")
-    processes.enrolled(fleet, TODAY, "vehicle", "direct")
+    processes.enrolled(fleet, extract(OLDEST_PEER), "vehicle", "old")
+    fleet.enrol("direct")
     for car in BEHIND:
         cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
         processes.enrolled(fleet, TODAY, "vehicle", car, *cell)
@@ -70,22 +72,25 @@ def test_moments_pass_a_gateway_and_survive_a_killed_cloud_beside_an_agent_of_0_
         hear(fleet, "edge-1", topics.state(car, JOB, "edge-1"), lambda state: state.moments)
     history, version = fleet.history(JOB), fleet.version(JOB)
     wait_until(lambda: history.newest() > version and "old" in fleet_of(fleet, JOB), "all updates")
-    for node in ("edge-1", "direct", *BEHIND):  # Nobody is left who could report a summary.
+    for node in ("edge-1", *BEHIND):
         assert "frame_refused" not in processes.log(node)
         os.killpg(processes.started[node].pid, signal.SIGKILL)
+    os.killpg(processes.started["old"].pid, signal.SIGSTOP)  # Nobody reports a new summary.
     fleet.kill_cloud(JOB)
-    killed_at = history.newest()
+    killed_at, connections = history.newest(), fleet.logs("cloud").count(CONNECTED)
 
     fleet.spawn("cloud", "cloud", "--log-json")
-    wait_until(lambda: history.newest() > killed_at + 2, "versions from the old agent's updates")
+    wait_until(lambda: fleet.logs("cloud").count(CONNECTED) > connections, "the aggregator")
     asking = pack(make_state("direct", job=JOB, moments=0))
     heartbeat = Outgoing(topics.state("direct", JOB, "cloud"), asking)
     inbox = topics.inbox("direct")
     kept = hear(fleet, "direct", inbox, lambda each: isinstance(each, FleetMoments), heartbeat)
+    os.killpg(processes.started["old"].pid, signal.SIGCONT)
     assert kept.version <= killed_at + 1, "the journal's last updates may make one more version"
     assert kept.run_id == history.row(1)["run_id"]
     assert kept.signature
 
+    wait_until(lambda: history.newest() > killed_at + 2, "versions from the old agent's updates")
     assert "frame_refused" not in processes.log("old")
     task = load_task(str(fleet.directory / f"{JOB}.py"))
     found = replay(fleet.directory / "cloud" / "jobs" / JOB, layout_of(task, task.model(None)))

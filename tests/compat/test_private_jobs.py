@@ -13,45 +13,33 @@ from tests.support.compat.old_nodes import (
     TODAY,
     Processes,
     processes,
-    second,
     start_job,
 )
 from tests.support.compat.releases import extract
+from tests.support.compat.stored import OLDEST_PEER
 from tests.support.compat.stored_job import JOB, layout
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
-__all__ = ["processes", "second"]
+__all__ = ["processes"]
 
 
-def test_nodes_of_9600e20_and_own_loops_are_told_that_the_job_is_private(
-    second, broker, processes: Processes
-) -> None:
-    example, folder = second.tree / "examples" / "numpy_loop.py", processes.directory
+def test_an_own_loop_is_told_that_the_job_is_private(broker, processes: Processes) -> None:
+    example, folder = TODAY.tree / "examples" / "numpy_loop.py", processes.directory
     (folder / "job.toml").write_text("[aggregator.privacy]\nbatch_min = 2\n")
     private = ("--config", folder / "job.toml", "--own-key-holder-state", folder / "keys")
     history = start_job(processes, broker, TODAY, example, *private)
-    processes.start("old-0", second, example, "--node", "old-0")
-    old_gateway = ("-m", "hetertrain", "edge", "--job", "fleet", "--node", "old-stop")
-    processes.start("old-stop", second, *old_gateway)
+
     processes.start("loop", TODAY, example, "--node", "car-1")
 
-    def refused() -> set[tuple[str, str]]:
-        return {(row["node"], row["reason"]) for row in history.refusals(100)}
-
-    old = ("old-0", "old-stop")
-    wait_until(lambda: all("job-is-private" in processes.log(n) for n in old), "their notices")
     assert processes.started["loop"].wait(WAIT_SECONDS) != 0
     assert "fleet is a private job: hetertrain.join" in (folder / "loop.log").read_text()
-    wait_until(lambda: len(refused()) >= len(old), "the operator's notices")
-    assert refused() == {(node, "frame_privacy") for node in old}
-    assert "gateway_recovered" not in processes.log("old-stop")  # It has no model to serve.
     assert history.newest() == 0
 
 
 def test_a_running_private_job_of_2f97f46_ends_within_its_plan_after_an_upgrade(tmp_path) -> None:
-    """The cloud, its key holder and a pinned vehicle are upgraded; the other vehicle stays old."""
+    """The cloud, its key holder and both vehicles are upgraded, one of them pinned."""
     fleet, folder = OldFleet(tmp_path), tmp_path / "cloud" / JOB
     privacy = {"epsilon": 8, "vehicles": 2, "reports": 8, "versions": 6, "batch_min": 2}
 
@@ -81,8 +69,8 @@ def test_a_running_private_job_of_2f97f46_ends_within_its_plan_after_an_upgrade(
             fleet.end(name)
         old_versions = fleet.versions()
 
-        drive("car-2")
         fleet.upgrade()
+        drive("car-2")
         (tmp_path / "pace.toml").write_text("pace_seconds = 2")
         fleet.run("job", "change", "fleet", str(tmp_path / "pace.toml"))
         drive("car-1")
@@ -104,9 +92,9 @@ def test_a_running_private_job_of_2f97f46_ends_within_its_plan_after_an_upgrade(
     assert fleet.history().refusals(10) == []
 
 
-def test_an_agent_and_a_key_holder_of_2f97f46_serve_a_new_jobs_defaults(tmp_path):
+def test_an_agent_and_a_key_holder_of_0_9_serve_a_new_jobs_defaults(tmp_path):
     """Two of the ten planned vehicles take part, so the key holder also opens blank batches."""
-    holders, port, release = tmp_path / "holders.toml", reserve_port(), extract("2f97f46")
+    holders, port, release = tmp_path / "holders.toml", reserve_port(), extract(OLDEST_PEER)
     holders.write_text(
         f'[old]\nurl = "https://127.0.0.1:{port}"\ntoken_file = "old/key-holder/cloud.token"\n'
     )

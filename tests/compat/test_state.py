@@ -38,7 +38,7 @@ from hetertrain_edge.updates.forwarding import SavedResidual
 from hetertrain_edge.updates.saved_config import SavedConfig
 from hetertrain_vehicle.saved_progress import SavedProgress
 from tests.support.builders import make_aggregator
-from tests.support.compat.old_fleet import NODES, OldFleet, query
+from tests.support.compat.old_fleet import NODES, OldFleet, query, queued
 from tests.support.compat.releases import extract
 from tests.support.compat.stored import OLDEST, RELEASES, dump, execute, files, is_killed, unpacked
 from tests.support.compat.stored_job import JOB, aggregator, layout, opened, replayed_to
@@ -61,14 +61,6 @@ def read_digests(job):
     """Return the digest of each version; the history has no row for the initial one."""
     initial = read_model(job / "checkpoints/version-00000000.safetensors", layout())
     return {0: initial.digest()} | {r["version"]: r["digest"] for r in JobHistory(job).after(0)}
-
-
-def queued(folder, table):
-    """Return node and number of what waits in a store of either release."""
-    names = ("state.db", "outbox.db" if table == "pending" else "inbox.db")
-    (path,) = (path for name in names for path in folder.rglob(name))
-    heads = (Frame.read(each).head for each in query(path, f"SELECT content FROM {table}"))
-    return {(head["node"], head["seq"]) for head in heads}
 
 
 @pytest.fixture

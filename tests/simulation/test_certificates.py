@@ -18,12 +18,13 @@ from hetertrain.identity.enrolment import LOOK_SECONDS, Renewer, write_enrolment
 from hetertrain.identity.issued import Enrolment
 from hetertrain.identity.security import Signer, Verifier, read_certificate
 from hetertrain.wire import topics
-from hetertrain.wire.reports import CellMembers, Member
 from hetertrain.wire.signing import check_signature
 from hetertrain_cloud.control.broker.first_files import write_broker_files
 from hetertrain_cloud.control.pki.authority import Authority, write_server
 from hetertrain_cloud.control.upkeep.own_certificates import OwnCertificates
+from tests.support.builders import make_state
 from tests.support.cloud.control import code
+from tests.support.cloud.depot import report_of
 from tests.support.nodes.conversation import Conversation
 from tests.support.simulation.years import Years
 
@@ -222,17 +223,15 @@ def test_only_a_broker_in_service_is_renewed_and_only_with_its_own_key(years: Ye
         broker.renew()
 
 
-def test_a_gateway_that_returns_gets_its_cells_orders_and_an_old_one_is_named(years: Years) -> None:
+def test_a_gateway_that_returns_gets_its_cells_orders_and_its_error_is_named(years: Years) -> None:
     Car(years, "car")
     years.bench.enrol(years.admin, "edge-1", role="edge")
     years.plane.live.clock = lambda: years.clock.now().timestamp()
-    for number in range(2):
+    for number in (1, 2):
         years.retained.clear()
-        members = (Member(node="car", tier="t1"),)
-        years.service._listener.hear_members(
-            CellMembers(job="fleet", cell="edge-1", number=number, part=0, parts=1, members=members)
-        )
-        assert "needs an upgrade" in years.alerts()["certificate_unchecked"]
+        said = {"number": number, "certificate_error": "connection refused"}
+        years.service._listener.hear_members(report_of("edge-1", make_state("car"), **said))
+        assert "connection refused" in years.alerts()["certificate_unchecked"]
         years.pass_days(1)
         assert topics.inbox("edge-1") in years.retained
 

@@ -13,16 +13,15 @@ from hetertrain.core.batch_norm.layers import is_fixed
 from hetertrain.core.classes.shares import decode_shares
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Bundle, Content, FleetClasses, PartialSums, Update
-from hetertrain_cloud.aggregator.driver import BEGAN_NOTE
+from hetertrain_cloud.aggregator.kept_off import KEPT_OFF_NOTE
 from hetertrain_cloud.control.training.models import order_rollback
 from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
 from hetertrain_lab.sim.trainers import SimulatedTrainer
 from tests.support.simulation.figures import TURNS, generated
-from tests.support.simulation.older_rules import begin_before_0_9, make_older
 from tests.support.simulation.trips import run, trip
-from tests.support.tasks.skewed_cars import HEAD, ROWS
+from tests.support.tasks.skewed_cars import HEAD
 
 pytestmark = pytest.mark.slow
 CARS = {"count": 5, "step_seconds": (0.1, 0.1), "restart_seconds": (1e9, 1e9)}
@@ -255,28 +254,22 @@ def test_no_shares_travel_in_continuous_training_or_a_private_job(orders, conten
     assert_none_travelled(orders, contents, sent)
 
 
-def test_a_job_that_began_before_0_9_has_no_shares_and_keeps_its_turn_length(
+def test_a_job_that_began_before_0_9_has_no_shares_but_follows_the_loss(
     make, orders, contents, sent
 ):
     (fleet := make(1)).cloud.crash()
     with closing(sqlite3.connect(next(fleet.cloud.directory.glob("*.db")))) as store, store:
-        assert store.execute("DELETE FROM notes WHERE name = ?", [BEGAN_NOTE]).rowcount
+        assert store.execute("DELETE FROM notes WHERE name = ?", [KEPT_OFF_NOTE]).rowcount
     run(fleet, 20)
     orders.clear(), contents.clear(), sent.clear()
     take_turns(fleet, fleet.vehicles[1:])
 
     assert_none_travelled(orders, contents, sent)
-    assert not any(each.reports_losses for own in orders.values() for each in own)
-    assert {each.steps for each in contents} == {ROWS // fleet.recipe.schedule.turn_step_examples}
+    assert any(each.reports_losses for own in orders.values() for each in own)
 
 
 @pytest.mark.parametrize("place", ["cloud", "chain"])
-@pytest.mark.parametrize("is_older", [False, True], ids=["new", "older"])
-def test_only_a_new_job_gives_momentum_to_turns_with_unfixed_batch_norm(
-    make, monkeypatch, place, is_older
-):
-    if is_older:
-        begin_before_0_9(monkeypatch)
+def test_turns_with_unfixed_batch_norm_get_momentum(make, monkeypatch, place):
     cell = {"gateways": CELL} if place == "chain" else {}
     fleet = make(1, parameters={"has_batch_norm": True}, job={"fix_batch_norm": "off"}, **cell)
     for gateway in fleet.gateways:
@@ -285,7 +278,7 @@ def test_only_a_new_job_gives_momentum_to_turns_with_unfixed_batch_norm(
     pushes = []
     spy(monkeypatch, fleet_step, "push_turns", lambda *given: pushes.append(given))
     take_turns(fleet, fleet.vehicles[1:4])
-    assert bool(pushes) != is_older
+    assert pushes
 
 
 @pytest.mark.parametrize("mix", ["own", "alike"])
@@ -306,28 +299,3 @@ def test_a_large_fleet_with_main_classes_fixes_its_statistics_before_most_cars_h
         fleet = SimulatedFleet(morning, 1, directory, is_checked=False)
         fleet.run()
         assert 20 <= fleet.cloud.driver.batch_norm.fixed_at < 30
-
-
-@pytest.mark.parametrize("older", ["vehicles", "gateways"])
-def test_a_fleet_of_which_half_is_older_learns_no_worse_than_without_the_new_rules(
-    monkeypatch, older
-):
-    def error(prepare):
-        cells = 2 * (older == "gateways")
-        day = replace(TURNS, gateways=cells).scenario("", 1, generated("skewed_cars:SkewedCars"))
-        with memory_directory() as directory, monkeypatch.context() as patches:
-            prepare(patches, fleet := SimulatedFleet(day, 1, directory, is_checked=False))
-            fleet.run()
-            return fleet.lesson.measure(fleet._newest)["error"]
-
-    def mix(patches, fleet):
-        make_older(patches, {each.name for each in getattr(fleet, older)[::2]})
-
-    assert error(mix) <= error(lambda patches, _fleet: begin_before_0_9(patches))
-
-
-def test_a_gateway_that_knows_no_shares_has_its_cars_train_without_them(make, orders, monkeypatch):
-    make_older(monkeypatch, {"edge-0"})
-    fleet = make(5, gateways=CELL)
-    assert fleet.cloud.driver.machine.checkpoint.version
-    assert not any(each.offsets_classes for own in orders.values() for each in own)

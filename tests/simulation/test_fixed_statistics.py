@@ -12,9 +12,9 @@ from torch import nn
 
 from hetertrain.core.batch_norm.layers import is_fixed, layers_of
 from hetertrain.core.exclusions import Exclusions
+from hetertrain_cloud.aggregator.kept_off import KEPT_OFF_NOTE
 from hetertrain_cloud.control.alerts import jobs as job_alerts
 from hetertrain_cloud.control.training.models import order_rollback
-from hetertrain_cloud.store.batch_norm_record import AUTO_NOTE
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
@@ -164,13 +164,13 @@ def test_turning_both_rules_off_takes_effect_in_a_running_job(make):
     for car in fleet.vehicles:
         trainer = car.trainer.learner
         assert (trainer.batch_norms.report, trainer.moment._gain) == (b"", 0)
-        assert car.driver.uplink.moments.summary == b""  # An agent of 0.7.0 stops by this.
+        assert car.driver.uplink.moments.summary == b""
 
 
 def test_a_job_from_an_earlier_release_stays_as_it_is_until_it_is_told_otherwise(make):
     (fleet := make(seconds=4)).cloud.crash()
     with closing(sqlite3.connect(next(fleet.cloud.directory.glob("*.db")))) as store, store:
-        assert store.execute("DELETE FROM notes WHERE name = ?", [AUTO_NOTE]).rowcount
+        assert store.execute("DELETE FROM notes WHERE name = ?", [KEPT_OFF_NOTE]).rowcount
     run(fleet, 18)
     assert not held(fleet)
     assert "began before 0.8.0" in fleet.cloud.driver.batch_norm.text

@@ -20,7 +20,6 @@ from hetertrain.core.messages import (
     NodeState,
     Pull,
     Sync,
-    TierConfirmed,
     Update,
     Verdict,
 )
@@ -473,19 +472,6 @@ def test_nothing_is_promised_or_opened_before_the_disk_has_synced(tmp_path):
     disk.work(syncs=True)
     assert world.cloud.cell.downlink.broadcaster.model.version == 1
     assert [car.spent for car in cars] == [1] * 4
-
-
-def test_an_old_node_gets_no_model_and_is_told_why(tmp_path):
-    world = World(tmp_path).start()
-    state = first_state(node="old", job=JOB, cell="cloud", tier="t3", role="vehicle")
-    link = world.connect("old", (topics.inbox("old"),))
-    for _ in range(10):
-        link.publish((Outgoing(topics.state("old", JOB, "cloud"), pack(state)),))
-        world.run(2)
-    (notice,) = set(map(unpack, link.heard))
-    assert isinstance(notice, TierConfirmed)
-    assert "private" in notice.tier
-    assert world.refusals() == {("old", "frame_privacy")}
 
 
 def demands(node: str) -> list:

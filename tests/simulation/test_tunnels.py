@@ -6,7 +6,7 @@ from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet
 
 
-def drive(directory, parameters, step, rate, tunnel, *, keeps_session=False):
+def drive(directory, parameters, step, rate, tunnel):
     """Send one of three cars, with a round trip of a second, through a tunnel. Return its downloads
     as a share of another car's, which are what a session would have queued, and its final lag.
     """
@@ -28,7 +28,6 @@ def drive(directory, parameters, step, rate, tunnel, *, keeps_session=False):
 
     def enter():
         before.update({each: each.links[0].bytes_down for each in (car, other)})
-        car.links[0].keeps_session = keeps_session
         car.links[0].disconnect("tunnel")
 
     fleet.clock.at(enters_at, enter)
@@ -52,13 +51,6 @@ def test_a_car_catches_up_after_a_tunnel_and_pays_at_most_a_tenth_more(
     tmp_path, parameters, step, rate, tunnel
 ):
     share, lag = drive(tmp_path, parameters, step, rate, tunnel)
-
-    assert share <= 1.1
-    assert lag <= 0
-
-
-def test_an_older_agent_is_not_given_what_its_session_has_queued(tmp_path):
-    share, lag = drive(tmp_path, 20_000, 1.0, 5e6, 120, keeps_session=True)
 
     assert share <= 1.1
     assert lag <= 0

@@ -6,6 +6,7 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, SyncPolicy, WeightPolicy
+from hetertrain.core.reasons import Code, Coded, reasons_in
 from hetertrain.core.results.evaluation import summarise
 from hetertrain.storage.store import FILE, Write, seal
 from hetertrain.storage.writer import Done, Job, Lane
@@ -150,9 +152,18 @@ def file_at_once(write: Callable[[], object], _now: float) -> None:
 
 
 def make_state(node: str, **said: Any) -> NodeState:
-    """Return what a vehicle at work says; ``said`` changes fields."""
+    """Return what a vehicle at work says; ``said`` changes fields, and its texts' codes."""
     usual = {"job": "fleet", "cell": "cloud", "tier": "t2", "role": "vehicle", "is_online": True}
+    if codes := reasons_in(*(said.get(name, "") for name in ("doing", "waiting_for", "failure"))):
+        usual["reasons"] = codes
     return NodeState(node=node, **usual | said)
+
+
+def unmet_rule(rule: str, *values: str | None) -> str:
+    """Return what a vehicle says of a rule, given each condition's value; None: it is not known."""
+    found = (f": it is {value or 'not known'}" for value in values)
+    text = "; or ".join(map("".join, zip_longest(rule.split(" or "), found, fillvalue="")))
+    return Coded.of(Code.RULE, text, rule, *(values or ("",)))
 
 
 def make_status(**said: Any) -> AggregatorStatus:

@@ -145,7 +145,7 @@ class SavedProgress:
             run_id=worker.run_id,
             integers=plain_integers(progress.integers),
         )
-        # A small model's draft holds seconds of work, and stays readable for an older agent.
+        # A small model's draft holds seconds of work, so it needs no scale for each tensor.
         tensors = (worker.tensors or ()) if worker.local.size >= MODEL_VALUES_MIN else None
         store, self._is_writing = self._outbox.store, True
         if worker.in_flight is None:

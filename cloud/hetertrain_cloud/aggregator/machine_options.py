@@ -14,7 +14,7 @@ from hetertrain.core.policy import WeightPolicy
 
 def apply_options(
     machine: Aggregator,
-    mode: Mode | None,
+    mode: Mode,
     *,
     shares_moments: bool,
     offsets_classes: bool = False,
@@ -25,7 +25,7 @@ def apply_options(
 
     Args:
         machine: the job's machine, which is new or recovered.
-        mode: the value of ``fix_batch_norm``, or None to leave BatchNorm unwatched.
+        mode: the value of ``fix_batch_norm``.
         shares_moments: whether the fleet pools its optimisers' second moments.
         offsets_classes: whether it pools class shares, which only the policy sap does.
         before: the status of BatchNorm that was noted before a restart.
@@ -35,7 +35,7 @@ def apply_options(
     machine.offsets_classes = offsets_classes and machine.policy.awaits_merge
     if not shares_moments:
         machine.moments = machine.moments.withdrawn(machine.checkpoint.version + 1)
-    if mode is not None and machine.policy.awaits_merge:
+    if machine.policy.awaits_merge:
         machine.batch_norm.begin(mode, machine.checkpoint, before, fit)
 
 

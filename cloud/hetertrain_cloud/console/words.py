@@ -30,6 +30,7 @@ _DOING_TONES: dict[str, Tone] = {
     "no_job": "warning",
     "link_closed": "warning",
     "train_failed": "bad",
+    "needs_upgrade": "bad",
     "offline": "quiet",
 }
 _OPENING = re.compile(

@@ -239,11 +239,6 @@ def gateway_names(cell: Cell) -> list[str]:
     return [gateway_name(cell.name, job) for job in (topics.NO_JOB, *cell.jobs)]
 
 
-def is_cell_gateway(transaction: Transaction, name: str) -> bool:
-    """Tell whether a node is a gateway of some cell."""
-    return any(name in gateway_names(cell) for cell in transaction.scalars(select(Cell)))
-
-
 def is_up(cell: Cell, now: datetime) -> bool:
     """Tell whether a cell's process checks in."""
     return now < cell.seen_at + SILENCE

@@ -134,6 +134,7 @@ def listing(
     """Return the command that lists a route's items. Arguments outside the path are the query.
 
     ``row`` gives an item's cells, and ``note`` what to say of the item below the table.
+    Equal notes are printed once.
     """
 
     @reading_answers()
@@ -145,7 +146,7 @@ def listing(
             print_json([as_sent(item) for item in items])
         elif items or not found:
             print_table([row(item) for item in items])
-            for line in filter(None, map(note, items)):
+            for line in filter(None, dict.fromkeys(map(note, items))):
                 sys.stdout.write(f"{printable(line)}\n")
         if len(found) > a.limit:
             count = f" ({total - a.limit:,} more)" if total > a.limit else ""

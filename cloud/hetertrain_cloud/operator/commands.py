@@ -294,6 +294,7 @@ COMMANDS = (
             help="the sort key (name)",
         ),
         argument("--descending", action="store_true", help="sort in descending order"),
+        note=rows.upgrade_note,
     ),
     command("node software", "count active nodes by software version", _count_software, KIND),
     call("node show", "show a node", routes.show_node, NAME, prints=show_node),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
 from hetertrain.labels import label
 from hetertrain_cloud.operator.calls import Row
 from hetertrain_cloud.operator.summaries import (
@@ -41,6 +42,18 @@ def node_row(node: NodeShown) -> Row:
         "version": node.live.version if node.live and node.live.version >= 0 else None,
         "declined jobs?": node.live and node.live.refused_jobs,
     }
+
+
+def upgrade_note(node: NodeShown) -> str:
+    """Return the line below ``node list`` for an outdated node, which is the same for all."""
+    live = node.live
+    software = live.agent if live and live.is_online else node.software
+    if node.state != "active" or software not in OUTDATED:
+        return ""
+    return (
+        f"Nodes with software before {OLDEST_SUPPORTED} are refused: upgrade them. "
+        "They keep their models and queued updates."
+    )
 
 
 def gateway_row(gateway: GatewayShown) -> Row:

@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from hetertrain.core.software import OLDEST_SUPPORTED
+
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
@@ -118,6 +120,11 @@ EXPLANATIONS: dict[str, Explanation] = {
         "job.",
         "One of the batch's vehicles is faulty or hostile. Check or revoke one that is named.",
     ),
+    "frame_outdated": Explanation(
+        "The node's software is too old, so it gets no model, and keeps its update.",
+        f"Upgrade it to {OLDEST_SUPPORTED} or later.",
+        is_usual=True,  # The alert `nodes_outdated` names it.
+    ),
     "frame_privacy": Explanation(
         "The node's software does not support private jobs, so it gets no model.",
         "Upgrade it: gateways first, then vehicles.",
@@ -144,7 +151,7 @@ EXPLANATIONS: dict[str, Explanation] = {
     ),
     "frame_unsigned": Explanation(
         "An unsigned evaluation result does not count, because other nodes sign theirs.",
-        "Upgrade the agent, if it is of version 0.2.0. Otherwise its heartbeat was forged.",
+        "Upgrade the agent.",
         is_usual=True,
     ),
     "frame_results": Explanation(

@@ -87,7 +87,7 @@ class CellEvaluation(Relay):
             saved[1].update(new)
 
     def close(self, now: float) -> None:
-        """Leave a file without further reports, which earlier releases can read too."""
+        """Rewrite the file whole, without appended reports."""
         if self._saved != (self._plan, set()) or self._client.unsent:
             self._save(None, now)
 

@@ -173,8 +173,6 @@ class VirtualLink:
         self.will = will
         self.is_connected = False
         self.will_seconds = WILL_SECONDS
-        self.keeps_session = False
-        """The broker queues messages during a break, as it does for agents up to 0.5.0."""
         self.fuse: int | None = None
         """Crash after this many more publications, in the middle of a step."""
         self.on_publish: Callable[[Outgoing], None] = lambda _item: None
@@ -367,7 +365,7 @@ class VirtualBroker:
 
     def joined(self, link: VirtualLink) -> None:
         """Take a client in, and give it what is retained."""
-        if (dead := self._dead.pop(link.client_id, None)) and not dead.keeps_session:
+        if dead := self._dead.pop(link.client_id, None):
             self._publish_will(dead)  # A takeover ends the session.
         self._online[link.client_id] = self._known[link.client_id] = link
         self._subscribers.put(link.client_id, link.subscriptions)
@@ -403,8 +401,7 @@ class VirtualBroker:
         """Note that a client's connection broke; the broker notices, and publishes its will."""
         self._online.pop(link.client_id, None)
         self._dead[link.client_id] = link
-        if not link.keeps_session:
-            self.end_session(link.client_id)
+        self.end_session(link.client_id)
 
         def notice() -> None:
             if (dead := self._dead.pop(link.client_id, None)) is not None:

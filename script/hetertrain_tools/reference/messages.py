@@ -125,8 +125,7 @@ SECTIONS = {
 SPOKEN = {name: way for _, ways in SECTIONS.values() for name, way in ways.items()}
 UNSPOKEN = {
     "from gateways and aggregators to the cloud; not described here": (
-        "PartialSums Bundle AggregatorStatus CellStatus StatusTaken CellMembers Member "
-        "ReportBundle HeldAssignments"
+        "PartialSums Bundle AggregatorStatus CellStatus StatusTaken ReportBundle HeldAssignments"
     ),
     "from the cloud to gateways; not described here": "SampledPlan ReportWanted",
     "within one machine; never sent": (

@@ -78,7 +78,7 @@ def encode(
     A budget too small for any value gives a payload that decodes to zeros.
 
     ``tensors`` divide the vector, and each may get a step of its own. Unless their sizes add up to
-    the vector's, it counts as one tensor. None writes version 1, which older nodes can read.
+    the vector's, it counts as one tensor. None writes version 1, which every node can read.
     ``with_grids`` makes ``Decoded.applied_to`` round the model, as ``planes`` needs it.
 
     Raises:

@@ -28,7 +28,7 @@ from hetertrain.codec.scales import NO_GRID, Scales, read_scales
 from hetertrain.errors import NonFiniteError, PayloadError
 
 CODEC_VERSION, SCALED_VERSION = 1, 3
-"""Every release reads the first; releases from 0.5.0 on read both."""
+"""Every node reads the first. One that sets ``NodeState.codec`` reads both."""
 BLOCK_VALUES = 1 << 20
 RUN_VALUES = 1 << 16
 """So many are worked on at a time, to stay in the cache."""

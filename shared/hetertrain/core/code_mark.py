@@ -1,7 +1,7 @@
 """The end of a run's id that names the package of its code, once a job's code has changed.
 
-A version and a vehicle's assignment travel apart. The id comes with each version, and older nodes
-only compare it, so a vehicle can tell other code's version without a field that they would refuse.
+A version and a vehicle's assignment travel apart. The id comes with each version, so a vehicle
+can tell from it whether a version belongs to the code that it runs.
 """
 
 from __future__ import annotations

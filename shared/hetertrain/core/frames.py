@@ -53,6 +53,8 @@ class Message:
 
 
 M = TypeVar("M", bound=Message)
+RETIRED_KINDS = (33, 34)
+"""The numbers of messages that no longer exist."""
 KINDS: dict[int, type[Message]] = {}
 """Each message by its number; a part knows those whose modules it has loaded."""
 _NUMBERS: dict[type[Message], int] = {}
@@ -71,7 +73,7 @@ def message(kind: int, *, omits_defaults: bool = False) -> Callable[[type[M]], t
 
     def define(plain: type[M]) -> type[M]:
         made = dataclass(frozen=True, slots=True, kw_only=True)(plain)
-        assert kind not in KINDS, f"{kind} is taken by {KINDS[kind].__name__}"
+        assert kind not in (*KINDS, *RETIRED_KINDS), f"the number {kind} is taken"
         KINDS[kind], _NUMBERS[made] = made, kind
         _HEADER_FIELDS[made] = tuple(
             each.name for each in fields(made) if each.init and each.name != PAYLOAD

@@ -29,7 +29,7 @@ PRIVATE = "private"
 """The name of a private job's ``SyncPolicy``."""
 PRIVATE_FACT = "private_training"
 PRIVATE_NEED = f"{PRIVATE_FACT} == true"
-"""Marks a private job in an assignment. An older agent does not meet it, and says so."""
+"""Marks a private job in an assignment. An agent that cannot train privately says so."""
 READY_MAX = 64
 STEPS_MAX = 1000
 """Of a report, which is one order to the trainer."""

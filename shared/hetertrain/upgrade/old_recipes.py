@@ -27,7 +27,7 @@ from hetertrain.core.aggregation.momentum import (
 from hetertrain.core.aggregation.orthogonal import one_thread
 from hetertrain.core.events import UNNAMED_RECIPE, Attendance
 from hetertrain.core.layout import Vector
-from hetertrain.core.recipe import RECIPE, continued
+from hetertrain.core.recipe import RECIPE
 from hetertrain.core.strategies import State
 
 
@@ -104,7 +104,7 @@ def _turn_step_of_0_6(weights: Vector, delta: Vector, state: State, cut: Apart) 
     return {TURNS: np.array([count, usual, early_norm])}
 
 
-_CONTINUED = continued(RECIPE)
+_CONTINUED = replace(RECIPE, name=RECIPE.name.replace("+turns", "", 1), old_batch_norm_turns=True)
 _OF_0_7 = replace(_CONTINUED, name="0.7", old_bounds=True)
 _OF_0_6 = replace(_OF_0_7, name="0.6", old_turn_step=_turn_step_of_0_6)
 _OF_0_5 = replace(_OF_0_6, name="0.5", old_push=_push_of_0_5)

@@ -12,11 +12,11 @@ altogether. So nodes evaluate *candidates*: exact models that stay on offer, nam
       | <------------------------------------- ReportTaken |
 
 A large candidate is rebuilt from the version that the node holds (``planes``).
-A gateway is both. An older node names no plan in its heartbeat, and is sent none of this.
+A gateway is both. A node that names no plan in its heartbeat is sent none of this.
 In a large fleet, a gateway gets a ``SampledPlan``, and most vehicles get a plan without candidates.
 
 Before a node sends statistics, it asks with an empty ``EvaluationReport``. ``StatisticsWanted``
-answers that a ``PooledReport`` is understood; an older aggregator's ``ReportTaken`` that it is not.
+answers with the kinds that a ``PooledReport`` may have.
 """
 
 from __future__ import annotations
@@ -180,8 +180,7 @@ def checked(result: Result) -> Result:
 @message(38)
 class StatisticsWanted(Message):
     """The answer to an ``EvaluationReport`` without results: this aggregator takes a
-    ``PooledReport``. An older one answers with an empty ``ReportTaken``, and gets the numbers
-    alone."""
+    ``PooledReport``."""
 
     kind_max: Count = field(default=int(Kind.QUANTILE), metadata=SPARSE)
     """The highest ``Kind`` that it knows. A metric of a higher kind is sent as a number alone."""

@@ -1,46 +1,41 @@
-"""Recognises nodes of release 9092b99, which cannot train with any later one.
+"""Refuses nodes whose software is too old, and tells them so.
 
-Their frames carry protocol number 1, as ours do, so only the topic of their heartbeats tells them
-apart. An aggregator that did not listen there would leave them waiting without a word.
+Such a node gets no model, turn or verdict. It therefore keeps its queued update, and delivers it
+after its upgrade.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import inf
 
-from hetertrain.core.frames import FIRST_PROTOCOL, pack, unpack
+from hetertrain.core.frames import pack
 from hetertrain.core.messages import NodeState, TierConfirmed
-from hetertrain.errors import FrameError, ProtocolError
+from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
 from hetertrain.wire import topics
+from hetertrain.wire.events import Outgoing
 
-REPEAT_SECONDS = 300.0
-"""Often enough to keep an alert up, which looks back ten minutes."""
-NODES_MAX = 1000
-"""Reported in that time."""
-OUTDATED = ProtocolError(FIRST_PROTOCOL, is_newer=False)
-NOTICE = pack(TierConfirmed(tier="upgrade this node: its aggregator speaks a newer protocol"))
-"""Such a node has no message for this, but it logs the name of an unknown tier."""
+REPEAT_SECONDS = 60.0
+NOTICE = TierConfirmed(
+    tier=f"upgrade-this-node.its-cloud-needs-hetertrain-{OLDEST_SUPPORTED}-or-later"
+)
+"""No outdated release has a message for this, but each logs the name of an unknown tier."""
 
 
 @dataclass(slots=True)
 class OutdatedNodes:
-    """The nodes that were reported lately."""
+    """The outdated nodes that are online."""
 
-    _reported: set[str] = field(default_factory=set)
-    _repeat_at: float = 0.0
+    _told_at: dict[str, float] = field(default_factory=dict)
 
-    def hear(self, job: str, topic: str, frame: bytes, now: float) -> str:
-        """Take a frame of ``topics.first_state``; return the node of ``job`` to report, or ""."""
-        if now >= self._repeat_at:
-            self._reported, self._repeat_at = set(), now + REPEAT_SECONDS
-        try:
-            state = unpack(frame)
-        except FrameError:
-            return ""  # That release's doctor sends empty messages here.
-        if not isinstance(state, NodeState) or topic != topics.first_state(state.node):
-            return ""
-        is_news = state.node not in self._reported and len(self._reported) < NODES_MAX
-        if not (is_news and state.is_online and state.job == job):
-            return ""
-        self._reported.add(state.node)
-        return state.node
+    def __contains__(self, node: str) -> bool:
+        return node in self._told_at
+
+    def on_heartbeat(self, state: NodeState, now: float) -> Outgoing | None:
+        """Take any node's heartbeat, and return the notice to send it, if one is due."""
+        if not (state.is_online and state.agent in OUTDATED):
+            self._told_at.pop(state.node, None)
+        elif now >= self._told_at.get(state.node, -inf) + REPEAT_SECONDS:
+            self._told_at[state.node] = now
+            return Outgoing(topics.inbox(state.node), pack(NOTICE))
+        return None

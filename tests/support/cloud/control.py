@@ -18,7 +18,6 @@ from argon2 import PasswordHasher
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from hetertrain.core.messages import NodeState
 from hetertrain.identity.security import load_or_make_key, make_request
 from hetertrain_cloud.control import users
 from hetertrain_cloud.control.api.app import build_app
@@ -29,6 +28,7 @@ from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.control.plane import Advertised, ControlPlane
+from tests.support.builders import make_state
 
 PASSWORD = "correct horse battery"
 # A hash names its own cost, so logins with this one verify at once.
@@ -180,8 +180,7 @@ def control_plane(directory: Path, url: str | None = None) -> Iterator[Bench]:
 
 def say(bench: Bench, node: str, **said: Any) -> None:
     """Let the control plane hear a node."""
-    usual = {"job": "fleet", "cell": "cloud", "tier": "t2", "role": "vehicle"}
-    bench.plane.live.see(NodeState(**usual | {"node": node, "is_online": True} | said))
+    bench.plane.live.see(make_state(node, **said))
 
 
 def enrol(bench: Bench, client: TestClient, names: list[str], **claim: Any) -> None:

@@ -10,13 +10,28 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.core.tiers import TIERS
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain.wire.cell_status import StatusTaken, expanded
+from hetertrain.wire.cell_status import CellStatus, Relayed, StatusTaken, compressed, expanded
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.control.nodes import reported_cell
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_edge.relay.cell_report import CellReport
 from tests.support.builders import SilentLink, make_state
+
+
+def report_of(gateway, *states, number=1, seconds_ago=0.0, **head):
+    """Return a gateway's report with these heartbeats; ``head`` changes its other fields."""
+    entries = (Relayed(each.node, number - 1, seconds_ago, True, pack(each)) for each in states)
+    (payload,) = compressed(entries)
+    usual = {"job": "fleet", "part": 0, "parts": 1}
+    return CellStatus(cell=gateway, number=number, payload=payload, **usual | head)
+
+
+def relay(live, gateway, *states, known=None, **more):
+    """Put vehicles behind a gateway with its own broker, as far as they are ``known``."""
+    report = report_of(gateway, *states, **more)
+    entries = expanded(report.payload)
+    live.on_relayed(report, [each for each in entries if known is None or each.node in known])
 
 
 class Depot:
@@ -66,7 +81,7 @@ def route(request, monkeypatch):
     """Run a test twice. The second time, a gateway relays each vehicle of the cloud's cell."""
     see, depots = LiveFleet.see, {}
 
-    def relay(live, state, *more, **named):
+    def see_relayed(live, state, *more, **named):
         if state.role != "vehicle" or state.cell != topics.CLOUD_CELL:
             return see(live, state, *more, **named)
         depot = depots.setdefault((live, state.node), Depot(f"gateway-of-{state.node}"))
@@ -76,5 +91,5 @@ def route(request, monkeypatch):
 
     if request.param == "gateway":
         monkeypatch.setattr(reported_cell, "REPORT_SECONDS_MIN", 0)
-        monkeypatch.setattr(LiveFleet, "see", relay)
+        monkeypatch.setattr(LiveFleet, "see", see_relayed)
     return request.param

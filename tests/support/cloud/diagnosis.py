@@ -6,11 +6,11 @@ import datetime
 from typing import Any
 
 from hetertrain.core.messages import NodeState
-from hetertrain.wire.reports import CellMembers, Member
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.findings.diagnosis import Case
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from tests.support.builders import make_state, make_status
+from tests.support.cloud.depot import relay
 
 NOW = datetime.datetime(2026, 1, 10, 12, tzinfo=datetime.UTC)
 CHARGING = "Vehicle.Powertrain.TractionBattery.Charging.IsCharging == true"
@@ -47,9 +47,7 @@ def case(
     live = LiveFleet(lambda: seconds)
     if via:
         live.see(make_state(via, role="edge"))
-        member = Member(node="car-1", tier="t2", doing="training")
-        report = {"number": 1, "part": 0, "parts": 1, "members": (member,)}
-        live.on_members(CellMembers(job="fleet", cell=via, **report), {"car-1"})
+        relay(live, via, make_state("car-1", doing="training"))
     elif said is not None:
         live.see(said)
     seconds += seconds_ago

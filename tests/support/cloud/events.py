@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from hetertrain.core.messages import NodeState
 from hetertrain_cloud.control.nodes.events import GATHER_SECONDS, Event
 from hetertrain_cloud.control.nodes.live import ONLINE_SECONDS, LiveFleet
+from tests.support.builders import make_state
 
 
 class Fleet:
@@ -21,8 +21,7 @@ class Fleet:
         self.now += ONLINE_SECONDS
 
     def say(self, node: str = "car-1", **said: Any) -> None:
-        usual = {"job": "fleet", "cell": "cloud", "tier": "t2", "role": "vehicle"}
-        self.live.see(NodeState(**usual | {"node": node, "is_online": True} | said))
+        self.live.see(make_state(node, **said))
 
     def take(self) -> list[Event]:
         self.live.note_silent()

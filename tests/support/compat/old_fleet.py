@@ -7,11 +7,12 @@ import shutil
 import sqlite3
 import subprocess
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from hetertrain.upgrade.old_frames import Frame
 from tests.support.compat.releases import Release
 from tests.support.paths import ROOT
 from tests.support.processes.production import Production
@@ -26,6 +27,14 @@ def query(path: Path, text: str) -> list[Any]:
     """Return the first column of a query, and write nothing."""
     with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as database:
         return [row[0] for row in database.execute(text)]
+
+
+def queued(folder, table):
+    """Return node and number of what waits in a store of either release."""
+    names = ("state.db", "outbox.db" if table == "pending" else "inbox.db")
+    (path,) = (path for name in names for path in folder.rglob(name))
+    heads = (Frame.read(each).head for each in query(path, f"SELECT content FROM {table}"))
+    return {(head["node"], head["seq"]) for head in heads}
 
 
 class OldFleet(Production):
@@ -63,6 +72,12 @@ class OldFleet(Production):
         self.spawn("cloud", "cloud", "--log-json")
         for event in events:
             wait_until(lambda event=event: event in self.logs("cloud"), event)
+
+    @contextmanager
+    def running(self, environment: dict[str, str]):
+        """Start parts in another environment, such as the one from before ``upgrade``."""
+        with mock.patch.dict(self.environment, environment):
+            yield
 
     def set_up(self, release: Release, **options: object) -> None:
         """Start the release's cloud, and fill its database; ``options`` are the job's."""

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from hetertrain_cloud.store.history import JobHistory
-from tests.support.compat.releases import ROOT, Release, extract
+from tests.support.compat.releases import ROOT, Release
 from tests.support.processes.commands import Forked
 from tests.support.processes.over_the_air import write_data
 from tests.support.processes.production import Production
@@ -83,11 +83,6 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait(WAIT_SECONDS)
-
-
-@pytest.fixture(scope="module")
-def second() -> Release:
-    return extract("9600e20")
 
 
 def start_job(

@@ -24,6 +24,8 @@ RELEASES = (
     "d8b51e9a",
 )
 OLDEST = RELEASES[0]
+OLDEST_PEER = "d8b51e9a"
+"""The oldest release whose nodes take part."""
 
 
 def unpacked(commit: str, directory: Path) -> Path:

@@ -20,7 +20,6 @@ from hetertrain.wire.cell_status import (
     compressed,
     expanded,
 )
-from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.control.nodes import live as live_module
 from hetertrain_cloud.control.nodes.job_news import Part
 from hetertrain_cloud.control.nodes.live import LiveFleet
@@ -76,7 +75,7 @@ def test_the_cloud_holds_the_heartbeat_that_the_vehicle_has_sent(is_private):
     (depot := Depot()).hear(state, 0.0)
     (cloud := Cloud()).fetch(depot)
     assert len(counts) > 10
-    assert (cloud.node("car").state, cloud.node("car").unknown) == (state, frozenset())
+    assert cloud.node("car").state == state
 
 
 def test_news_is_reported_within_seconds_and_counters_with_the_next_repetition():
@@ -256,15 +255,3 @@ def test_a_vehicle_that_falls_silent_goes_offline():
     cloud.fetch(depot)
     assert not cloud.is_online("car")
     assert not entries(depot.reconnect(cloud.now))
-
-
-def test_a_cloud_that_acknowledges_nothing_also_gets_the_old_report():
-    (depot := Depot()).hear(make_state("car", updates=3), 0.0)
-    depot.told(0.0)
-    new, old = depot.told(REPEAT_SECONDS)
-    assert isinstance(old, CellMembers)
-    assert [(each.node, each.updates) for each in old.members] == [("car", 3)]
-    (cloud := Cloud()).on_relayed(new, expanded(new.payload))
-    assert not cloud.expects(replace(old, part=1, parts=2))
-    depot.acknowledge(new.number)
-    assert len(depot.told(2 * REPEAT_SECONDS)) == 1

@@ -1,4 +1,4 @@
-"""What the control plane makes of the reports of gateways up to 0.7.0."""
+"""What the control plane makes of the reports of gateways with their own brokers."""
 
 from __future__ import annotations
 
@@ -9,35 +9,22 @@ import pytest
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import FrameError
-from hetertrain.wire.reports import (
-    MEMBER_PARTS_MAX,
-    MEMBERS_PART_MAX,
-    CellMembers,
-    Member,
-)
+from hetertrain.wire.cell_status import PART_ENTRIES_MAX, QUIET_SECONDS_MAX
 from hetertrain_cloud.control.nodes import reported_cell
 from hetertrain_cloud.control.nodes.events import GATHER_SECONDS
 from hetertrain_cloud.control.nodes.live import ONLINE_SECONDS, REPORT_SECONDS_MAX, LiveFleet
 from hetertrain_edge.relay.cell_report import REPEAT_SECONDS
+from tests.support.builders import make_state
+from tests.support.cloud.depot import relay, report_of
 
 USUAL: dict[str, Any] = {"job": "fleet", "cell": "rsu-1", "tier": "t2", "role": "vehicle"}
 GATEWAY = NodeState(**USUAL | {"node": "rsu-1", "cell": "cloud", "role": "edge"}, is_online=True)
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"members": tuple(Member(node=f"n{i}", tier="t1") for i in range(MEMBERS_PART_MAX + 1))},
-        {"members": (Member(node="n", tier="t1", doing="x" * 129),)},
-        {"members": (Member(node="n", tier="t1", seconds_ago=-1.0),)},
-        {"parts": MEMBER_PARTS_MAX + 1},
-        {"part": -1},
-    ],
-)
+@pytest.mark.parametrize("change", [{"part": -1}, {"quiet_seconds": QUIET_SECONDS_MAX + 1}])
 def test_a_report_out_of_bounds_is_refused(change: dict[str, Any]) -> None:
-    usual: dict[str, Any] = {"job": "j", "cell": "c", "number": 1, "part": 0, "parts": 1}
     with pytest.raises(FrameError, match="header"):
-        unpack(pack(CellMembers(**usual | change)))
+        unpack(pack(report_of("rsu-1", **change)))
 
 
 class Fleet:
@@ -54,12 +41,9 @@ class Fleet:
     def say(self, state: NodeState) -> None:
         self.live.see(state)
 
-    def report(self, *members: Member, known: set[str] | None = None, **parts: int) -> None:
-        self.number += 0 if parts.get("part") else 1
-        usual = {"number": self.number, "part": 0, "parts": 1}
-        report = CellMembers(job="fleet", cell="rsu-1", members=members, **usual | parts)
-        if self.live.expects(report):
-            self.live.on_members(report, known or {member.node for member in members})
+    def report(self, *members: NodeState, **more: Any) -> None:
+        self.number += 0 if more.get("part") else 1
+        relay(self.live, "rsu-1", *members, number=self.number, **more)
 
     def wait(self, seconds: float, *, gateway_speaks: bool = True) -> None:
         self.now += seconds
@@ -72,8 +56,8 @@ def fleet() -> Fleet:
     return Fleet()
 
 
-def member(node: str = "car-1", **said: Any) -> Member:
-    return Member(**{"node": node, "tier": "t1", "doing": "training"} | said)
+def member(node: str = "car-1", **said: Any) -> NodeState:
+    return make_state(node, **{"doing": "training"} | said)
 
 
 def direct(**said: Any) -> NodeState:
@@ -81,7 +65,7 @@ def direct(**said: Any) -> NodeState:
 
 
 def test_a_member_is_a_node_that_is_there_and_was_seen_through_its_gateway(fleet: Fleet) -> None:
-    fleet.report(member(seconds_ago=3.0, version=4))
+    fleet.report(member(version=4), seconds_ago=3.0)
     seen = fleet.live.node("car-1")
     assert seen is not None
     assert (seen.via, seen.at, seen.state.cell) == ("rsu-1", fleet.now - 3.0, "rsu-1")
@@ -162,9 +146,9 @@ def test_a_flood_of_reports_costs_one_a_second_and_a_part_counts_once(fleet: Fle
         fleet.now += 0.1
         fleet.number += 1
         for part in (0, 1, 1, 0):
-            report = CellMembers(job="fleet", cell="rsu-1", number=fleet.number, part=part, parts=2)
+            report = report_of("rsu-1", number=fleet.number, part=part, parts=2)
             taken += fleet.live.expects(report)
-            fleet.live.on_members(report, ())
+            fleet.live.on_relayed(report, ())
     assert taken <= 2 * 11
 
 
@@ -172,7 +156,7 @@ def test_a_hostile_gateway_cannot_have_more_kept_than_a_bound(fleet: Fleet, monk
     monkeypatch.setattr(reported_cell, "VEHICLES_MAX", 600)
     for number in range(3):
         fleet.wait(2)
-        members = [member(f"n-{number}-{each}") for each in range(MEMBERS_PART_MAX)]
+        members = [member(f"n-{number}-{each}") for each in range(PART_ENTRIES_MAX)]
         fleet.report(*members, part=0, parts=2)  # The last part never comes.
     assert len(fleet.live.online()) == 600 + 1
 

@@ -116,11 +116,7 @@ def header_member(plan: RecordPlan, units: Mapping[str, str]) -> bytes:
 
 
 def first_rows_member(lines: Sequence[str], trip: int, job: str, recipe: str) -> bytes:
-    """Return the gzip member with a file's first rows, and its trip, job and recipe as a comment.
-
-    If this comment were part of the header's, an older agent would not recognise the file, and so
-    would not delete it when it expires.
-    """
+    """Return the gzip member with a file's first rows. Its comment has trip, job and recipe."""
     return _member("".join(lines).encode(), f"trip {trip} of {job}, recipe {recipe}")
 
 

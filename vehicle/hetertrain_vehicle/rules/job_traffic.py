@@ -27,7 +27,7 @@ class JobTraffic:
         )
         self._training_name = f"training {self._name}"
         self._training_bytes = int(store.noted(self._training_name) or self._bytes)
-        """Of versions and updates. It has a note of its own, which an older agent ignores."""
+        """Of versions and updates. It has a note of its own."""
         self._new_training_bytes = 0
         """Those since the last ``count``, which may begin a month."""
         self._saved = self._since, self._bytes, self.budget_bytes

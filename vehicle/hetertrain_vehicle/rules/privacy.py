@@ -84,7 +84,7 @@ class Accounts(Record):
     """By digest; the one that was charged last is last."""
 
     def encode(self) -> bytes:
-        """Leave out defaults, so that an earlier agent reads a ledger without a yearly budget."""
+        """Return the ledger as MessagePack, without the fields that have their defaults."""
         encoded: bytes = msgpack.packb(self.model_dump(exclude_defaults=True))
         return encoded
 

@@ -51,6 +51,7 @@ HELD = {
     "resting": ("is idle: its job is not running", "are idle: their job is not running"),
     "standby": ("is idle until its next turn", "are idle until their next turn"),
     "link_closed": ("keeps its link closed", "keep their links closed"),
+    "needs_upgrade": ("is refused until you upgrade it", "are refused until you upgrade them"),
     "train_failed": ("has a failing trainer", "have failing trainers"),
 }
 """What keeps one node from training, and several, by what they do."""

@@ -202,7 +202,7 @@ def _undirected(plane: ControlPlane, job: Job) -> Iterator[Alert]:
 
 
 def _worsening(plane: ControlPlane, job: Job) -> Iterator[Alert]:
-    if (found := diverging(plane.stores, job, plane.live)) is not None:
+    if (found := diverging(plane.stores, job)) is not None:
         verb = "diverged before it completed" if job.state == "completed" else "is diverging"
         text = f"{job.name} {verb}: {found.text}."
         advice = " ".join([*(cause.text for cause in found.causes), found.recovery])

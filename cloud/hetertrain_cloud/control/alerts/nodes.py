@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.reasons import Code
 from hetertrain.core.recipe import RECIPE
+from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
 from hetertrain_cloud.control import cells
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.db.problems import many, some_names
@@ -34,12 +35,8 @@ def check(
     yield from _nodes(plane, transaction, counts, now)
     yield from _cells(transaction, now)
     for gateway, num in sorted(plane.live.omitted().items()):
-        lacks = (
-            "is cut off, and may lack vehicles" if num is None else f"lacks {many(num, 'vehicle')}"
-        )
-        yield raised(
-            "vehicles_unreported", f"The report of gateway {gateway} {lacks}.", name=gateway
-        )
+        text = f"The report of gateway {gateway} lacks {many(num, 'vehicle')}."
+        yield raised("vehicles_unreported", text, name=gateway)
 
 
 def _nodes(
@@ -55,6 +52,7 @@ def _nodes(
         return [row[0] for row, *_ in found]
 
     is_expiring = (Node.state == "active") & (Node.expires_at < now + EXPIRING)
+    is_outdated = (Node.state == "active") & Node.software.in_(OUTDATED)
     is_gateway = Node.role == GATEWAY_ROLE
     depots = transaction.scalars(select(Cell).where(Cell.is_depot)).all()
     in_depots = {name for each in depots for name in cells.gateway_names(each)}
@@ -68,6 +66,11 @@ def _nodes(
             find(Node.state == "pending") if counts.by_state()["pending"] else (),
             "node is waiting for approval",
             "nodes are waiting for approval",
+        ),
+        "nodes_outdated": (
+            find(is_outdated) if OUTDATED & counts.by_software.keys() else (),
+            f"node is refused until you upgrade it to {OLDEST_SUPPORTED} or later",
+            f"nodes are refused until you upgrade them to {OLDEST_SUPPORTED} or later",
         ),
         "certificates_expiring": (
             find(is_expiring) if counts.certificates_expiring else (),

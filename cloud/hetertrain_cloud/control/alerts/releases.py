@@ -104,13 +104,6 @@ def _has_successor(transaction: Transaction, release: Release) -> bool:
     return any(labels.items() <= release.labels.items() for labels in transaction.scalars(later))
 
 
-def release_alerts(
-    transaction: Transaction, states: Iterable[NodeState], now: datetime
-) -> Iterator[Found]:
-    """Look at rollouts, at stored verdicts, and at the vehicles' last heartbeats."""
-    return _rollouts(transaction, heard_from(transaction, states).ahead, now)
-
-
 def _rollouts(transaction: Transaction, ahead: Collection[str], now: datetime) -> Iterator[Found]:
     for release in transaction.scalars(
         select(Release).where(Release.state == Phase.ROLLING_OUT)

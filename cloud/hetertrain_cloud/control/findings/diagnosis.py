@@ -3,8 +3,9 @@
 What must hold is checked in the order in which one thing causes the next. The first
 check that fails is the answer, with what to do about it::
 
-    enrolled → certificate → broker → labels of a job → job runs → aggregator responds → online
-        → set to such a job → knows that it runs → rules allow it → trainer → model → takes part
+    enrolled → certificate → software → broker → labels of a job → job runs → aggregator responds
+        → online → set to such a job → knows that it runs → rules allow it → trainer → model
+        → takes part
 
 What lies behind a check that fails cannot be known, or does not matter yet.
 """
@@ -19,6 +20,7 @@ from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, TRAIN_
 from hetertrain.core.reasons import Code
 from hetertrain.core.rules.eligibility import NETWORK, TIME, Rule
 from hetertrain.core.rules.recording import AWAITED, Status
+from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
 from hetertrain.labels import label
 from hetertrain.ota.phrases import reworded
 from hetertrain.text import first_of
@@ -196,6 +198,14 @@ def _certificate(case: Case) -> str | Fault:
         "reaches the control plane, which renews certificates; restart it, or enrol it again"
     )
     return Fault(text, advice, url_path("nodes", case.node.name))
+
+
+def _software(case: Case) -> str | Fault:
+    version = case.said.agent if case.said and case.is_online else case.node.software
+    if version not in OUTDATED:
+        return version or ""
+    advice = f"upgrade it to {OLDEST_SUPPORTED} or later; it keeps its models and its queued update"
+    return Fault(f"The node runs version {version}, which the cloud refuses", advice)
 
 
 def _broker(case: Case) -> str | Fault:
@@ -463,6 +473,7 @@ def _taking_part(case: Case) -> str | Fault:
 CHECKS: dict[str, tuple[str, Callable[[Case], str | Fault]]] = {
     "enrolled": ("The node is enrolled", _enrolled),
     "certificate": ("Its certificate is valid", _certificate),
+    "software": ("Its software is supported", _software),
     "broker": ("The control plane is connected to the broker", _broker),
     "labels": ("A job accepts the node's labels", _labels),
     "job": ("The job is running", _job),

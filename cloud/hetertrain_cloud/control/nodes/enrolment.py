@@ -194,7 +194,7 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
 def _check_key_is_unused(change: Change, public_key: str) -> None:
     """Refuse another node's key, with which either could renew the other's certificate.
 
-    A decommissioned node's key passes, because agents up to 0.6.0 keep their key when renamed.
+    A decommissioned node's key passes, because that node can no longer renew.
     """
     holders = select(Node.name).where(Node.public_key == public_key, Node.state != "decommissioned")
     if change.transaction.scalar(holders.limit(1)) is not None:

@@ -123,7 +123,6 @@ def _has_trained(before: NodeState | None, state: NodeState) -> bool:
     """Tell whether a heartbeat shows an update that no failure has followed."""
     if not state.updates or state.doing == "loading":
         return False
-    # An older gateway's report has neither steps nor past failures.
     if not state.failure and (before is None or state.steps):
         return True
     return (

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from threading import Lock
 
-from sqlalchemy import update
+from sqlalchemy import select, update
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.software import FIRST, OTHER
+from hetertrain.core.software import OTHER, OUTDATED
 from hetertrain_cloud.control.db.tables import Node
 
 PENDING_MAX = 1_000_000
@@ -30,7 +30,7 @@ class SoftwareNews:
         """
         with self._lock:
             known = self._heard.get(node)
-            if version and (known or len(self._heard) < PENDING_MAX):
+            if (version or is_current) and (known or len(self._heard) < PENDING_MAX):
                 heard = is_current, version
                 self._heard[node] = heard if is_current else max(heard, known or heard)
 
@@ -48,12 +48,22 @@ class SoftwareNews:
         ]
 
 
-def store(transaction: Transaction, is_current: bool, version: str, names: list[str]) -> None:
-    """Store the version of some nodes. One that is not current replaces only none, or the first."""
-    rows = update(Node).where(Node.name.in_(names), Node.software.is_distinct_from(version))
+def store(transaction: Transaction, is_current: bool, version: str, names: list[str]) -> bool:
+    """Store the version of some nodes. One that is not current is stored only if none is known.
+
+    An empty version is stored as unknown, so that the node does not stay outdated.
+
+    Returns:
+        Whether one of them has become outdated, or is no longer.
+    """
+    stored = version or None
+    changed = [Node.name.in_(names), Node.software.is_distinct_from(stored)]
     if not is_current:
-        rows = rows.where(Node.software.is_(None) | (Node.software == FIRST))
-    transaction.connection().execute(rows.values(software=version))
+        changed.append(Node.software.is_(None))
+    before = transaction.scalars(select(Node.software).where(*changed).distinct()).all()
+    if before:
+        transaction.connection().execute(update(Node).where(*changed).values(software=stored))
+    return any((each in OUTDATED) != (version in OUTDATED) for each in before)
 
 
 def bounded(counts: Counter[str]) -> Counter[str]:

@@ -99,7 +99,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
     start = model_start(history) if job.excluded else 0
     split, differing = _split(plane, job, census), outliers(plane.stores, job)
     withdrawn = taken_back_versions(plane.database, job) if job.excluded else set()
-    divergence = diverging(plane.stores, job, plane.live)
+    divergence = diverging(plane.stores, job)
     standings = standings_of(plane.stores, job, is_diverging=divergence is not None)
     record, span, used = record_of(job), census.recording_span(job), _in_use(plane, job)
     coverage, dropouts = coverage_of(plane.stores, job, top)
@@ -303,8 +303,8 @@ def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> lis
         found.append(f"no node has the job's frozen tensors ({names}), so a release is refused")
     if summary.approximate:
         found.append(
-            f"{summary.approximate} of {summary.answered} nodes have an older agent, which "
-            "evaluates its own copy of a version, so the metrics are approximate: update the agents"
+            f"{summary.approximate} of {summary.answered} nodes evaluated their own copy of the "
+            "version, so the metrics are approximate"
         )
     return found
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 from cryptography import x509
@@ -20,9 +19,6 @@ from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.questions.rules import note_refusal
 
 REASON_CHARACTERS_MAX = 200
-_UNKNOWN_FIELD = re.compile(r"Definition: \w+: Extra inputs are not permitted")
-_TABLES_ONLY = re.compile(r"Definition: file: Field required|its owner lists no statistics_files")
-"""What an agent says of an evaluation that it takes for a question about a table."""
 
 
 def store(change: Change, name: str, replies: Sequence[Reply]) -> list[Reply]:
@@ -52,8 +48,6 @@ def store(change: Change, name: str, replies: Sequence[Reply]) -> list[Reply]:
             note_refusal(transaction, question, reply.node, "it is no longer in the fleet")
         elif reply.refusal and not reply.report:
             reason = printable(reply.refusal)[:REASON_CHARACTERS_MAX]
-            if (_TABLES_ONLY if question.model_digest else _UNKNOWN_FIELD).fullmatch(reason):
-                reason = "its agent is too old for this query: upgrade it"
             note_refusal(transaction, question, reply.node, reason)
         elif report is None or not report.fits(plan) or report.envelope.node != reply.node:
             note_refusal(transaction, question, reply.node, "its report is malformed")

@@ -120,7 +120,7 @@ def figure_doubts(
         if not (name in wanted or figure.pooled or figure.unpooled):
             continue
         if not figure.pooled and record.source == "nodes":
-            why = f": {figure.unpooled:,} gave no statistics, as behind an older gateway"
+            why = f": {figure.unpooled:,} gave no statistics"
             yield f"{name} is a mean over nodes, not a pooled metric{why * bool(figure.unpooled)}"
         if figure.dominant:
             if place:  # ``dominated`` has the headline.

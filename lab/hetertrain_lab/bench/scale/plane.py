@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from hetertrain.core.messages import GATEWAY_ROLE, NodeState
+from hetertrain.core.reasons import Code
 from hetertrain.wire import topics
 from hetertrain_cloud.control import users
 from hetertrain_cloud.control.db.database import Database
@@ -104,6 +105,7 @@ def heartbeat(number: int, turn: int) -> NodeState:
         version=turn,
         doing=("not_eligible" if must_not else "training") if is_online else "offline",
         waiting_for=f"Vehicle.Speed < 1: it is {number}" if must_not else "",
+        reasons={Code.RULE: ("Vehicle.Speed < 1", str(number))} if must_not else {},
         steps=100 * turn,
         updates=turn,
         bytes_up=20_000 * turn,

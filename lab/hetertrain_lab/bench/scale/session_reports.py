@@ -1,8 +1,7 @@
-"""Measures what a shard's reports cost, against the report of gateways up to 0.7.0.
+"""Measures what a shard's reports cost.
 
 A gateway's ``CellReport`` feeds a control plane's listener and rollouts in this process, on a
 virtual clock and with a real SQLite database. Each heartbeat has new figures for all its releases.
-Only the vehicles behind today's gateway sign them, so the signatures count against it.
 """
 
 from __future__ import annotations
@@ -29,12 +28,10 @@ from hetertrain.identity.security import Signer, load_or_make_key
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.signed_states import with_signature
 from hetertrain.transport import mqtt
-from hetertrain.upgrade import old_members
 from hetertrain.wire import topics
 from hetertrain.wire.cell_status import CellStatus, StatusTaken
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.reports import CellMembers
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.origin import Origin
@@ -61,21 +58,15 @@ _GATEWAY = NodeState(
 
 def measure_reports(bench: Bench, num_vehicles: int) -> list[Results]:
     """Return a row for each of ``FLEETS``, with the costs of one vehicle in one report."""
-    new, old = (Shard(bench.new_directory(), num_vehicles, is_old=each) for each in (False, True))
-    rows: list[Results] = []
-    with closing(new.plane.database), closing(old.plane.database):
-        for shard in (new, old):
-            shard.step(1)  # The first report creates all records.
+    shard, rows = Shard(bench.new_directory(), num_vehicles), list[Results]()
+    with closing(shard.plane.database):
+        shard.step(1)  # The first report creates all records.
         for fleet, (period, num_reports) in FLEETS.items():
-            # They alternate, so that a change in the machine's speed affects both.
-            steps = [(*new.step(period), *old.step(period)) for _ in range(num_reports)]
-            size, cpu, old_size, old_cpu = (
-                sum(each) / num_reports for each in zip(*steps, strict=True)
-            )
+            steps = [shard.step(period) for _ in range(num_reports)]
+            size, cpu = (sum(each) / num_reports for each in zip(*steps, strict=True))
             rows.append(
-                {"fleet": fleet, "reported": new.num_reported(), "old_reported": old.num_reported()}
-                | {"bytes": round(size), "bytes_ratio": round(size / old_size, 2)}
-                | {"cpu_microseconds": round(1e6 * cpu), "cpu_ratio": round(cpu / old_cpu, 2)}
+                {"fleet": fleet, "reported": shard.num_reported(), "bytes": round(size)}
+                | {"cpu_microseconds": round(1e6 * cpu)}
             )
             bench.on_progress(len(rows) / len(FLEETS))
     return rows
@@ -84,8 +75,8 @@ def measure_reports(bench: Bench, num_vehicles: int) -> list[Results]:
 class Shard:
     """One gateway's vehicles, and a control plane that hears only its reports."""
 
-    def __init__(self, directory: Path, num_vehicles: int, *, is_old: bool) -> None:
-        self._is_old, self._seconds, self._random = is_old, 0.0, random.Random(0)  # noqa: S311
+    def __init__(self, directory: Path, num_vehicles: int) -> None:
+        self._seconds, self._random = 0.0, random.Random(0)  # noqa: S311
         self._names = [f"car-{index}" for index in range(num_vehicles)]
         self.plane = _control_plane(directory, lambda: self._seconds)
         self._sign = _enrol(self.plane, directory, self._names).sign
@@ -100,11 +91,10 @@ class Shard:
     def step(self, period: int) -> tuple[float, float]:
         """Deliver a report, and return its bytes and the CPU seconds for each reported vehicle."""
         frames, live = list(self.frames(period)), self.plane.live
-        kind: Any = CellMembers if self._is_old else CellStatus
         live.see(_GATEWAY)
         began = time.process_time()
         for frame in frames:
-            self._listener.hear_members(unpack_as(kind, frame))
+            self._listener.hear_members(unpack_as(CellStatus, frame))
         self._rollouts.hear()
         seconds, num = time.process_time() - began, self.num_reported()
         for number in live.pop_reports().values():
@@ -120,14 +110,9 @@ class Shard:
             state = self._downlink.nodes[node] = self._heartbeat(node)
             event = mqtt.Received(topics.state(node, JOB, SHARD), pack(state))
             self._report.handle_south(event, now - self._random.uniform(0, REPEAT_SECONDS))
-        if self._is_old:
-            head = CellStatus(job=JOB, cell=SHARD, number=number, part=0, parts=1)
-            heard = ((state, 1.0) for state in self._downlink.nodes.values())
-            yield from map(pack, old_members.parts_of(head, heard))
-        else:
-            self._sent.clear()
-            self._report.tick(now)
-            yield from (each.frame for each in self._sent)
+        self._sent.clear()
+        self._report.tick(now)
+        yield from (each.frame for each in self._sent)
 
     def num_reported(self) -> int:
         """Count the vehicles that are online, as far as their releases' states are stored."""
@@ -164,7 +149,7 @@ class Shard:
             step_seconds=some.random(),
             metrics={"mae": some.random()},
             received=tuple(some.randrange(1 << 22) for _ in range(5)),
-            releases=states if self._is_old else with_signature(node, states, at, self._sign),
+            releases=with_signature(node, states, at, self._sign),
             **counts,
         )
 

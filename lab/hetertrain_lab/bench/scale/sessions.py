@@ -25,7 +25,6 @@ from hetertrain_lab.bench.scale.session_reports import measure_reports
 from hetertrain_lab.bench.scale.session_rights import try_rights
 
 CONNECT_SECONDS_MAX, CORE_PERCENT_MAX, PAGE_SECONDS_MAX = 300.0, 10.0, 1.0
-REPORT_CPU_RATIO_MAX = 1.2
 GROWTH_MAX = 1.25
 """Of a cost per node, from the small fleet to the large one: linear, with a quarter for noise."""
 GROWING = ("enrol_seconds", "connect_seconds", "job_seconds", "cloud_mib", "broker_mib")
@@ -237,8 +236,6 @@ def targets(results: Results, growth: list[Results], num_nodes: int) -> list[Res
     has_killed = bool(results["acknowledged_before_kill"] and results["training_resumes"])
     reports = results["shard_reports"]
     unreported = max(num_nodes - each["reported"] for each in reports)
-    size = max(each["bytes_ratio"] for each in reports)
-    cpu = reports[0]["cpu_ratio"]  # Nearly all vehicles of a fleet this large are idle.
     return [
         at_most(
             f"seconds until {num_nodes:,} are connected and hold the model",
@@ -253,8 +250,6 @@ def targets(results: Results, growth: list[Results], num_nodes: int) -> list[Res
         at_most("seconds until all are back", results["return_seconds"], CONNECT_SECONDS_MAX),
         at_most("seconds for the fleet page", results["fleet_page_seconds"], PAGE_SECONDS_MAX),
         at_most("vehicles that a shard does not report", unreported, 0),
-        at_most("a reported vehicle's bytes, over the old report's", size, 1),
-        at_most("an idle vehicle's CPU time, over the old report's", cpu, REPORT_CPU_RATIO_MAX),
         *(
             at_most(f"growth per node of {each['figure']}", each["ratio_per_node"], GROWTH_MAX)
             for each in growth

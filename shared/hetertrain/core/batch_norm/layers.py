@@ -30,8 +30,6 @@ class Layer:
     variance: slice
     counter: int
     """The index of its ``num_batches_tracked`` among the integers."""
-    is_first: bool = False
-    """Whether the model begins with it, so that its inputs do not change with the weights."""
 
     @property
     def channels(self) -> int:
@@ -41,7 +39,6 @@ class Layer:
 
 def layers_of(places: Iterable[TensorPlace]) -> tuple[Layer, ...]:
     """Find the layers whose means, variances and counter are all shared; tied ones count once."""
-    places = tuple(places)
     shared, layers = {p.name: p for p in places if p.role.travels and not p.tied_to}, []
     for variance in (each for each in shared.values() if each.is_variance and each.size):
         prefix = variance.name.removesuffix("running_var")
@@ -49,8 +46,7 @@ def layers_of(places: Iterable[TensorPlace]) -> tuple[Layer, ...]:
         has_counter = count and count.role is Role.INTEGER and count.size == 1
         if mean and count and has_counter and mean.is_statistic and mean.size == variance.size:
             means, variances = (slice(p.start, p.start + p.size) for p in (mean, variance))
-            is_first = places[0].name.rpartition(".")[0] == (name := prefix.removesuffix("."))
-            layers.append(Layer(name, means, variances, count.start, is_first))
+            layers.append(Layer(prefix.removesuffix("."), means, variances, count.start))
     return tuple(layers)
 
 

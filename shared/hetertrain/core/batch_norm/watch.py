@@ -41,8 +41,8 @@ DEFERRALS_MAX = 16
 """A decision waits for at most so many versions for other gateways' backlogs."""
 _OFF = "fix_batch_norm is off"
 _OLDER = (
-    "{} of the last {} vehicles cannot train with fixed statistics: they or their gateways are "
-    "older than 0.8.0, they run a loop of their own, or the layers are not PyTorch's BatchNorm"
+    "{} of the last {} vehicles cannot train with fixed statistics: they run a loop of "
+    "their own, or the layers are not PyTorch's BatchNorm"
 )
 
 
@@ -90,8 +90,6 @@ class Watch:
     """Whether nodes take turns, and have main classes of their own. A batch's mean then subtracts
     that class from its examples. The aggregator keeps this up to date."""
     _panel: Panel[Batches] = field(init=False)
-    _first: dict[str, tuple[int, Batches]] = field(default_factory=dict)
-    """By node, its newest values for the layer that ``is_first``, and the version at that time."""
     _reports: list[tuple[str, dict[str, Sample]]] = field(default_factory=list)
     """Each has a node, and its samples by layer."""
     _obeys: dict[str, tuple[int, bool]] = field(default_factory=dict)
@@ -129,8 +127,7 @@ class Watch:
         self._obeys.pop(node, None)
         self._obeys[node] = newest.version, bool(content)
         if len(self._obeys) > self.rules.fleet_nodes:
-            del self._obeys[oldest := next(iter(self._obeys))]
-            self._first.pop(oldest, None)
+            del self._obeys[next(iter(self._obeys))]
         are_fixed = is_fixed(newest.integers)
         is_current = content.startswith(WHILE_FIXED) == are_fixed
         if not is_current or not (report := decode_report(content, self.layers)):
@@ -157,13 +154,6 @@ class Watch:
             if batches := report[layer.name]:
                 ratio = mean_ratio((running.mean - batches.mean) ** 2, batches.variance)
                 offset = max(offset, ratio - batches.noise)
-                if layer.is_first:
-                    self._first[node] = newest.version, batches
-            elif layer.is_first and node in self._first:
-                # An agent of 0.8.0 sends no values if its own running means fit. Those follow its
-                # own steps, so what it has measured earlier is closer than the version's.
-                at, earlier = self._first[node]
-                batches = earlier if newest.version - at <= MEMORY_VERSIONS else None
             found[layer.name] = batches or running
         youth = max(rules.young_versions, LAG_FACTOR * lag) / max(1, self._num_versions - lag)
         threshold = inf if offset < rules.usual_ratio else rules.unlike_ratio * max(1, youth)
@@ -232,7 +222,7 @@ class Watch:
     def _change(self, decision: Decision, status: Status) -> Decision:
         """Return a ``decision``, and forget all that was measured with the statistics before it."""
         self.status, self.fit, self._panel = status, None, Panel(self.rules)
-        self._first, self._reports, self._num_reports = {}, [], 0
+        self._reports, self._num_reports = [], 0
         self._deferred, self._num_deferrals = "", 0
         return decision
 

@@ -87,7 +87,7 @@ class ClassPool:
     def _is_ready(self, fleet_size: int) -> bool:
         """Tell whether the reports speak for the fleet.
 
-        Older agents and owners who refuse never report, so the others must do without a quorum. A
+        The vehicles of owners who refuse never report, so the others must do without a quorum. A
         few faulty nodes must not hasten that: it takes half of a quorum, which is more than a third
         of the fleet, and most of them must have reported again since the last new node.
         """

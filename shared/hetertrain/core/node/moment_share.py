@@ -20,7 +20,7 @@ USUAL_VALUE_BYTES = 0.05
 """Later updates have at least this many bytes for each value, however short the first ones are."""
 EXPIRY_AGES = 4
 """The fleet's summary expires after this many of the ages at which the cloud renews it. A node
-behind an older gateway, for example, gets no newer one."""
+behind an offline gateway, for example, gets no newer one."""
 Pooled = FleetMoments | FleetClasses
 """What the cloud makes of nodes' reports, and gives back to those that train."""
 P = TypeVar("P", FleetMoments, FleetClasses)

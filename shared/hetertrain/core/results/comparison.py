@@ -88,7 +88,7 @@ def gain_over(
     paired = {
         node
         for node in candidate.keys() & released.keys()
-        # An older agent evaluates only its own copy of the newest version.
+        # A stored result without a request is of the node's own copy of a version.
         if None not in (candidate[node].request, released[node].request)
         and not released[node].failure
         and (candidate[node].failure or has_same_data(candidate[node], released[node]))

@@ -63,8 +63,8 @@ class Result:
     version: Annotated[int, Field(ge=-1, lt=1 << 62)] = -1
     """That of the ``Candidate``."""
     request: Count | None = 0
-    """The ``Candidate.request`` that it answers. None: an older agent evaluated its own copy of
-    the version, which is compressed and includes unsent progress."""
+    """The ``Candidate.request`` that it answers. None occurs only in stored results, which a node
+    measured on its own copy of the version. An aggregator ignores a new one."""
 
     def value(self, metric: str) -> float | None:
         """Return a metric; None: it is missing, not finite, a placeholder, or of no example."""
@@ -156,7 +156,7 @@ class Summary:
     problems: dict[str, str]
     """By node, why it lacks a value; at most ``NAMED_MAX``."""
     approximate: int
-    """Nodes whose older agent evaluated its own copy of the model."""
+    """Only in stored summaries: the nodes that evaluated their own copy of the model."""
     differing: tuple[str, ...]
     """If no node has the job's frozen tensors: those that differ. The figures are then of the
     nodes' own models."""

@@ -169,21 +169,6 @@ def first_unmet(rules: Sequence[Rule], signals: Signals) -> str:
     return next((rule.shown(signals) for rule in rules if not rule.holds(signals)), "")
 
 
-def rule_of(shown: str) -> str:
-    """Return what a rule asks for, of the text that ``first_unmet`` gave, without what is the case:
-    the same for all vehicles that it holds.
-    """
-    return " or ".join(asked for asked, _ in conditions_of(shown))
-
-
-def conditions_of(shown: str) -> list[tuple[str, str]]:
-    """Return each condition of a rule that ``first_unmet`` gave, and what is the case; empty where
-    that is not said.
-    """
-    parts = [part.partition(_IS) for part in shown.split(_OR)]
-    return [(asked, found) for asked, _, found in parts]
-
-
 def version_number(text: str) -> float:
     """Return a version as a number that grows with it: 2.10 is more than 2.9.
 

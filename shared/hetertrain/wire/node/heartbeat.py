@@ -17,7 +17,7 @@ UNANSWERED_SECONDS_MAX = PACED_SECONDS_MAX = 30.0
 PACED_STEPS_MAX = 10
 """A period of more steps than this does not lengthen the heartbeat interval any further."""
 WINDOW_REPEAT_SECONDS = 35.0
-"""Heartbeats repeat a release's window this long, as an older gateway samples them every 30 s."""
+"""Heartbeats repeat a release's window this long, so that one lost heartbeat does not lose it."""
 SKIP_PAUSE_SECONDS = 300.0
 """The cause of skipped batches is repeated likewise, and after further skips at most so often."""
 _STATISTICS = (

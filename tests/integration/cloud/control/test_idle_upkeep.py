@@ -12,13 +12,14 @@ import pytest
 import hetertrain_cloud
 from hetertrain.core.messages import Assignment
 from hetertrain.wire import topics
-from hetertrain.wire.reports import CellMembers, Member
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.upkeep.ledger import Ledger
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.server.inventories import REPEAT_SECONDS, Inventories
 from hetertrain_cloud.server.orders import Orders
+from tests.support.builders import make_state
 from tests.support.cloud.control import JOB, Bench, enrol, say
+from tests.support.cloud.depot import relay
 
 SOURCE = str(Path(hetertrain_cloud.__file__).parent)
 
@@ -54,11 +55,7 @@ class Leader:
         """Let vehicles connect, and send them assignments that they do not confirm."""
         if gateway:
             say(self.bench, gateway, role="edge", heartbeat_seconds=240)
-            members = tuple(Member(node=car, tier="t1") for car in cars)
-            part = CellMembers(
-                job="fleet", cell=gateway, number=1, part=0, parts=1, members=members
-            )
-            self.live.on_members(part, cars)
+            relay(self.live, gateway, *map(make_state, cars))
         for car in cars:
             if not gateway:
                 say(self.bench, car, heartbeat_seconds=240)

@@ -21,7 +21,6 @@ from hetertrain.storage.store import WAIT_SECONDS
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import FrameRefused, Outgoing
-from hetertrain.wire.outdated import OUTDATED
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain.wire.transfer import content_digest
 from hetertrain_cloud.aggregator.driver import JobDriver
@@ -158,7 +157,9 @@ def test_every_reason_is_explained() -> None:
     }
     assert {"frame_signature", "frame_chunk"} <= frames
     frames |= {"frame_unsigned", "frame_results"}  # The job's evaluation refuses these.
-    assert {f"frame_{OUTDATED.reason}", "state_copied"} | frames | set(Reason) == set(EXPLANATIONS)
+    assert {"frame_version", "frame_outdated", "state_copied"} | frames | set(Reason) == set(
+        EXPLANATIONS
+    )
 
 
 class Wire:

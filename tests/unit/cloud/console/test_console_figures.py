@@ -142,7 +142,8 @@ def test_a_failed_release_does_not_hide_the_complete_one():
     ],
 )
 def test_the_diagnosis_names_tensors_but_no_past_crash(failure, failures, is_named):
-    found = explain(says("training", failure=failure, train_failures=failures))
+    reasons = {"model_mismatch": ()} if is_named else {}
+    found = explain(says("training", failure=failure, train_failures=failures, reasons=reasons))
     assert (failure in found.summary) == is_named
 
 

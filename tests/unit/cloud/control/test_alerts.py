@@ -13,6 +13,10 @@ import pytest
 from hetertrain.core.frames import unpack
 from hetertrain.errors import FrameError
 from hetertrain_cloud.control import alerts
+from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, SEVERITIES
+from hetertrain_cloud.control.alerts.credentials import certificate_alerts, is_ending
+from hetertrain_cloud.control.alerts.jobs import refusal_alerts
+from hetertrain_cloud.control.alerts.server import disk_alerts
 from hetertrain_cloud.control.db.tables import Claim
 from tests.support.cloud.alerts import NOW, ago, of_job
 from tests.support.cloud.control import Bench, control_plane, enrol
@@ -83,7 +87,7 @@ def test_certificates_that_expire_are_named_in_time(
     authority_days: int, server_days: int, expected: list[str]
 ) -> None:
     servers = {"the API": NOW + timedelta(days=server_days), "control": None}
-    found = alerts.certificate_alerts(NOW + timedelta(days=authority_days), servers, NOW)
+    found = certificate_alerts(NOW + timedelta(days=authority_days), servers, NOW)
     assert [f"{alert.severity} {alert.code}" for alert in found] == expected
 
 
@@ -92,19 +96,19 @@ def test_certificates_that_expire_are_named_in_time(
     [(None, []), (0.5, []), (0.09, ["warning"]), (0.01, ["critical"])],
 )
 def test_a_full_disk_is_named_in_time(free_share: float | None, expected: list[str]) -> None:
-    assert [alert.severity for alert in alerts.disk_alerts(free_share, 10**9)] == expected
+    assert [alert.severity for alert in disk_alerts(free_share, 10**9)] == expected
 
 
 @pytest.mark.parametrize(
-    ("life_hours", "left_hours", "is_ending"),
+    ("life_hours", "left_hours", "expected"),
     [(1, 0.9, False), (1, 0.2, True), (24, 7, False), (24, 6, True), (720, 25, False)],
 )
 def test_a_claim_is_ending_when_little_is_left_of_its_life(
-    life_hours: float, left_hours: float, is_ending: bool
+    life_hours: float, left_hours: float, expected: bool
 ) -> None:
     expires_at = NOW + timedelta(hours=left_hours)
     claim = Claim(created_at=expires_at - timedelta(hours=life_hours), expires_at=expires_at)
-    assert alerts.is_ending(claim, NOW) is is_ending
+    assert is_ending(claim, NOW) is expected
 
 
 @pytest.fixture
@@ -170,11 +174,10 @@ def test_nodes_are_counted_and_the_first_are_named(bench: Bench, num: int, texts
 
 def test_every_alert_says_when_it_is_raised_and_what_to_do() -> None:
     by_reason = {"updates_refused"}
-    for code, entry in alerts.CATALOGUE.items():
-        assert entry.severity in alerts.SEVERITIES
+    for code, entry in CATALOGUE.items():
+        assert entry.severity in SEVERITIES
         assert entry.condition.endswith(".")
         assert entry.advice.endswith(".") or code in by_reason
-        assert alerts.KNOWN[code] == (entry.kind, entry.severity, entry.advice)
 
 
 @pytest.mark.parametrize(("frame", "count"), [(b"", 0), (b"hello", 1)])
@@ -183,4 +186,4 @@ def test_a_doctors_empty_message_raises_no_alert(frame, count):
         unpack(frame)
     row = {"reason": f"frame_{refused.value.reason}", "detail": str(refused.value), "count": 2}
     history = Mock(refusals=lambda _: [row | {"node": "car-1", "at": NOW.timestamp()}])
-    assert len([*alerts.refusal_alerts("fleet", history, NOW)]) == count
+    assert len([*refusal_alerts("fleet", history, NOW)]) == count

@@ -11,10 +11,11 @@ import pytest
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NOT_ELIGIBLE, JobOrder
 from hetertrain.core.node.states import State
+from hetertrain.core.reasons import Code, Coded
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case, explain
-from tests.support.builders import make_state
+from tests.support.builders import make_state, unmet_rule
 from tests.support.cloud.depot import route
 from tests.support.cloud.diagnosis import CHARGING, NOW, TRAINS, case, job, says
 from tests.support.nodes.vehicle import Wire, at_work
@@ -133,20 +134,20 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
         "could not train and stopped 2 h ago: task_invalid: it cannot be imported.",
     ),
     "link closed by a rule": (
-        left("link_closed", "network in wifi, ethernet: it is cellular"),
+        left("link_closed", unmet_rule("network in wifi, ethernet", "cellular")),
         "online",
         "waiting",
         "The node keeps its link closed. The link is cellular: job fleet requires network in wifi, "
         "ethernet. It may continue training meanwhile.",
     ),
     "link closed by a budget": (
-        left("link_closed", "this month's 500 MB over cellular are used up"),
+        left("link_closed", Coded.of(Code.BUDGET, "this month's 500 MB over cellular are used up")),
         "online",
         "waiting",
         "The owner's budget is used up: this month's 500 MB over cellular are used up.",
     ),
     "moves": (
-        left("link_closed", "goes over to cell rsu-7"),
+        left("link_closed", Coded.of(Code.SWITCHING, "goes over to cell rsu-7")),
         "online",
         "waiting",
         "The node is reconnecting: goes over to cell rsu-7.",
@@ -168,44 +169,51 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
     ),
     "not ordered": (says("resting", "the job's start"), "ordered", "waiting", "does not know yet"),
     "not charging": (
-        says(NOT_ELIGIBLE, f"{CHARGING}: it is false"),
+        says(NOT_ELIGIBLE, unmet_rule(CHARGING, "false")),
         "eligible",
         "failing",
         f"The vehicle is not charging: job fleet requires {CHARGING}.",
     ),
     "one of two": (
-        says(NOT_ELIGIBLE, f"Vehicle.Speed < 1: it is 52; or {CHARGING}: it is false"),
+        says(NOT_ELIGIBLE, unmet_rule(f"Vehicle.Speed < 1 or {CHARGING}", "52", "false")),
         "eligible",
         "failing",
         "The vehicle is moving and the vehicle is not charging: job fleet requires Vehicle.Speed "
         f"< 1 or {CHARGING}.",
     ),
     "not known": (
-        says(NOT_ELIGIBLE, "Vehicle.Battery.Level > 20: it is not known"),
+        says(NOT_ELIGIBLE, unmet_rule("Vehicle.Battery.Level > 20", None)),
         "eligible",
         "failing",
         "Level is not known: its owner requires Vehicle.Battery.Level > 20.",
     ),
     "not the time": (
-        says(NOT_ELIGIBLE, "time in 22:00-06:00"),
+        says(NOT_ELIGIBLE, unmet_rule("time in 22:00-06:00")),
         "eligible",
         "failing",
         "It is outside the allowed hours: its owner requires time in 22:00-06:00.",
     ),
     "no budget": (
-        says(NOT_ELIGIBLE, "today's 300 s of processor time are used up"),
+        says(NOT_ELIGIBLE, Coded.of(Code.BUDGET, "today's 300 s of processor time are used up")),
         "eligible",
         "failing",
         "The owner's budget is used up: today's 300 s of processor time are used up.",
     ),
     "ahead of its budget": (
-        says(NOT_ELIGIBLE, "today's share of this month's 50 MB over cellular is spent"),
+        says(
+            NOT_ELIGIBLE,
+            Coded.of(
+                Code.MONTHLY_BUDGET, "today's share of this month's 50 MB over cellular is spent"
+            ),
+        ),
         "eligible",
         "failing",
         "The owner's monthly budget pauses training: today's share",
     ),
     "no disk": (
-        says(NOT_ELIGIBLE, "12 MiB of state are over the 10 that it may take"),
+        says(
+            NOT_ELIGIBLE, Coded.of(Code.BUDGET, "12 MiB of state are over the 10 that it may take")
+        ),
         "eligible",
         "failing",
         "The owner's budget is used up: 12 MiB",
@@ -240,20 +248,28 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
     "another agent": (says("dreaming", "sheep"), "taking_part", "unknown", "dreaming"),
     "gateway joins": (gateway("joining", "the first model"), "model", "waiting", "first model"),
     "gateway alone": (
-        gateway("collecting", "no active node is connected"),
+        gateway("collecting", Coded.of(Code.NO_MEMBERS, "no active node is connected")),
         "taking_part",
         "waiting",
         "No node is connected to the gateway",
     ),
     "gateway full": (
-        gateway("collecting", "the inbox is full (64 of 64 MiB), nodes keep their updates"),
+        gateway(
+            "collecting",
+            Coded.of(Code.INBOX_FULL, "the inbox is full (64 of 64 MiB), nodes keep their updates"),
+        ),
         "taking_part",
         "failing",
         "The gateway accepts no more updates: the inbox is full",
     ),
-    "own work begins": (gateway("collecting; own work starts", ""), "trainer", "waiting", "start"),
+    "own work begins": (
+        gateway(Coded.of(Code.TRAINER_STARTING, "collecting; own work starts"), ""),
+        "trainer",
+        "waiting",
+        "start",
+    ),
     "own work ended": (
-        gateway("collecting; own work ended with code 3, its log says why; again in 2 s", "x"),
+        gateway(Coded.of(Code.TRAINER_ENDED, "collecting; own work ended with code 3"), "x"),
         "trainer",
         "failing",
         "The gateway collects updates, but does not train: own work ended with code 3",
@@ -307,11 +323,11 @@ def test_what_will_stop_a_node_that_still_trains_is_named() -> None:
 
 
 def test_a_rule_that_the_job_does_not_have_is_the_owners() -> None:
-    held = explain(says(NOT_ELIGIBLE, "Vehicle.Speed < 5: it is 7"))
+    held = explain(says(NOT_ELIGIBLE, unmet_rule("Vehicle.Speed < 5", "7")))
     by_code = {check.code: check for check in held.checks}
     assert held.summary == "The vehicle is moving: its owner requires Vehicle.Speed < 5."
     assert by_code["eligible"].link is None
-    jobs = explain(says(NOT_ELIGIBLE, f"{CHARGING}: it is false"))
+    jobs = explain(says(NOT_ELIGIBLE, unmet_rule(CHARGING, "false")))
     assert {check.link for check in jobs.checks if check.code == "eligible"} == {"/jobs/fleet"}
 
 

@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 
 from hetertrain.core.messages import NOT_ELIGIBLE
-from hetertrain.core.rules.eligibility import first_unmet, parse_rules, rule_of
+from hetertrain.core.reasons import Code, Coded
 from hetertrain_cloud.control.nodes import events
 from hetertrain_cloud.control.nodes.events import GATHER_SECONDS, Event, EventLog
 from hetertrain_cloud.control.nodes.fleet import NodeFilter, doing_now
 from hetertrain_cloud.control.nodes.live import ONLINE_SECONDS
 from hetertrain_cloud.control.nodes.node_reasons import held_by
+from tests.support.builders import unmet_rule
 from tests.support.cloud.events import Fleet
 from tests.support.nodes.conversation import STATE
 
@@ -82,10 +83,10 @@ def test_a_sync_a_tunnel_and_a_loading_trainer_are_no_change_of_work(fleet: Flee
 def test_the_value_of_a_signal_that_holds_a_vehicle_is_no_news_and_another_rule_is(
     fleet: Fleet,
 ) -> None:
-    fleet.say(doing=NOT_ELIGIBLE, waiting_for="Vehicle.Speed < 1: it is 50")
-    fleet.say(doing=NOT_ELIGIBLE, waiting_for="Vehicle.Speed < 1: it is 30")
+    fleet.say(doing=NOT_ELIGIBLE, waiting_for=unmet_rule("Vehicle.Speed < 1", "50"))
+    fleet.say(doing=NOT_ELIGIBLE, waiting_for=unmet_rule("Vehicle.Speed < 1", "30"))
     assert fleet.told() == []
-    fleet.say(doing=NOT_ELIGIBLE, waiting_for="time in 22:00-06:00")
+    fleet.say(doing=NOT_ELIGIBLE, waiting_for=unmet_rule("time in 22:00-06:00"))
     fleet.say(doing="training")
     assert [kind for kind, _ in fleet.told()] == [NOT_ELIGIBLE, "training_began"]
 
@@ -137,22 +138,16 @@ def test_events_are_taken_oldest_first() -> None:
     assert [event.at for event in log.pop_due(5.0)] == [1.0, 2.0, 3.0]
 
 
-@pytest.mark.parametrize(
-    "rule", ["Vehicle.Speed < 1", "time in 22:00-06:00", "a == x or network in wifi, ethernet"]
-)
-def test_what_a_rule_asks_for_is_read_from_what_it_said(rule: str) -> None:
-    for signals in ({}, {"Vehicle.Speed": 52.0, "a": "y", "time": 700.0}):
-        assert rule_of(first_unmet(parse_rules([rule]), signals)) == rule
-
-
 def test_who_never_arrives_in_another_cell_is_missing(fleet: Fleet) -> None:
-    fleet.say(is_online=False, doing="link_closed", waiting_for="goes over to cell rsu-7")
+    switches = Coded.of(Code.SWITCHING, "goes over to cell rsu-7")
+    fleet.say(is_online=False, doing="link_closed", waiting_for=switches)
     assert doing_now(*fleet.live.presence(["car-1"])[0]) == "offline"
 
 
 def test_a_budget_is_the_same_for_all_vehicles_that_it_holds() -> None:
     texts = [f"{mib} MiB of state are over the 10 that it may take" for mib in (11, 12)]
-    states = [replace(STATE, doing=NOT_ELIGIBLE, waiting_for=text) for text in texts]
+    said = {"doing": NOT_ELIGIBLE, "reasons": {Code.BUDGET: ("at most 10 MiB of state",)}}
+    states = [replace(STATE, waiting_for=text, **said) for text in texts]
     assert {held_by(state) for state in states} == {"at most 10 MiB of state"}
 
 

@@ -5,6 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from hetertrain.core.messages import NOT_ELIGIBLE, STANDBY
+from hetertrain.core.reasons import Code, Coded
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import node
 from hetertrain_cloud.control.alerts.jobs import refusal_alerts
@@ -15,7 +16,7 @@ from tests.support.cloud.diagnosis import NOW, case, job
 from tests.support.cloud.events import Fleet
 from tests.support.privacy.diagnosis import private
 
-ALL_SENT = "it has sent all 10 reports of the plan"
+ALL_SENT = Coded.of(Code.REPORTS_SENT, "it has sent all 10 reports of the plan")
 
 
 def first_fault(known):

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from hetertrain.task import Node, find_task
+from hetertrain.task import Node
 from hetertrain_lab.bench.harness import Bench, tables
 from hetertrain_lab.bench.learning import models
 from hetertrain_lab.bench.pretrained.baselines import Rounds, in_rounds, turn
@@ -143,11 +143,6 @@ def test_a_fleet_trains_the_adapters_of_a_tiny_language_model():
     assert 0 <= found["final_accuracy"] <= 1
     rounds = replace(CONTESTS[1], workload=tiny, rounds_seconds_max=15)
     assert 0 <= models.run_side(rounds, "rounds", 1)["final_accuracy"] <= 1
-
-
-def test_the_earlier_benchmarks_names_still_work(tmp_path):
-    scenario = models.scenario_of("resnet18", "sap", 0.01, tmp_path, models.STEPS)
-    assert find_task(scenario.learning.task) is models.ResNetTask
 
 
 @pytest.mark.soak

@@ -228,13 +228,6 @@ def test_an_excluded_car_has_no_part_in_the_statistics():
     assert cloud.model.vector[2::2].tolist() == [0, 1]
 
 
-def test_an_agent_whose_own_running_means_fit_still_counts_with_what_it_has_measured():
-    cloud = Cloud(model=replace(START, vector=np.float32([1, 1, 0.3, 0.3, 1, 1])))
-    cloud.hear([report(2), report(0), report(-2)], 1)
-    assert cloud.hear([USUAL, report(0), report(-2)])
-    assert cloud.model.vector[2] == 0
-
-
 def check(mean, variance=1.0, *, is_raw=True):
     found = Batches(np.resize(mean, 2), np.resize(variance, 2), is_raw=is_raw)
     return encode_report({"norm": found}, LAYERS, is_fixed=True)

@@ -12,7 +12,7 @@ import pytest
 
 from hetertrain.core.results.divergence import Divergence, Point, find_divergence
 from hetertrain.core.results.evaluation import Headline, Result, summarise
-from hetertrain_cloud.control.findings.divergence import _point, is_older
+from hetertrain_cloud.control.findings.divergence import _point
 from hetertrain_cloud.store.evaluation_record import Record
 
 R2, MSE = Headline("r2", "max"), Headline("mse", "min")
@@ -203,11 +203,6 @@ def test_a_good_mean_of_the_few_nodes_that_still_have_a_value_is_not_good() -> N
     assert rounds(few | {"d": 0.1}, few | {"d": 0.1}) is not None
     most = {"a": 0.1, "b": None, "c": 3.0}
     assert rounds(most, most) is None
-
-
-def test_releases_before_the_stable_one_are_older() -> None:
-    assert all(map(is_older, ("", "0.1.0", "0.3.9")))
-    assert not any(map(is_older, ("0.4.0.dev0", "0.4.0", "0.10.1", "1.0", "own-build")))
 
 
 SOUND = {"a": 0.1, "b": 0.2, "c": 1.0, "d": 0.3}

@@ -21,7 +21,6 @@ from hetertrain.task import evaluate
 from hetertrain.wire.evaluation import (
     EvaluationReport,
     PooledReport,
-    ReportTaken,
     StatisticsWanted,
     checked,
 )
@@ -327,9 +326,9 @@ def test_statistics_go_only_to_an_aggregator_that_has_just_said_it_takes_them():
     client.handle(StatisticsWanted(), 1)
     assert sent(client, 1).joined().results[0].statistic("m") == result.statistic("m")
 
-    assert sent(client, 100).results == ()  # It was replaced by an older one.
-    client.handle(ReportTaken(keys=()), 101)
-    assert sent(client, 101) == EvaluationReport(node="gateway", results=(result,))
+    assert sent(client, 100).results == ()  # No answer came, so it asks again.
+    client.handle(StatisticsWanted(), 101)
+    assert sent(client, 101).joined().results[0].statistic("m") == result.statistic("m")
 
 
 def test_plain_numbers_go_out_at_once_in_a_plain_report():

@@ -46,9 +46,9 @@ class Node:
         vector = self.worker.local.vector[:] + np.float32(change)
         return self.worker.handle(report(self.worker, vector, steps, seconds=0.01), self.now)
 
-    def verdict(self, outcome: Outcome = Outcome.MERGED, *, has_receipt: bool = True) -> None:
+    def verdict(self, outcome: Outcome = Outcome.MERGED) -> None:
         seq = self.worker.next_seq - 1
-        verdict = Verdict(node="n0", seq=seq, outcome=outcome, has_receipt=has_receipt)
+        verdict = Verdict(node="n0", seq=seq, outcome=outcome, has_receipt=True)
         self.worker.handle(verdict, self.now)
 
     def receipt(self, version: int) -> None:
@@ -180,16 +180,6 @@ def test_a_wrong_receipt_holds_an_update_only_until_the_next_is_merged() -> None
     node.train(0.1)
 
     assert node.value == 10
-
-
-def test_without_receipts_a_node_keeps_nothing_and_does_not_wait() -> None:
-    node = sent()
-    node.verdict(has_receipt=False)
-    node.version(1, 100.0)
-    node.train(0.1)
-
-    assert node.value == 100
-    assert node.train(1.0).publish is not None
 
 
 def test_published_schemes_stay_as_they_are() -> None:

@@ -8,7 +8,6 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NodeState, ReleaseState
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.probation import Trial
-from hetertrain.upgrade.old_members import member_of
 from hetertrain.wire.node.heartbeat import Heartbeat
 from tests.support.nodes.car import Car
 from tests.support.nodes.releases import make_release, whole_number
@@ -36,7 +35,6 @@ def test_a_decayed_model_stays_and_its_window_survives_a_restart(tmp_path, watch
     window = Window.from_bytes(state.recent)
     assert (state.state, state.is_good, whole_number(car.folder)) == ("in_use", True, 1)
     assert (window.value, window.limit) == (pytest.approx(1.0, rel=0.1), limit)
-    assert member_of(replace(STATE, releases=(state,)), 0).releases[0].recent == state.recent
 
 
 def test_a_vehicle_that_withholds_verdicts_withholds_windows(tmp_path):

@@ -17,7 +17,7 @@ from hetertrain_lab.page import BLUE, GREEN, GREY, ORANGE
 OURS, NEVER = "Heter-Train", "never"
 SIDES = dict(zip((OURS, *METHODS), (BLUE, ORANGE, GREEN, GREY), strict=True))
 FIXED_ERROR, NEAR_POOLED = 0.136, 1.05
-"""With 0.6.0, 300 cars and SGD had that error on their eighth day."""
+"""The race's two goals: a fixed error, and a multiple of the pooled model's."""
 COSTS = ("days", "megabytes", "turns", "steps")
 SETTLING_DAYS = 3
 JUDGED_CARS = 300

@@ -17,6 +17,7 @@ from hetertrain.errors import TransportError
 from hetertrain_cloud.control.broker.access import Rights
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.nodes import fleet
+from tests.support.builders import unmet_rule
 from tests.support.cloud.control import JOB, Bench, code, control_plane, enrol, say
 from tests.support.servers.postgres import Postgres, num_waiting
 from tests.support.waiting import wait_until
@@ -47,7 +48,7 @@ def told(any_bench: Bench) -> tuple[Bench, TestClient]:
     client.post("/api/v1/nodes/bus-2/revoke")
     say(any_bench, "car-1", doing="training")
     any_bench.plane.save_seen()
-    held = "Vehicle.Speed < 1: it is 52"
+    held = unmet_rule("Vehicle.Speed < 1", "52")
     gone: dict[str, Any] = {"doing": "link_closed", "waiting_for": held, "is_online": False}
     say(any_bench, "car-1", **gone, cell="rsu-1", version=7, updates=2)
     figures: dict[str, Any] = {"bytes_up": 10, "bytes_down": 1, "version": 7, "updates": 1}

@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 from fastapi.testclient import TestClient
 
-from hetertrain.wire.reports import CellMembers, Member
+from hetertrain.core.messages import NodeState
 from hetertrain_cloud.control.nodes.fleet import members_known
-from tests.support.builders import make_status
+from tests.support.builders import make_state, make_status
 from tests.support.cloud.control import Bench, enrol, say
+from tests.support.cloud.depot import relay
 
 
-def tell(bench: Bench, gateway: str, number: int, *members: Member) -> None:
+def tell(bench: Bench, gateway: str, number: int, *members: NodeState) -> None:
     """Say what a gateway says of its cell; of nodes that are enrolled, as the service does."""
-    report = CellMembers(job="fleet", cell=gateway, number=number, part=0, parts=1, members=members)
     with bench.plane.database.read() as transaction:
         known = members_known(transaction, gateway, [member.node for member in members])
-    bench.plane.live.on_members(report, known)
+    relay(bench.plane.live, gateway, *members, known=known, number=number)
 
 
 # Gateways
@@ -33,9 +33,9 @@ def cells(any_bench: Bench) -> tuple[Bench, TestClient]:
     say(any_bench, "rsu-2", **gateway)
     say(any_bench, "car-3", cell="rsu-2", doing="training")
     training, resting = (
-        Member(node=n, tier="t1", doing=d) for n, d in (("car-1", "training"), ("car-2", "resting"))
+        make_state(n, tier="t1", doing=d) for n, d in (("car-1", "training"), ("car-2", "resting"))
     )
-    stranger = Member(node="stranger", tier="t1", doing="training")
+    stranger = make_state("stranger", tier="t1", doing="training")
     tell(any_bench, "rsu-1", 1, training, resting, stranger)
     return any_bench, any_bench.client("viewer")
 
@@ -86,7 +86,7 @@ def test_a_vehicle_or_a_revoked_gateway_has_no_word_in_who_is_in_a_cell(
     bench, viewer = cells
     assert bench.client().post("/api/v1/nodes/rsu-2/revoke").status_code == 200
     for teller in ("rsu-2", "car-1", "stranger"):
-        tell(bench, teller, 1, Member(node="car-2", tier="t1", doing="training"))
+        tell(bench, teller, 1, make_state("car-2", tier="t1", doing="training"))
     assert viewer.get("/api/v1/nodes/car-2").json()["live"]["via"] == "rsu-1"
 
 
@@ -97,7 +97,7 @@ def test_a_member_that_was_revoked_is_not_told_of_any_more(
     bench.client().post("/api/v1/nodes/car-1/revoke")
     clock = bench.plane.live.clock
     bench.plane.live.clock = lambda: clock() + 10  # Reports are seconds apart.
-    tell(bench, "rsu-1", 2, Member(node="car-1", tier="t1", doing="training"))
+    tell(bench, "rsu-1", 2, make_state("car-1", tier="t1", doing="training"))
     assert not viewer.get("/api/v1/nodes/car-1").json()["live"]["is_online"]
 
 

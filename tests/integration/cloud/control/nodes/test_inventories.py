@@ -12,10 +12,8 @@ from hetertrain.ota.machine import this_machine
 from hetertrain.ota.package_outline import Libraries
 from hetertrain.ota.packages import write_package
 from hetertrain.transport import mqtt
-from hetertrain.upgrade.old_members import member_of
 from hetertrain.wire import topics
 from hetertrain.wire.inventory import Inventory
-from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.training.job_libraries import find_libraries, machine_of
@@ -25,10 +23,11 @@ from hetertrain_edge.relay.cell_questions import CellQuestions
 from hetertrain_vehicle.ota.own_inventory import OwnInventory
 from tests.support.builders import make_state
 from tests.support.cloud.control import TASK, enrol, say
+from tests.support.cloud.depot import relay
 from tests.support.nodes.publishers import ANNA, LIST
 
 
-def test_parked_vehicles_are_counted_and_old_agents_are_unknown(any_bench):
+def test_parked_vehicles_are_counted_and_those_without_an_inventory_are_unknown(any_bench):
     client, inventories = any_bench.client(), Inventories(any_bench.plane)
     client.post("/api/v1/jobs", json={"name": "fleet", "specification": {"task": TASK}})
     with any_bench.plane.change("test") as change:
@@ -53,16 +52,14 @@ def test_an_inventory_crosses_a_gateway_once_and_only_from_its_vehicle(bench):
     enrol(bench, bench.client(), ["car"])
     own, inventories, sent = OwnInventory("car", is_shared=True), Inventories(bench.plane), []
     link = SimpleNamespace(publish=sent.extend)
-    relay = CellQuestions("edge", "fleet", link, link)
+    questions = CellQuestions("edge", "fleet", link, link)
     listener = Listener(bench.plane, None, None, lambda *_: False, None)
-    member = member_of(make_state(node="car", inventory=own.poll(0)), 0)
     say(bench, "edge", role="edge")
-    report = CellMembers(job="fleet", cell="edge", number=1, part=0, parts=1, members=(member,))
-    bench.plane.live.on_members(report, {"car"})
+    relay(bench.plane.live, "edge", make_state("car", inventory=own.poll(0)))
 
     (request,), (answer,) = inventories.review([]), own.answer(0)
-    relay.handle_north(mqtt.Received(request.topic, request.frame), 0.0)
-    relay.handle_south(mqtt.Received(answer.topic, answer.frame), 0)
+    questions.handle_north(mqtt.Received(request.topic, request.frame), 0.0)
+    questions.handle_south(mqtt.Received(answer.topic, answer.frame), 0)
     assert [each.topic for each in sent] == [topics.inbox("car"), topics.log("edge")]
     listener._take(sent[1].topic, sent[1].frame)
     listener._take(topics.log("other"), pack(Inventory(node="car", payload=b"x")))

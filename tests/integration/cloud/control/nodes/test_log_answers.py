@@ -6,11 +6,13 @@ import pytest
 
 from hetertrain.core.frames import pack
 from hetertrain.wire import topics
-from hetertrain.wire.reports import CellMembers, LogLines, Member
+from hetertrain.wire.reports import LogLines
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.nodes.node_logs import ANSWER_SECONDS, NodeLogs
 from hetertrain_cloud.server.listener import Listener
+from tests.support.builders import make_state
 from tests.support.cloud.control import Bench
+from tests.support.cloud.depot import relay
 
 
 class Asking:
@@ -28,9 +30,7 @@ class Asking:
         return "first"
 
     def report(self, gateway: str) -> None:
-        members = (Member(node="car", tier="t1"),)
-        report = CellMembers(job="fleet", cell=gateway, number=1, part=0, parts=1, members=members)
-        self._live.on_members(report, {"car"})
+        relay(self._live, gateway, make_state("car"))
         assert self._live.node("car").via == gateway
 
     def answer(self, number: int, gateway: str = "first") -> None:

@@ -8,9 +8,11 @@ import pytest
 from fastapi.testclient import TestClient
 
 from hetertrain.core.messages import NodeState
-from hetertrain.wire.reports import CellMembers, LogLines, Member
+from hetertrain.wire.reports import LogLines
 from hetertrain_cloud.control.nodes.node_logs import NodeLogs
+from tests.support.builders import make_state
 from tests.support.cloud.control import Bench, code
+from tests.support.cloud.depot import relay
 
 PATH = "/api/v1/nodes/car-1/log"
 LINES = ("2026-01-01 agent_started", "\x1b[2Jcleared")
@@ -101,27 +103,22 @@ def test_each_reason_why_there_is_no_log_has_its_own_code(bench: Bench, asked: l
     say(bench, "rsu-1", role="edge")
     for name in ("quiet", "silent"):
         say(bench, name)
-    member = Member(node="behind", tier="t1")
-    report = CellMembers(job="fleet", cell="rsu-1", number=1, part=0, parts=1, members=(member,))
-    bench.plane.live.on_members(report, {"behind"})
+    relay(bench.plane.live, "rsu-1", make_state("behind"))
     refusals = {
         name: client.get(f"/api/v1/nodes/{name}/log")
-        for name in ("nobody", "car-1", "quiet", "behind", "silent")
+        for name in ("nobody", "car-1", "quiet", "silent")
     }
     assert {name: (r.status_code, code(r)) for name, r in refusals.items()} == {
         "nobody": (404, "node_unknown"),
         "car-1": (409, "node_offline"),
         "quiet": (409, "log_not_shared"),
-        "behind": (409, "node_behind_gateway"),
         "silent": (504, "node_silent"),
     }
     assert "share_log" in refusals["quiet"].json()["detail"]
-    assert "rsu-1" in refusals["behind"].json()["detail"]
     assert asked == ["quiet", "silent"]
     assert {entry[1] for entry in actions(client, "node_log_requested")} == {"quiet", "silent"}
     assert actions(client) == []
 
-    say(bench, "rsu-1", role="edge", classes=0)  # It has been upgraded.
     assert client.get("/api/v1/nodes/behind/log").status_code == 200
 
 

@@ -1,39 +1,23 @@
-"""The fleet by software version, and what nodes of each version are understood to say."""
+"""The fleet by software version, and what nodes are understood to say."""
 
-import json
 from dataclasses import replace
 from unittest.mock import MagicMock
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
+from hetertrain.core.frames import pack
 from hetertrain.core.messages import NodeState
 from hetertrain.core.reasons import Code, Coded, reasons_in
-from hetertrain.core.rules.eligibility import first_unmet, parse_rules
-from hetertrain.upgrade.old_members import member_of
+from hetertrain.core.rules.eligibility import parse_rules
 from hetertrain.wire import topics
-from hetertrain.wire.reports import CellMembers
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 from hetertrain_cloud.server.listener import Listener
 from hetertrain_edge.local_trainer import LocalTrainer
 from hetertrain_vehicle.rules.permission import unmet
 from tests.support.cloud.control import enrol, say
-from tests.support.compat.releases import extract
+from tests.support.cloud.depot import relay
 
-FRAMES = """
-import json
-from hetertrain.core.frames import pack
-from hetertrain.core.tiers import TIERS
-from hetertrain.service import first_state
-from hetertrain.wire.node.uplink import Uplink
-state = first_state(node="car", job="fleet", cell="cloud", tier="t2", role="vehicle")
-uplink = Uplink(state, TIERS["t2"])
-will = uplink.will.frame
-uplink.report(state)
-print(json.dumps([will.hex(), pack(uplink.state).hex()]))
-"""
 STATE = NodeState(node="car", job="fleet", cell="cloud", tier="t2", role="vehicle", is_online=True)
 
 
@@ -48,39 +32,22 @@ def counted(bench, client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("commit", "version"), [("9600e20", "0.2.0"), ("2f97f46", "0.3.0")])
-def test_a_release_is_told_by_its_own_heartbeat_and_last_will(bench, commit, version):
-    will, beat = map(bytes.fromhex, json.loads(extract(commit).python("-Pc", FRAMES)))
-    client = bench.client()
-    enrol(bench, client, ["car"])
-    assert unpack(beat).agent == "0.1.0"
-
-    for frame in (will, beat):
-        hear(bench, frame)
-        assert counted(bench, client) == {version: 1}
-    assert member_of(unpack(beat), 0.0).agent == version
-
-
-@pytest.mark.slow
 def test_nodes_are_counted_and_filtered_by_version_behind_gateways_and_while_parked(bench):
     client = bench.client()
     enrol(bench, client, ["car", "new", "odd", "behind", "unheard"])
     hear(bench, pack(replace(STATE, agent="0.1.0")), topics.first_state("car"))
-    say(bench, "new", agent="0.4.0")
+    say(bench, "new", agent="0.10.0")
     say(bench, "odd", agent="\0<b>")
-    member = member_of(
-        replace(STATE, node="behind", agent="0.1.0", plan="", skipped_batches=3), 0.0
-    )
-    report = CellMembers(job="fleet", cell="gate", number=1, part=0, parts=1, members=(member,))
-    bench.plane.live.on_members(unpack(pack(report)), {"behind"})
+    behind = replace(STATE, node="behind", agent="0.9.0.dev0", skipped_batches=3)
+    relay(bench.plane.live, "gate", behind)
     assert client.get("/api/v1/nodes/behind").json()["live"]["skipped_batches"] == 3
     bench.plane.save_seen()
     bench.plane.live = bench.plane.fleet._live = LiveFleet()  # As after a restart.
 
     names = {
         "0.1.0": "car",
-        "0.3.0": "behind",
-        "0.4.0": "new",
+        "0.9.0.dev0": "behind",
+        "0.10.0": "new",
         "other": "odd",
         "unknown": "unheard",
     }
@@ -94,15 +61,15 @@ def test_nodes_are_counted_and_filtered_by_version_behind_gateways_and_while_par
 def test_a_retained_will_does_not_undo_an_upgrade_and_a_rollback_shows(bench):
     client = bench.client()
     enrol(bench, client, ["car"])
-    say(bench, "car", agent="0.4.0")
-    assert counted(bench, client) == {"0.4.0": 1}
+    say(bench, "car", agent="0.10.0")
+    assert counted(bench, client) == {"0.10.0": 1}
 
     say(bench, "car", agent="0.1.0", is_online=False)
-    hear(bench, pack(replace(STATE, is_online=False)), topics.first_state("car"))
-    assert counted(bench, client) == {"0.4.0": 1}
+    hear(bench, pack(replace(STATE, agent="0.1.0", is_online=False)), topics.first_state("car"))
+    assert counted(bench, client) == {"0.10.0": 1}
 
-    say(bench, "car", agent="0.1.0", plan="")
-    assert counted(bench, client) == {"0.3.0": 1}
+    say(bench, "car", agent="0.9.0.dev0")
+    assert counted(bench, client) == {"0.9.0.dev0": 1}
 
 
 @pytest.mark.slow
@@ -138,19 +105,7 @@ def test_a_nodes_codes_count_and_its_wording_does_not(bench):
         ("offline", ["switching"]),
         ("link_closed", []),
     ]
-    assert member_of(held, 0.0).reasons == {"rule": ("Vehicle.Speed < 1", "52")}
-
-
-@pytest.mark.parametrize(
-    ("rule", "signals", "wording"),
-    [
-        ("a < 1", {"a": 52.0}, "a < 1: it is 52"),
-        ("a < 1 or b == true", {"b": False}, "a < 1: it is not known; or b == true: it is false"),
-    ],
-)
-def test_an_older_nodes_wording_gives_the_codes_that_a_new_one_sends(rule, signals, wording):
-    older = replace(STATE, doing="not_eligible", waiting_for=wording)
-    assert reasons_of(older) == reasons_in(first_unmet(parse_rules([rule]), signals))
+    assert bench.plane.live.node("car").state.reasons == {"rule": ("Vehicle.Speed < 1", "52")}
 
 
 @pytest.mark.parametrize("labels", [{"a b": "x"}, {"": "x"}, {"a": "x\ny"}, {"a": "x" * 129}])

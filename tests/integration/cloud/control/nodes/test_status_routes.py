@@ -13,9 +13,7 @@ from hetertrain.core.tiers import TIERS
 from hetertrain.logging import silent_logger
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.signed_states import with_signature
-from hetertrain.upgrade.old_members import member_of
 from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.reports import MEMBER_PARTS_MAX, CellMembers
 from hetertrain_cloud.control.api.system import _streamed
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.findings.diagnosis import explain
@@ -25,6 +23,7 @@ from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import make_state
 from tests.support.cloud.control import enrol, say
+from tests.support.cloud.depot import relay
 from tests.support.cloud.diagnosis import says
 from tests.support.cloud.rollouts import ORIGIN, Cloud
 
@@ -42,13 +41,6 @@ def alerts(client):
     return [each["code"] for each in client.get("/api/v1/alerts").json()["items"]]
 
 
-def through_older_gateway(bench, state, parts=1):
-    say(bench, "depot", role="edge")
-    head = CellMembers(job="fleet", cell="depot", number=1, part=0, parts=parts)
-    for part in range(parts):
-        bench.plane.live.on_members(replace(head, part=part, members=(member_of(state),)), {"car"})
-
-
 @both_routes
 def test_a_poor_headline_metric_is_noticed_while_the_rule_watches_another(bench):
     (cloud := Cloud(bench, 3)).release(watch="latency <= 20 for 5s")
@@ -64,7 +56,6 @@ def test_a_poor_headline_metric_is_noticed_while_the_rule_watches_another(bench)
 @pytest.mark.parametrize(
     ("said", "is_damaged"),
     [
-        ({"agent": "0.7.0", "failure": DAMAGE, "reasons": {}}, True),
         ({"agent": __version__, "failure": "kaputt", "reasons": {"package_damaged": ()}}, True),
         ({"agent": __version__, "failure": DAMAGE, "reasons": {}}, False),
     ],
@@ -93,30 +84,20 @@ def test_the_api_shows_counters_and_the_privacy_budget(bench, client):
     assert [live[key] for key in ("steps", "train_failures", "epsilon_left")] == [900, 7, 0.1]
 
 
-def test_what_an_older_gateway_drops_is_unknown_and_what_it_implies_is_kept(bench, client):
-    failing = {"doing": "train_failed", "waiting_for": f"another trainer: {DAMAGE}"}
-    through_older_gateway(bench, make_state("car", steps=900, **failing))
-    live = client.get("/api/v1/nodes/car").json()["live"]
-    assert (live["steps"], live["train_failures"], live["updates"]) == (None, None, 0)
-    assert {"steps", "metrics", "budgets"} <= set(live["unknown"])
-    assert "package_damaged" in alerts(client)
-    assert "vehicles_unreported" not in alerts(client)
-
-
-def test_an_older_gateways_full_report_raises_an_alert(bench, client):
-    through_older_gateway(bench, make_state("car"), MEMBER_PARTS_MAX)
+def test_a_report_that_lacks_vehicles_raises_an_alert(bench, client):
+    say(bench, "depot", role="edge")
+    relay(bench.plane.live, "depot", make_state("car"), omitted=1)
     assert "vehicles_unreported" in alerts(client)
 
 
 def test_the_stream_of_events_shows_binary_figures_and_no_signature():
     states = [ReleaseState(release="a", state="in_use", recent=b"\xff")]
     state = make_state("car", releases=with_signature("car", states, 1, lambda _: (b"x", b"")))
-    (release,) = json.loads(json.dumps(_streamed(state, None)))["releases"]
+    (release,) = json.loads(json.dumps(_streamed(state)))["releases"]
     assert release["recent"] == "ff"
 
 
 @both_routes
-@pytest.mark.parametrize("has_code", [True, False])
 @pytest.mark.parametrize(
     ("owner", "job", "part"),
     [
@@ -129,12 +110,11 @@ def test_the_stream_of_events_shows_binary_figures_and_no_signature():
         ({}, {}, Part.DECLINED),
     ],
 )
-def test_a_refusal_counts_by_its_code_or_else_by_its_wording(tmp_path, owner, job, part, has_code):
+def test_a_refusal_counts_by_its_code(tmp_path, owner, job, part):
     choice = Choice(VehicleSettings(node="car", state_directory=tmp_path, **owner), silent_logger())
     wanted = WantedJob(**{"job": "fuel", "task": "not_installed:Fuel"} | job)
     choice.take(Assignment(node="car", number=1, jobs=(wanted,)))
     uplink = Uplink(make_state("car", refused_jobs=choice.refused), TIERS["t2"])
     sent = unpack(uplink.connected(0.0).send[0].frame)
-    change = {"refused_jobs": {"fuel": "other words"}} if has_code else {"refusals": {}}
-    (live := LiveFleet()).see(replace(sent, **change))
+    (live := LiveFleet()).see(replace(sent, refused_jobs={"fuel": "other words"}))
     assert live.job_news.peek()["fuel", "car"].part is part

@@ -9,8 +9,6 @@ from hetertrain.core.frames import normal
 from hetertrain.core.messages import ReleaseState
 from hetertrain.identity.security import Signer, load_or_make_key, make_request
 from hetertrain.ota.signed_states import StateSigner, verified, with_signature
-from hetertrain.upgrade import old_members
-from hetertrain.wire.cell_status import CellStatus
 from hetertrain.wire.node.heartbeat import WINDOW_REPEAT_SECONDS, Heartbeat
 from hetertrain.wire.signing import SignaturePendingError
 from hetertrain_cloud.control import alerts, cells
@@ -31,7 +29,7 @@ class Fleet(Cloud):
 
     def __init__(self, bench):
         super().__init__(bench, len(CARS))
-        enrol(bench, self.client, ["depot", "other", "old"], role="edge")
+        enrol(bench, self.client, ["depot", "other"], role="edge")
         bench.plane.live.clock = lambda: bench.clock.now().timestamp()
         self.listener, self.numbers = Listener(bench.plane, None, None, None, None), count(0, 100)
         self.release(share=1.0)
@@ -55,9 +53,6 @@ class Fleet(Cloud):
         for state in states:
             depot.hear(state, live.clock()) if route else live.see(state)
         parts = depot.told(live.clock()) if route else []
-        if route == "old":
-            head = CellStatus(job=job, cell=route, number=next(self.numbers), part=0, parts=1)
-            parts = map(normal, old_members.parts_of(head, [(each, 0.0) for each in states]))
         for part in parts:
             self.listener.hear_members(part)
         return self.show(1)["state"]
@@ -83,8 +78,7 @@ def test_an_unsigned_verdict_counts_only_by_its_usual_route(fleet, usual, verdic
     fleet.hear(usual)
     fleet.hear(usual, is_online=False)
     fleet.restart()
-    for route in ("other", "old"):
-        assert fleet.hear(route, lambda _: said) == "rolling_out"
+    assert fleet.hear("other", lambda _: said) == "rolling_out"
     assert fleet.is_alerted
     assert fleet.hear(usual, lambda _: said) == outcome
     assert not fleet.is_alerted
@@ -119,13 +113,13 @@ def test_an_unsigned_verdict_counts_at_once_in_the_shard_that_the_cloud_sends_it
     assert fleet.hear("depot_fleet", lambda _: (fleet.good,)) == "complete"
 
 
-@pytest.mark.parametrize("route", [DIRECT, "other", "old"])
+@pytest.mark.parametrize("route", [DIRECT, "other"])
 def test_a_signed_verdict_counts_on_any_route(fleet, route):
     fleet.hear("depot", fleet.signed)
     assert fleet.hear(route, lambda car: fleet.signed(car, fleet.bad)) == "taken_back"
 
 
-@pytest.mark.parametrize("route", [DIRECT, "depot", "old"])
+@pytest.mark.parametrize("route", [DIRECT, "depot"])
 def test_neither_its_gateway_nor_the_broker_speaks_for_a_vehicle_that_signs(fleet, route):
     fleet.hear(route, fleet.signed)
     fleet.bench.clock.move(days=20)
@@ -138,7 +132,7 @@ def test_neither_its_gateway_nor_the_broker_speaks_for_a_vehicle_that_signs(flee
         lambda car: fleet.signed(CARS[CARS.index(car) - 1], fleet.bad),
         lambda car: (fleet.bad, replace(fleet.signed(car)[0], why="ü", release="=")),
     ):
-        assert fleet.hear(route, forge, agent="0.7.0") == "rolling_out"
+        assert fleet.hear(route, forge) == "rolling_out"
     assert not fleet.records()
 
 

@@ -21,7 +21,6 @@ from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from tests.support.cloud.asked_fleet import NUM_VEHICLES, Fleet
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import code, control_plane
-from tests.support.cloud.questions import light_agent
 from tests.support.nodes.evaluating import Evaluator
 from tests.support.simulation.private_world import JOB, World
 
@@ -312,19 +311,6 @@ def test_a_job_of_an_earlier_release_gets_no_reserve_and_is_not_evaluated(fleet)
     )
     fleet.run()
     assert (fleet.questions(), code(fleet.evaluate())) == ([], "no_reserve")
-
-
-@pytest.mark.slow
-def test_an_agent_that_knows_only_tables_refuses_at_no_cost(fleet):
-    fleet.train({})
-    fleet.agents["car-0"] = light_agent(fleet.settings["car-0"])
-    fleet.agents["car-1"] = light_agent(
-        fleet.settings["car-1"].model_copy(update={"statistics_files": ()})
-    )
-    fleet.run()
-    shown = fleet.client.get(f"/api/v1/questions/{fleet.questions()[0]['name']}").json()
-    assert shown["refusals"] == {"its agent is too old for this query: upgrade it": 2}
-    assert fleet.settings["car-0"].privacy_budget().describe()["plans"] == []
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from hetertrain.cli import main
-from hetertrain.core.frames import pack, unpack
+from hetertrain.core.frames import pack
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import ControlError, KeyHolderError, SettingsError
 from hetertrain.key_holder.holder import KeyHolder, describe_ledger
@@ -20,9 +20,6 @@ from hetertrain.privacy.reports import Report
 from hetertrain.storage.ledger import MemoryLedger
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.questions import Question
-from hetertrain.wire.reports import CellMembers, Member
 from hetertrain.wire.signing import signed
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.question_tables import Addressee
@@ -32,11 +29,12 @@ from hetertrain_cloud.operator import calls, question_commands
 from hetertrain_cloud.schemas.questions import QuestionShown
 from hetertrain_cloud.server.asker import REPEAT_SECONDS
 from hetertrain_cloud.text import question_text
+from tests.support.builders import make_state
 from tests.support.cloud.asked_fleet import ASKED, NUM_VEHICLES, PATH, Fleet, is_near
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import code, control_plane
+from tests.support.cloud.depot import relay
 from tests.support.cloud.questions import light_agent
-from tests.support.compat.releases import extract
 
 
 @pytest.fixture
@@ -119,8 +117,6 @@ def test_labels_and_a_sample_select_vehicles_and_no_other_spends_anything(fleet)
 def test_vehicles_at_a_gateways_own_broker_answer_with_and_without_a_job(fleet):
     fleet.behind = {"car-0", "car-1"}
     fleet.online = fleet.online - fleet.behind | {"edge-1"}
-    members = (Member(node="car-0", tier="t2"),)
-    report = CellMembers(job="fleet", cell="edge-1", number=1, part=0, parts=1, members=members)
     jobless = NodeState(
         node="car-1", job="none", cell="edge-1", tier="t2", role="vehicle", is_online=True
     )
@@ -128,7 +124,7 @@ def test_vehicles_at_a_gateways_own_broker_answer_with_and_without_a_job(fleet):
     fleet.plane.live.broker_error = "starting"
     fleet.plane.live.broker_error = ""
     assert fleet.gateway.handle_south(heartbeat, 0.0)
-    fleet.plane.live.on_members(report, {"car-0"})
+    relay(fleet.plane.live, "edge-1", make_state("car-0"))
     fleet.ask()
     assert fleet.run()["answered"] == NUM_VEHICLES
     assert [account["is_pending"] for account in fleet.accounts("car-1")] == [False]
@@ -326,35 +322,6 @@ def test_nobody_is_asked_once_refusals_leave_too_few_for_a_result(fleet):
 
     assert (shown["state"], len(fleet.asked)) == ("failed", 5)
     assert shown["problem"] == "5 vehicles of 24 refused, and a result needs 20 answers"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("file", ["*.csv", "recordings:fuel"])
-def test_an_agent_of_2f97f46_answers_for_a_table_and_refuses_others_for_free(fleet, tmp_path, file):
-    old, frame_file = extract("2f97f46"), tmp_path / "frame"
-    program = (
-        "import sys; from hetertrain.core.frames import pack, unpack\n"
-        "from hetertrain_vehicle.settings import VehicleSettings as S\n"
-        "from hetertrain_vehicle.statistics.answering import answer\n"
-        "own = S(node='car-0', state_directory=sys.argv[1], statistics_files=['*'])\n"
-        "print(pack(answer(own, unpack(open(sys.argv[2], 'rb').read()), lambda *_: [0] * 8)).hex())"
-    )
-
-    def agent(frame):
-        if not isinstance(unpack(frame), Question):
-            return ()
-        frame_file.write_bytes(frame)
-        output = old.python("-c", program, tmp_path / "vehicles", frame_file)
-        reply = fleet.resigned(unpack(bytes.fromhex(output)))
-        return (Outgoing(topics.log("car-0"), pack(reply)),)
-
-    fleet.agents["car-0"], fleet.online = agent, {"car-0"}
-    fleet.ask(file=file)
-    assert fleet.run()["refusals"] == {"its agent is too old for this query: upgrade it": 1}
-    assert fleet.accounts("car-0") == []
-    fleet.ask(name="plain")
-    fleet.run()
-    assert fleet.client.get(f"{PATH}/plain").json()["answered"] == 1
 
 
 @pytest.mark.slow

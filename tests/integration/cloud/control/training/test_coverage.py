@@ -5,10 +5,8 @@ from math import nan
 import pytest
 from sqlalchemy import select
 
-from hetertrain.core.frames import normal
 from hetertrain.core.messages import WantedJob
-from hetertrain.upgrade.old_members import member_of
-from hetertrain.wire.reports import CellMembers
+from hetertrain.core.reasons import Code, Coded, refusal_in
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import compare
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of
@@ -24,6 +22,7 @@ from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import make_state, make_status
 from tests.support.cloud.comparisons import Rounds
 from tests.support.cloud.control import TASK, code, control_plane, enrol, say
+from tests.support.cloud.depot import relay
 from tests.support.cloud.printing import printed
 from tests.support.cloud.releases import PATH
 
@@ -127,7 +126,7 @@ def refusal(needs=(), task="a:B", **settings):
     """Return the heartbeat of an agent that refuses the job, in its own words."""
     wanted = WantedJob(job="fleet", task=task, needs=needs)
     why = assignment.job_refusal(VehicleSettings.model_construct(**settings), wanted)
-    return DECLINES | {"refused_jobs": {"fleet": why}}
+    return DECLINES | {"refused_jobs": {"fleet": why}, "refusals": {"fleet": refusal_in(why)}}
 
 
 def test_the_jobs_own_needs_exempt_vehicles_even_after_a_failure(fleet, printed):
@@ -157,7 +156,8 @@ def test_owners_choices_block_only_a_job_that_few_vehicles_take(fleet, monkeypat
 
 def test_a_single_failure_after_an_update_clears_without_a_turn(fleet):
     rests = {"doing": "standby"}
-    repairs = FAILS | {"failure": "package_damaged: a.py; the package is fetched again"}
+    damage = "package_damaged: a.py; the package is fetched again"
+    repairs = FAILS | {"failure": Coded.of(Code.PACKAGE_DAMAGED, damage)}
     fleet.hear(TRAINS, rests, rests)
     fleet.hear(FAILS, FAILS, repairs)
     assert fleet.hear(FAILS, FAILS, repairs)["dropouts"][0]["nodes"] == CARS[:2]
@@ -176,7 +176,8 @@ def test_a_release_warns_of_the_excluded_vehicles_that_it_reaches(fleet, labels,
 
 def test_a_loop_that_ends_normally_has_not_failed():
     news = JobNews()
-    news.add(None, make_state("a", doing="train_failed", failure="it closed its pipe", updates=3))
+    ended = Coded.of(Code.LOOP_ENDED, "it closed its pipe")
+    news.add(None, make_state("a", doing="train_failed", failure=ended, updates=3))
     assert list(news.peek().values()) == [Report(Part.TRAINED)]
 
 
@@ -237,9 +238,8 @@ def test_a_failed_evaluation_counts_and_ranks_its_job_last(fleet):
 
 def test_vehicles_behind_a_cell_count(fleet):
     said = TRAINS, FAILS, {"refused_jobs": DECLINES["refused_jobs"]}
-    members = tuple(member_of(make_state(n, **s), 0) for n, s in zip(CARS, said, strict=True))
-    report = CellMembers(job="fleet", cell="edge", number=1, part=0, parts=1, members=members)
-    fleet.bench.plane.live.on_members(normal(report), CARS)
+    members = (make_state(n, **s) for n, s in zip(CARS, said, strict=True))
+    relay(fleet.bench.plane.live, "edge", *members)
     assert fleet.job()["coverage"]["text"] == POOR
 
 

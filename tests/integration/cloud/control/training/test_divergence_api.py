@@ -39,7 +39,7 @@ from tests.support.builders import note_metrics, note_results, note_row, note_ve
 from tests.support.cloud import job_driver
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.console import Visit, visit
-from tests.support.cloud.control import TASK, Bench, control_plane, say
+from tests.support.cloud.control import TASK, Bench, control_plane
 from tests.support.cloud.job_driver import make_versions
 
 FALLING = (0.0, 0.9, 0.98, 0.4, 0.35, 0.3)
@@ -95,10 +95,6 @@ def test_status_and_alert_give_the_evidence_the_causes_and_the_way_back(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     train(bench, *FALLING)
-    say(bench, "car-old", agent="0.1.0")
-    say(bench, "edge-old", role="edge")
-    say(bench, "car-new", agent="0.4.0.dev0")
-    say(bench, "car-elsewhere", agent="0.1.0", job="other")
     client = bench.client("viewer")
     monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api_client(client)))
 
@@ -117,7 +113,7 @@ def test_status_and_alert_give_the_evidence_the_causes_and_the_way_back(
     assert found["text"] in finding.text
     assert finding.rollback_version == alert["rollback_version"] == 3
     assert alert["summary"].endswith("and was 0.9800 at version 3.")
-    for advice in ("upgrade car-old, edge-old.", "server_rate=3.0", "version rollback fleet 3"):
+    for advice in ("server_rate=3.0", "version rollback fleet 3"):
         assert advice in printed
         assert advice in alert["advice"]
 

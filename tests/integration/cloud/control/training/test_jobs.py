@@ -23,7 +23,7 @@ from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.jobs import order_to_nodes, wanted_jobs
 from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.store.checkpoints import OLDER, CheckpointStore, kept_versions, read_model
-from tests.support.builders import make_status, note_metrics, note_version
+from tests.support.builders import make_state, make_status, note_metrics, note_version, unmet_rule
 from tests.support.cloud.control import JOB, TASK, Bench, code, enrol, say
 from tests.support.nodes.assignments import choice, taken
 
@@ -95,9 +95,9 @@ def test_a_job_says_why_it_does_not_go_on(bench: Bench) -> None:
     assert waiting() == "aggregator_starting"
     seen = {"job": "fleet", "cell": "cloud", "tier": "t2", "role": "vehicle", "is_online": True}
     for number, speed in enumerate((52, 70, 0)):
-        resting = f"Vehicle.Speed < 1: it is {speed}"
+        resting = unmet_rule("Vehicle.Speed < 1", str(speed))
         doing = {"doing": "not_eligible", "waiting_for": resting} if speed else {}
-        bench.plane.live.see(NodeState(node=f"car-{number}", **seen, **doing))
+        bench.plane.live.see(make_state(f"car-{number}", **seen, **doing))
     heard = make_status()
     bench.plane.live.on_status(heard)
     text = client.get("/api/v1/jobs/fleet").json()["waiting_for"]["text"]
@@ -148,7 +148,7 @@ def test_a_job_whose_nodes_have_closed_their_links_says_so_and_misses_nobody(
     client.post("/api/v1/jobs/fleet/start")
     bench.plane.live.on_status(make_status(active=0))
     for number in (1, 2, 3):
-        waits = "network in wifi: it is cellular"
+        waits = unmet_rule("network in wifi", "cellular")
         say(bench, f"car-{number}", is_online=False, doing="link_closed", waiting_for=waits)
 
     waiting = client.get("/api/v1/jobs/fleet").json()["waiting_for"]

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 
 from hetertrain.core.frames import unpack
-from hetertrain.wire.reports import CellMembers, Member
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.exclusion import exclusions_of
@@ -17,6 +16,7 @@ from hetertrain_cloud.server.orders import Orders
 from hetertrain_cloud.text.split_text import split_lines
 from tests.support.builders import make_state, make_status
 from tests.support.cloud.control import JOB, enrol
+from tests.support.cloud.depot import relay
 
 CARS = [f"car-{number}" for number in range(4)]
 
@@ -207,10 +207,7 @@ def test_a_vehicle_behind_a_roadside_gateways_own_broker_stays_with_its_job(flee
     car = fleet.on("b")[0]
     fleet.plane.live.see(make_state(car, job="b", is_online=False))
     fleet.plane.live.see(make_state("stop", job="a", role="edge"))
-    member = Member(node=car, tier="t2", seconds_ago=0.0)
-    fleet.plane.live.on_members(
-        CellMembers(job="a", cell="stop", number=1, part=0, parts=1, members=(member,)), {car}
-    )
+    relay(fleet.plane.live, "stop", make_state(car, job="a"), job="a")
     fleet.orders.assign()
     others = Counter(job for name, job in fleet.jobs().items() if name != car)
     assert others == {"a": 1, "b": 2}

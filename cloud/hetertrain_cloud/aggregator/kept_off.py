@@ -1,0 +1,32 @@
+"""Keeps an upgrade from switching on options through which a job's vehicles would disclose more.
+
+``class_offset`` and ``fix_batch_norm`` default to ``auto``. A job that made versions before they
+existed has never asked its vehicles for class shares or batch statistics, so it keeps them off.
+This is noted in the job's folder, because an aggregator also runs without a control plane.
+"""
+
+from __future__ import annotations
+
+import json
+
+from hetertrain.storage.store import Store
+
+KEPT_OFF_NOTE = "kept_off"
+"""It holds the names of those options, as a JSON list."""
+_OLD_NOTES = {"class_offset": "began_with", "fix_batch_norm": "batch_norm_auto"}
+"""By option, the note with which releases up to 0.9.0 marked a job that may use it."""
+
+
+def kept_off(store: Store, *, has_versions: bool, fixes: bool) -> list[str]:
+    """Return the options for which ``auto`` means ``off`` in this job; the first call decides.
+
+    If the job ``fixes`` BatchNorm's statistics explicitly, ``auto`` may do so from then on.
+    """
+    if (noted := store.noted(KEPT_OFF_NOTE)) is None:
+        names = [name for name, old in _OLD_NOTES.items() if has_versions and not store.noted(old)]
+    else:
+        names = json.loads(noted)
+    names = [name for name in names if not (fixes and name == "fix_batch_norm")]
+    if json.dumps(names) != noted:
+        store.note(KEPT_OFF_NOTE, json.dumps(names))
+    return names
