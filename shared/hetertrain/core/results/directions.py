@@ -50,7 +50,7 @@ SCORES = (
 """Metrics of which more is better."""
 
 SUBJECTS = (
-    r"(lat|lateral|lon|long|longitudinal|vertical|angular|yaw|peak|rms) acc|acc [xyz]",
+    r"(lat|lateral|lon|long|longitudinal|vertical|angular|yaw|peak|rms) acc|acc ([xyz]|lat|long?)",
     r"(acc|map|rewards?|snr)(?= (r?mse|mae|mape)\b)",
     r"(depth|heat|feature|cost|road|hd|grid|saliency|attention|occupancy) map",
     r"lane change|(pressure|voltage) drop|per (class|label|group)|(mixed|half|full) precision",
@@ -75,6 +75,7 @@ AFTER = (
     r"remov\w+|resolv\w+|explained|suppress\w+|reject\w+|handl\w+|mitigat\w+|eliminat\w+|cut",
     r"score|quality|coverage|robustness|resilience|stability|similarity|agreement|correlation",
     r"penalty|regression|deviation|violations?|miss(es|ed)?|fail\w*|pass\w*|ok|success\w*",
+    r"falls?|fell|dip|slump|erosion|shrink\w*|shrunk|lower(ed)?|higher|down|up|advance",
     r"weight|scale|factor|coef\w*|lr|count|support|rank|limit|interval|slope|trend|latency",
 )
 """These do so behind a metric: ``loss_weight`` is no loss, whereas ``weight_mae`` is an error."""

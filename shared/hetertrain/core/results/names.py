@@ -40,7 +40,7 @@ def direction_of(name: str) -> Direction | None:
     if it has both an error and a score, or a word that makes another quantity of the metric, as
     ``accuracy_drop`` has. An error after ``neg_`` is a score, as in scikit-learn.
     """
-    if re.search(r"(^|[^\w@.])\d+ ?[-/] ?[^\W\d]|(^|[/_ (])-", name):
+    if re.search(r"^\d+ ?/|(^|[/_ (])((1|100)(\.0)? ?)?-(?! )|\b(1|100) - ", name):
         return None  # It is a formula, such as 1-auc.
     text = _terms_of(name)
     if negation := _NEGATION.match(text):

@@ -15,7 +15,7 @@ mae_per_class loss_per_token nll neg_log_likelihood negative_log_likelihood brie
 brier_score_loss ece BinaryCalibrationError kl_divergence perplexity eval_ppl wer cer eer
 WordErrorRate fpr fnr fpr95 fpr_at_95_tpr false_positive_rate false_negative_rate miss_rate
 missRate false_alarms_per_hour epe ade fde minADE minFDE_6 min_ade mATE fid lpips abs_rel cost
-hamming_distance chamfer_distance jaccard_distance davies_bouldin_score
+top-5-error fold_1/mae hamming_distance chamfer_distance jaccard_distance davies_bouldin_score
 """
 SCORES = """
 accuracy acc val_acc val/acc_top5 acc1 acc@5 top1 top_k_accuracy balanced_accuracy eval_accuracy
@@ -30,6 +30,7 @@ iou_car val/iou/road MulticlassJaccardIndex dice DiceScore dice_coefficient pq m
 r2_score explained_variance d2_absolute_error_score pearson PearsonCorrCoef spearmanr psnr ssim
 PeakSignalNoiseRatio StructuralSimilarityIndexMeasure si_sdr bleu rouge1 rougeL rougeLsum reward
 log_likelihood silhouette_score adjusted_rand_score cosine_similarity success_rate neg_mae
+top-1-acc
 neg_mean_squared_error neg_log_loss neg_brier_score test_neg_root_mean_squared_error negative_mse
 """
 OTHERS = """
@@ -40,6 +41,7 @@ accuracy_drop delta_accuracy accuracy_gap accuracy_std map_degradation f1_diff o
 loss_accuracy error_free_rate errors_caught error_detection_rate km_per_error time_between_errors
 share_within_error error_below_5 loss_weight loss_scale iou_threshold threshold_at_recall_90
 epochs_to_accuracy lateral_acc depth_map mae_vs_baseline mae_ratio error_score mae_neg inaccuracy
+val_1-auc accuracy_fall error_shrinkage acc_long
 accuracy_at_night_drop cost_savings l2_norm fuel_negative_mae lossless gloss
 """
 
