@@ -20,11 +20,12 @@ from hetertrain.errors import BackupError
 from hetertrain.storage.database import LOCK_FILE
 from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE
 from hetertrain_cloud.store.history import NEWEST_FILE
+from hetertrain_cloud.store.reserve import RESERVE_FILE
 
 PIN_SECONDS = 120.0
 LOCK_SECONDS = 10.0
 _TRANSIENT = (".tmp", "-wal", "-shm", "-journal")
-_NO_STATE = (LOCK_FILE, NEWEST_FILE, FINAL_DUE_FILE, "lost+found")
+_NO_STATE = (LOCK_FILE, NEWEST_FILE, FINAL_DUE_FILE, RESERVE_FILE, "lost+found")
 Files = dict[str, tuple[IO[bytes], int]]
 """By name in the archive: the open file, and its bytes at the instant."""
 T = TypeVar("T")

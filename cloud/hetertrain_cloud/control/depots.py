@@ -10,7 +10,8 @@ so two of its numbers say how far a depot has come:
 - ``rights_heard`` covers the revocations of nodes. It advances when a check-in names the current
   access rights as installed.
 - ``assignments_heard`` covers rollbacks and the revocations of publishers. It advances when the
-  depot lists the current assignments of all its vehicles.
+  depot lists the current assignments of all its vehicles. That says nothing of the vehicles
+  themselves, for which there is ``ota.confirmation``.
 """
 
 from __future__ import annotations

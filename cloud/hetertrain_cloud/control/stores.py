@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
+from typing import TypeVar
 
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.room import Priority
 from hetertrain_cloud.control.shared.history import SharedHistory
 from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore, Objects
 from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
 from hetertrain_cloud.store.history import JobHistory
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,10 +36,22 @@ class Stores:
     allow_older_landlock: bool
 
     @contextmanager
-    def change(self, actor: str) -> Iterator[Change]:
-        """Make a change: committed at the end, undone if an error leaves it."""
-        with self.database.begin() as transaction:
+    def change(self, actor: str, priority: Priority | None = None) -> Iterator[Change]:
+        """Make a change: committed at the end, undone if an error leaves it. Its ``priority``
+        matters on a full disk; None: that of this thread.
+        """
+        claim = nullcontext() if priority is None else self.database.room.claim(priority)
+        with claim, self.database.begin() as transaction:
             yield Change(transaction, actor, self.now())
+
+    def change_urgently(self, actor: str, work: Callable[[Change], T]) -> T:
+        """Make a change that a full disk must not block. ``work`` may be undone and repeated."""
+
+        def attempt() -> T:
+            with self.change(actor) as change:
+                return work(change)
+
+        return self.database.room.insist(attempt)
 
     @property
     def files(self) -> FileStore:

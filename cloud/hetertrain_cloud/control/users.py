@@ -30,9 +30,9 @@ from hetertrain_cloud.schemas.users import FILTERS_MAX
 
 _KINDS = ("nodes", "claims", "jobs", "versions", "metrics", "releases")
 _READ = frozenset(f"{kind}:read" for kind in _KINDS)
-_RELEASE = frozenset({"releases:write", "audit:read"})
+_RELEASE = frozenset({"releases:write", "releases:rollback", "audit:read"})
 _OPERATE = _READ | {f"{kind}:write" for kind in ("nodes", "claims", "jobs", "versions")}
-_OPERATE |= {f"{kind}:read" for kind in ("audit", "settings", "logs")}
+_OPERATE |= {f"{kind}:read" for kind in ("audit", "settings", "logs")} | {"releases:rollback"}
 ROLES: dict[str, frozenset[str]] = {
     "viewer": _READ,
     "operator": _OPERATE,
@@ -66,6 +66,8 @@ class Principal:
     """The identity provider of a single sign-on user, or None for a local account."""
     has_recent_login: bool = False
     """Whether the session's user entered credentials at the provider within ``RECENT_LOGIN``."""
+    withheld: frozenset[str] = frozenset()
+    """The rights of the user's role that the request's token lacks."""
 
     def require(self, right: str) -> None:
         """Insist on a right.
@@ -74,7 +76,11 @@ class Principal:
             ProblemError: 403, naming the right.
         """
         if right not in self.rights:
-            text = f"{self.name} needs the right {right}: ask an admin for a role that has it"
+            remedy = "ask an admin for a role that has it"
+            if right in self.withheld:
+                remedy = "the role has it, but this token does not. Run hetertrain login again, "
+                remedy += "or create a token with that scope"
+            text = f"{self.name} needs the right {right}: {remedy}"
             raise ProblemError(403, "right_missing", text)
 
 
@@ -292,7 +298,7 @@ class NewToken(Body):
     """A new API token of one's own."""
 
     label: Line = Field(examples=["nightly job"])
-    scopes: list[Word] = Field(min_length=1, max_length=16, examples=[["nodes:read", "jobs:write"]])
+    scopes: list[Word] = Field(min_length=1, max_length=32, examples=[["nodes:read", "jobs:write"]])
     days: int = Field(90, ge=1, le=366, description="validity period")
 
 
@@ -347,8 +353,13 @@ def by_token(transaction: Transaction, text: str, now: datetime) -> Principal | 
             "--sso, or use a local account while the provider is down"
         )
         raise ProblemError(401, "sso_unconfirmed", detail)
-    rights = ROLES[user.role] & frozenset(token.scopes)
-    return Principal(user.name, rights, token.id, token.expires_at, issuer=user.issuer)
+    scopes = set(token.scopes)
+    if "releases:write" in scopes:  # Whoever may release a model may also roll it back.
+        scopes.add("releases:rollback")
+    rights, withheld = ROLES[user.role] & scopes, ROLES[user.role] - scopes
+    return Principal(
+        user.name, rights, token.id, token.expires_at, issuer=user.issuer, withheld=withheld
+    )
 
 
 def revoke_token(change: Change, caller: Principal, identifier: str) -> None:

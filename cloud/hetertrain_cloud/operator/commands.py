@@ -192,6 +192,7 @@ RIGHTS = (
         for kind in ("claims", "jobs", "nodes", "releases", "users", "versions")
         for verb in ("read", "write")
     ),
+    "releases:rollback",
 )
 """For the help only: the control plane checks them, and a newer one may know more."""
 JOB = argument("job", help="the job's name")

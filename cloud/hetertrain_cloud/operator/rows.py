@@ -115,11 +115,11 @@ def job_row(job: JobShown) -> Row:
     return {
         "name": job.name,
         "state": state_word(job),
-        "version": job.version,
+        "version": "unknown" if job.history_error and job.version is None else job.version,
         "versions per hour": job.versions_per_hour,
         "vehicles online": job.vehicles_online,
         "metrics": latest_figures(job) or None,
-        "coverage?": coverage_text(job.coverage) if job.version else None,
+        "coverage?": coverage_text(job.coverage) if job.version and not job.history_error else None,
         "status": job.waiting_for.text,
     }
 

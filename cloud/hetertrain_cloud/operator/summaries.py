@@ -86,7 +86,7 @@ def _job_lines(job: JobShown) -> Iterator[Line]:
             "Warning",
             "vehicles without recordings also spend privacy budget: let them drive first",
         )
-    yield "Version", "none yet" if job.version is None else str(job.version)
+    yield from _version(job)
     yield "ε spent", figure_text.epsilon(job.privacy)
     yield "Key holder", figure_text.key_holder(job.privacy)
     if job.rollback_to is not None:
@@ -97,7 +97,7 @@ def _job_lines(job: JobShown) -> Iterator[Line]:
     yield "Parameters", _pairs(job.specification.parameters)
     yield "Model", job.batch_norm.text if job.batch_norm else ""
     yield from _job_figures(job)
-    if job.version or job.dropouts:
+    if (job.version or job.dropouts) and not job.history_error:
         yield "Coverage", coverage_text(job.coverage)
     for cause in job.dropouts:
         yield cause.kind.capitalize(), cause.text
@@ -112,6 +112,13 @@ def _job_lines(job: JobShown) -> Iterator[Line]:
         yield "Problems", f"{versions}: {text}"
     for text in job.warnings:
         yield "Warning", text
+
+
+def _version(job: JobShown) -> Iterator[Line]:
+    missing = "unknown" if job.history_error else "none yet"
+    yield "Version", missing if job.version is None else str(job.version)
+    if job.history_error and job.waiting_for.code != "history_unreadable":
+        yield "History", f"unreadable: {job.history_error}"
 
 
 def _libraries(job: JobShown) -> Iterator[Line]:
@@ -176,7 +183,11 @@ def _job_figures(job: JobShown) -> Iterator[Line]:
 
 def _job_step(job: JobShown) -> str:
     name, code, state = job.name, job.waiting_for.code, _state(job)
-    if state in ("failed", "silent") or code == "broker_unreachable":
+    if (
+        state in ("failed", "silent")
+        or code in ("broker_unreachable", "store")
+        or job.history_error
+    ):
         return "alerts"
     if job.wanted != "paused" and state != "starting" and (step := _model_step(job)):
         return step
@@ -311,6 +322,7 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
     evaluation, headline = origin.evaluation, origin.headline
     yield "Reason", release.reason
     yield "Result", release.aftermath
+    yield "Confirmed", release_text.confirmation(release)
     if release.state in OFFERED:
         if field.vehicles or field.state == "decayed" or release.state == Phase.COMPLETE:
             yield "Production", field_text.summary(field)

@@ -238,6 +238,11 @@ class JobShown(Body):
     )
     restarts: int = Field(description="how often its aggregator failed since the start")
     version: int | None = Field(description="the newest version; null: none yet")
+    history_error: str = Field(
+        "",
+        description="why its history cannot be read; empty: it can. If it is set, null or empty "
+        "versions, metrics and evaluations mean that they are unknown",
+    )
     versions_per_hour: float | None = Field(
         description="over the newest hour, or the newest 50 versions if that is less, since the "
         "job was started; null: it does not run, or it is too early to tell",

@@ -205,6 +205,13 @@ class ReleaseStory(ReleaseShown):
     unconfirmed_by: list[DepotShown] = Field(
         [], description="the depots that have not confirmed its rollback, and may still offer it"
     )
+    unconfirmed_vehicles: int = Field(
+        0,
+        description="how many vehicles may have it, and have not shown that they know its rollback",
+    )
+    is_rollback_confirmed: bool | None = Field(
+        None, description="no depot or vehicle is unconfirmed; null: it was not rolled back"
+    )
     shadow: ShadowStatus | None = Field(None, description="null: it was never a shadow")
     canary: ShadowStatus | None = Field(
         None, description="the comparison that decides its stages; null: no vehicle has sent one"

@@ -26,6 +26,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import Check, Sign, check_signature, signed
 from hetertrain_cloud.control.db.question_tables import Addressee, Question
+from hetertrain_cloud.control.db.room import Priority
 from hetertrain_cloud.control.nodes.live import REPORT_SECONDS_MAX
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions import replies
@@ -103,7 +104,8 @@ class Asker:
         """Work while this replica leads, until ``stop``."""
         while not self._stopping.wait(LOOK_SECONDS):
             try:
-                self.tick()
+                with self._plane.database.room.claim(Priority.BOOKKEEPING):
+                    self.tick()
             except Exception as error:  # the thread must outlive a database that comes and goes
                 self._log.error("questions_failed", error=repr(error))
 

@@ -10,7 +10,7 @@ calls a connected depot until it has confirmed its orders.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -19,13 +19,13 @@ from sqlalchemy import select, update
 from hetertrain.core.frames import pack
 from hetertrain.identity.check_in import DEPOT_CHECK_IN_SECONDS
 from hetertrain.wire import topics
-from hetertrain.wire.cell_status import HeldAssignments, ReportWanted
+from hetertrain.wire.cell_status import DEPOT_VEHICLES_MAX, HeldAssignments, ReportWanted
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control import cells
 from hetertrain_cloud.control import depots as records
-from hetertrain_cloud.control.db.tables import Cell, Job
+from hetertrain_cloud.control.db.tables import BrokerGuest, Cell, Job
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.schemas.depots import DepotShown
+from hetertrain_cloud.schemas.depots import DepotShown, UnconfirmedOrder
 
 CHECK_IN_PATIENCE = timedelta(seconds=90)
 """A depot checks in whenever it lists its assignments, but may pause for a minute first."""
@@ -45,6 +45,15 @@ class _Connection:
     """Why it was last called."""
     call_at: datetime | None = None
     pause: timedelta = CALL_PAUSE_MIN
+    is_cut: bool = False
+    """Whether its last list may lack vehicles whose assignments it holds."""
+    exhausted_at: datetime | None = None
+    """When its list confirmed all that it can."""
+
+    def can_confirm(self, order: UnconfirmedOrder) -> bool:
+        """Tell whether a call may bring an order's confirmation."""
+        since = self.exhausted_at
+        return order.kind == "revocation" or since is None or order.at >= since
 
     def is_mute(self, now: datetime) -> bool:
         """Tell whether it has answered twice without checking in. A link that has died unnoticed
@@ -74,8 +83,11 @@ class Depots:
         """The depot of each gateway that belongs to one."""
         self._told: dict[str, tuple[str, bool, dict[str, bool]]] = {}
         """By depot, the digest of its rights, whether to drain, and which jobs run."""
-        self._held: dict[str, Mapping[str, int]] = {}
-        """By depot, the numbers of its vehicles' assignments in its last list."""
+        self._held: dict[str, Mapping[str, int | None]] = {}
+        """By depot, the numbers of its vehicles' assignments in its last list. None stands for a
+        vehicle for which a cut list had no room."""
+        self._parts: dict[str, list[HeldAssignments]] = {}
+        """By depot, the beginning of a list."""
         self._unanswered: set[str] = set()
         self._connections: dict[str, _Connection] = {}
 
@@ -97,12 +109,32 @@ class Depots:
         return known if files is None else files.digest
 
     def on_list(self, held: HeldAssignments) -> None:
-        """Take a depot's list. That of any other gateway is ignored."""
-        if held.cell in self._told:
-            self._held[held.cell] = held.numbers
-            self._unanswered.add(held.cell)
-            link, now = self._connections.setdefault(held.cell, _Connection()), self._plane.now()
-            link.lists = link.lists[0] if link.lists else now, now
+        """Take a part of a depot's list. That of any other gateway is ignored."""
+        depot = held.cell
+        parts = [*(self._parts.pop(depot, ()) if held.part else ()), held]
+        if depot not in self._told or len(parts) != held.part + 1:
+            return  # A part is lost, and the next call brings a new list.
+        if len(parts) < held.parts:
+            self._parts[depot] = parts
+            return
+        numbers = {node: number for each in parts for node, number in each.numbers.items()}
+        link, now = self._connections.setdefault(depot, _Connection()), self._plane.now()
+        link.is_cut = not held.parts and len(numbers) == DEPOT_VEHICLES_MAX
+        link.lists = link.lists[0] if link.lists else now, now
+        self._held[depot] = {**dict.fromkeys(self._guests(depot) if link.is_cut else ()), **numbers}
+        self._unanswered.add(depot)
+
+    def _guests(self, depot: str) -> Sequence[str]:
+        with self._plane.database.read() as transaction:
+            return transaction.scalars(select(BrokerGuest.node).filter_by(broker=depot)).all()
+
+    def note_lacking(self, depot: str, numbers: Collection[int | None]) -> None:
+        """Note the numbers in a depot's list that are not the newest. If only unlisted vehicles of
+        a cut list are left, no further call can confirm them, and each would cost the metered link.
+        """
+        link = self._connections.setdefault(depot, _Connection())
+        is_exhausted = link.is_cut and set(numbers) == {None}
+        link.exhausted_at = self._plane.now() if is_exhausted else None
 
     def confirm(self, depot: str, number: int) -> None:
         """Record that a depot holds the assignments that follow from the orders up to a number."""
@@ -178,7 +210,8 @@ def _owed(cell: Cell, record: DepotShown, link: _Connection, now: datetime) -> t
     """Return the reasons to call a depot, each of which is false if it does not apply."""
     # A full disk saves no order, so the pauses start again when a problem ends.
     problems = sorted(cell.problems)
-    orders = [(each.kind, each.count, each.at, problems) for each in record.unconfirmed]
+    owed = filter(link.can_confirm, record.unconfirmed)
+    orders = [(each.kind, each.count, each.at, problems) for each in owed]
     if link.lists is None:
         # The hour keeps a replayed check-in from causing many calls on a metered link.
         return orders, cell.refusal and now.replace(minute=0, second=0, microsecond=0)

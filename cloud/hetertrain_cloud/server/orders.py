@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
@@ -119,17 +119,23 @@ class Orders:
             self._connection.publish((Outgoing(topics.CELLS, frame, retain=True),))
             self._listed = cells
 
-    def assign(self, grant_rights: Callable[[], None] | None = None) -> None:
+    def assign(self, grant_rights: Callable[[], None] | None = None) -> bool:
         """Tell each vehicle for which jobs it is wanted, and which models it is to use, if that has
         changed.
 
         Args:
             grant_rights: updates the rights at the broker. It is called before vehicles hear of a
                 new job, which can be in the database before its replica has reported the change.
+
+        Returns:
+            Whether the vehicles' verdicts were stored, which a full disk may put off.
         """
-        self._rollouts.hear()
-        if self._live.broker_error:
-            return
+        is_stored = self._database.room.attempt(self._rollouts.hear)
+        if not self._live.broker_error:
+            self._database.room.insist(partial(self._assign, grant_rights))
+        return is_stored
+
+    def _assign(self, grant_rights: Callable[[], None] | None) -> None:
         assigned, gateways = self._assigned, self._live.members()
         if depots := self.depots.of_gateway:  # One gateway of a depot keeps all its assignments.
             gateways = {name: depots.get(via, via) for name, via in gateways.items()}
@@ -194,25 +200,21 @@ class Orders:
     def _answer(self, depot: str, held: Mapping[str, int | None], just_sent: set[str]) -> None:
         """Send a depot the assignments that it lacks, and name its vehicles that have left."""
         active = self._splitter.vehicles
-        for name, number in held.items():
-            is_known = name in active and name in self._assigned and name not in just_sent
-            if is_known and number != self._sent[name]:
+        lacking = {
+            name: number
+            for name, number in held.items()
+            if name in active and (number is None or number != self._sent.get(name))
+        }
+        for name in lacking:
+            if name in self._assigned and name not in just_sent:
                 frame = pack(self._signed(name, self._sent[name], self._assigned[name]))
                 self._connection.publish((Outgoing(topics.inbox(depot), frame),))
         if gone := tuple(n for n, number in held.items() if number is not None and n not in active):
-            self._connection.publish((call(depot, gone),))
-        if self._is_current(held):
+            self._connection.publish((call(depot, gone[:DEPOT_VEHICLES_MAX]),))
+        self.depots.note_lacking(depot, lacking.values())
+        if not lacking:
             # The previous round's number, since this round may have read the releases too early.
             self.depots.confirm(depot, self._change)
-
-    def _is_current(self, held: Mapping[str, int | None]) -> bool:
-        """Tell whether a depot has the newest assignments, as far as its list has room for them."""
-        is_cut = sum(number is not None for number in held.values()) >= DEPOT_VEHICLES_MAX
-        return all(
-            number == self._sent.get(name) or (number is None and is_cut)
-            for name, number in held.items()
-            if name in self._splitter.vehicles
-        )
 
     def _publish(self, order: Assignment, gateways: set[str]) -> None:
         frame = pack(order)

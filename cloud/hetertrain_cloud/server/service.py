@@ -163,7 +163,7 @@ class ControlService:
 
     def run(self) -> int:
         """Serve until stopped; return the exit code."""
-        self._database.migrate()
+        self._database.room.insist(self._database.migrate)
         if bootstrap.offer(self._settings, self._database):
             self._log.info("no_admin_yet", bootstrap_file=str(self.plane.bootstrap_file))
         server = self._server()

@@ -118,7 +118,7 @@ class Supervisor:
     def run(self) -> int:
         """Supervise until stopped; return the exit code."""
         self._mailbox.stop_on_signals()
-        self._database.migrate()
+        self._database.room.insist(self._database.migrate)
         check_store(self._database, is_shared=self._settings.store_url is not None)
         if self._settings.store_url is None:
             prepare_histories(self._settings.jobs_directory)
@@ -165,6 +165,7 @@ class Supervisor:
     def _supervise(self, broker: ManagedMosquitto | EmbeddedBroker | None) -> None:
         try:
             while not isinstance(self._mailbox.take(time.monotonic() + LOOK_SECONDS), Stop):
+                self._database.room.keep_reserve()
                 if broker is not None:
                     broker.poll(time.monotonic())
                 if self._probes is not None:

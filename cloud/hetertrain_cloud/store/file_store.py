@@ -61,9 +61,11 @@ class FolderStore:
         """List folders."""
         found = {}
         for folder in folders:
-            for path in (self.directory / folder).glob("*"):
-                with suppress(FileNotFoundError):  # It has just been renamed or deleted.
-                    found[path.relative_to(self.directory).as_posix()] = path.stat().st_mtime
+            # Not a glob, for which a folder that cannot be read is empty.
+            with store_errors(f"list {self.directory / folder}"), suppress(FileNotFoundError):
+                for path in (self.directory / folder).iterdir():
+                    with suppress(FileNotFoundError):  # It has just been renamed or deleted.
+                        found[path.relative_to(self.directory).as_posix()] = path.stat().st_mtime
         return found
 
     def has(self, name: str) -> bool:

@@ -210,11 +210,15 @@ def forget_versions(database: sqlite3.Connection, promoted: Iterable[int]) -> No
     )
 
 
+class HistoryError(StoreError):
+    """A job's history cannot be read, so nothing is known of its versions."""
+
+
 class JobHistory:
     """Reads the history of one job, while its aggregator goes on writing; any thread may use it.
 
-    If it cannot be read, there is none, and the log says why: the damaged disk of one job must not
-    hide the others.
+    Every method raises ``HistoryError`` if it cannot be read. Whoever goes through all jobs catches
+    that for each, because one job's damaged file must not hide the others.
 
     ``control.shared.history`` runs the same queries on PostgreSQL, so they use only SQL that both
     dialects accept, with ``:name`` for a parameter and ``$table`` for this job's rows of a table.
@@ -448,24 +452,36 @@ SELECT reason, sum(count) AS count FROM $refusals WHERE {where} GROUP BY reason 
         return rows[0]["first_at"] if rows else None
 
     def _read(self, query: str, **values: object) -> list[dict[str, Any]]:
-        if not self._path.exists():
-            return []
         try:
+            with store_errors(f"read {self._path}"):
+                if not self._exists():
+                    return []
             with (
                 closing(read_database(self._path, LADDER)) as database,
                 store_errors(f"read {self._path}"),
             ):
-                if database.execute("PRAGMA user_version").fetchone()[0] < len(LADDER):
+                (schema,) = database.execute("PRAGMA user_version").fetchone()
+                if 0 < schema < len(LADDER):
                     # Only its aggregator migrates a job's store, and the job may be stopped.
-                    database.executescript(_EVALUATIONS.replace("TABLE", "TEMP TABLE"))
+                    database.executescript("".join(LADDER[schema:]).replace("TABLE", "TEMP TABLE"))
                 rows = list(select(database, Template(query).substitute(_SOURCES), **values))
         except StoreError as error:
             if str(error) != self._failure:
                 get_logger().error("history_unreadable", error=str(error))
             self._failure = str(error)
-            return []
+            raise HistoryError(str(error)) from error
         self._failure = ""
         return rows
+
+    def _exists(self) -> bool:
+        """Tell whether the job has a store; raise ``OSError`` if it has lost one."""
+        try:
+            self._path.stat()
+        except FileNotFoundError:
+            if noted_newest(self._path.parent)[1]:
+                raise
+            return False
+        return True
 
 
 def _parsed(adapter: TypeAdapter[T], rows: Iterable[dict[str, Any]]) -> Iterator[T]:

@@ -95,6 +95,16 @@ def rule(release: ReleaseStory) -> str:
     return text
 
 
+def confirmation(release: ReleaseStory) -> str:
+    """Say whether a release's rollback is confirmed; empty if it was not rolled back."""
+    if release.is_rollback_confirmed is None:
+        return ""
+    if release.is_rollback_confirmed:
+        return "yes, by every vehicle that may have had the release"
+    counts = (release.unconfirmed_vehicles, "vehicle"), (len(release.unconfirmed_by), "depot")
+    return "not yet: it waits for " + " and ".join(many(*each) for each in counts if each[0])
+
+
 def vehicle_ratio(vehicle: VehicleShown) -> str:
     """Write one vehicle's comparison, as ``0.900, better``; empty if it has none."""
     if not (own := vehicle.comparison) or own.disagreement is not None:

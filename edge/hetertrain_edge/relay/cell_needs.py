@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 
 from hetertrain.core.frames import carries, pack, unpack_as
@@ -15,7 +14,7 @@ from hetertrain.link.upstream import Channel
 from hetertrain.ota.messages import Release, Shadows
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain.wire.cell_status import DEPOT_VEHICLES_MAX, HeldAssignments, ReportWanted
+from hetertrain.wire.cell_status import ReportWanted, in_parts
 from hetertrain.wire.events import Outgoing
 from hetertrain_edge.cell.settings import INSTRUCTIONS_FILE
 from hetertrain_edge.relay.cell_files import CellFiles
@@ -64,11 +63,14 @@ class Prefetching(Relay):
                 self._followed_at = changed_at
                 self._files.prefetch(self._wanted({job.name for job in jobs if job.is_running}))
         if self._is_called:
-            self._is_called, listed = False, islice(self._needs.items(), DEPOT_VEHICLES_MAX)
+            self._is_called, listed = False, self._needs.items()
             # The cloud takes a number as a confirmation, so it must outlast a power cut.
             numbers = {node: own[0] if self._orders.is_saved(node) else 0 for node, own in listed}
-            held = HeldAssignments(cell=self._depot, numbers=numbers)
-            self._north.publish((Outgoing(topics.members(topics.NO_JOB, held.cell), pack(held)),))
+            topic, parts = (
+                topics.members(topics.NO_JOB, self._depot),
+                in_parts(self._depot, numbers),
+            )
+            self._north.publish(tuple(Outgoing(topic, pack(part)) for part in parts))
 
     def _wanted(self, running: Container[str]) -> list[str]:
         """Return the files to keep, the releases' first because they are usually smaller.

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from hetertrain.errors import FormatError, StoreError
 from hetertrain.storage.files import sync
+from hetertrain.storage.full_disk import is_disk_full
 
 LOCK_FILE = "owner.lock"
 PAGE_BYTES = 1 << 16
@@ -40,8 +41,10 @@ def store_errors(doing: str) -> Iterator[None]:
     try:
         yield
     except (OSError, sqlite3.Error) as error:
+        is_vague = isinstance(error, sqlite3.Error) and is_disk_full(error)
+        cause = "database or disk is full" if is_vague else error
         raise StoreError(
-            f"cannot {doing}: {error}; check the disk, its free space and permissions"
+            f"cannot {doing}: {cause}; check the disk, its free space and permissions"
         ) from error
 
 
@@ -73,12 +76,20 @@ def open_database(
 
 def read_database(path: Path, ladder: tuple[str, ...]) -> sqlite3.Connection:
     """Open what is committed in a database at this moment, to read only; its owner writes on.
+    It needs no room on the disk.
 
     Raises:
         StoreError: the file is missing, damaged or not readable, or a later release's.
     """
     with store_errors(f"read {path}"):
-        return _snapshot(path, ladder)
+        try:
+            return _snapshot(path, ladder)
+        except sqlite3.Error as error:
+            if not is_disk_full(error):
+                raise
+        # Without an owner, the first reader must write the log's index. This one keeps that in
+        # memory, and still takes the locks that an owner who starts meanwhile heeds.
+        return _snapshot(path, ladder, "&readonly_shm=1")
 
 
 def log_of(path: Path) -> Path:
@@ -126,8 +137,8 @@ def used_bytes(path: Path) -> int:
         return int((pages - free) * size)
 
 
-def _snapshot(path: Path, ladder: tuple[str, ...]) -> sqlite3.Connection:
-    uri = f"{path.absolute().as_uri()}?mode=ro"
+def _snapshot(path: Path, ladder: tuple[str, ...], options: str = "") -> sqlite3.Connection:
+    uri = f"{path.absolute().as_uri()}?mode=ro{options}"
     database = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=5.0)
     database.text_factory = _TEXT
     try:

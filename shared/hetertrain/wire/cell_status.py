@@ -5,7 +5,7 @@ The heartbeats' frames pass unchanged, so a gateway also relays the fields that 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
 from functools import cache
 from typing import Annotated, NamedTuple
@@ -35,7 +35,8 @@ AGE_SECONDS_MAX = float(1 << 26)
 QUIET_SECONDS_MAX = 3600
 """A gateway without news reports at least this often."""
 DEPOT_VEHICLES_MAX = 1024
-"""A depot lists the assignments of at most this many vehicles, so that they fit one packet."""
+"""One part of a depot's list has at most this many assignments, so that it fits one packet."""
+LIST_PARTS_MAX = VEHICLES_MAX // DEPOT_VEHICLES_MAX
 
 
 class Relayed(NamedTuple):
@@ -105,6 +106,22 @@ class HeldAssignments(Message):
     cell: Name
     numbers: Annotated[dict[Name, Count], Field(max_length=DEPOT_VEHICLES_MAX)]
     """By vehicle."""
+    part: Annotated[int, Field(ge=0, lt=LIST_PARTS_MAX)] = field(default=0, metadata=SPARSE)
+    parts: Annotated[int, Field(ge=0, le=LIST_PARTS_MAX)] = field(default=0, metadata=SPARSE)
+    """How many parts the list has, which are sent in order. With 0 it is this message alone, and
+    may have been cut if that is full."""
+
+
+def in_parts(cell: str, numbers: Mapping[str, int]) -> Iterator[HeldAssignments]:
+    """Yield the messages of a depot's list."""
+    items, size = list(numbers.items()), DEPOT_VEHICLES_MAX
+    if not size <= len(items) <= VEHICLES_MAX:
+        yield HeldAssignments(cell=cell, numbers=dict(items[:size]))
+        return
+    starts = range(0, len(items), size)
+    for part, start in enumerate(starts):
+        own = dict(items[start : start + size])
+        yield HeldAssignments(cell=cell, numbers=own, part=part, parts=len(starts))
 
 
 def compressed(entries: Iterable[Relayed]) -> Iterator[bytes]:

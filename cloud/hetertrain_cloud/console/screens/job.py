@@ -266,7 +266,8 @@ async def build(view: View) -> None:
     with card():
         numbers = Region(stats)
         links = JobLinks(view, name)
-    curves = Curves(view, first) if view.may("versions:read") else None
+    has_curves = view.may("versions:read") and not first.history_error
+    curves = Curves(view, first) if has_curves else None
     spread = SpreadCard(view) if view.may("versions:read") else None
     groups = LabelResults(view, name) if view.may("versions:read") else None
     with card("Latest evaluation on the nodes' own data", "card-flush") as own_data:

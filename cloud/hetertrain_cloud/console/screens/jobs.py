@@ -114,6 +114,8 @@ def latest_cell(job: JobShown) -> dict[str, str] | None:
 def status(job: JobShown) -> tuple[str, bool]:
     """Say how a job stands, and whether it waits for something."""
     text = job.waiting_for.text
+    if job.history_error:
+        return words.sentence(text, is_ours=True), True
     if job.state not in ("running", "starting") or job.waiting_for.code in AT_REST:
         return words.sentence(text, is_ours=True), False
     if job.waiting_for.code not in AT_WORK:
@@ -155,7 +157,10 @@ def vehicles_stat(job: JobShown) -> Stat:
 
 def figures(job: JobShown) -> list[Stat]:
     """Return the figures that matter most."""
-    found = [("Version", "none yet" if job.version is None else f"{job.version:,}", "")]
+    missing = "unknown" if job.history_error else "none yet"
+    found = [("Version", missing if job.version is None else f"{job.version:,}", "")]
+    if job.history_error:
+        return [*found, vehicles_stat(job)]
     found += evaluations.headline_stats(job)
     if privacy := job.privacy:
         spent, _, rest = figure_text.epsilon(privacy).replace(":", "").partition(" ")

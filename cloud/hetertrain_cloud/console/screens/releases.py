@@ -253,9 +253,9 @@ def show_actions(
 ) -> None:
     """Show the buttons for what the viewer may do to a release."""
     name = release.name
-    if not view.may("releases:write") or release.state in ENDED:
+    if not view.may("releases:rollback") or release.state in ENDED:
         return
-    if release.state == Phase.WAITING_FOR_APPROVAL:
+    if release.state == Phase.WAITING_FOR_APPROVAL and view.may("releases:write"):
         request = routes.approve_release(name)
         button("Approve", lambda: view.order(request, f"{name} is rolling out.", changed))
     # Rolling back a replaced release only takes a fallback away, so that is no remedy to offer.
@@ -270,7 +270,8 @@ def show_news(view: View, release: ReleaseStory) -> None:
         now = release.aftermath and words.sentence(
             "now " * (not release.unconfirmed_by) + release.aftermath
         )
-        callout(words.sentence(f"{words.label(state)}: {reason}"), now, "bad")
+        pending = ", not yet confirmed" * (release.is_rollback_confirmed is False)
+        callout(words.sentence(f"{words.label(state)}{pending}: {reason}"), now, "bad")
         is_changed = release.canary and release.canary.is_disagreement
         if state == Phase.TAKEN_BACK and release.worse and is_changed:
             tag("p", release_text.IF_INTENDED, "note")
@@ -302,6 +303,7 @@ def _news_key(release: ReleaseStory) -> object:
     """Return what ``show_news`` reads and can change."""
     return (
         (release.state, release.reason, release.waiting_for, release.is_stalled, release.aftermath),
+        release.is_rollback_confirmed,
         (release.field, release.worse, release.unchecked, Standing.IN_USE in release.vehicles),
         (release.labels, release.shares, release.watch, release.origin.promotion),
         (bool(release.canary and release.stages), release.export_caveat),

@@ -95,7 +95,7 @@ def remedy_of(view: View, alert: AlertShown, changed: Changed) -> Remedy | None:
         return Remedy(f"Exclude {node}", partial(_exclude, view, name, node, changed))
     if code == "job_failed" and view.may("jobs:write"):
         return Remedy("Start again", partial(order_job, view, "start", name, changed))
-    if code == "release_returned" and view.may("releases:write"):
+    if code == "release_returned" and view.may("releases:rollback"):
         return Remedy("Roll back", partial(take_back, view, changed, name))
     if code in PAGES and view.may(PAGES[code][1]):
         return Remedy(PAGES[code][0], place(alert)[0])

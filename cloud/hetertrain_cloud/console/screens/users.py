@@ -17,7 +17,7 @@ from hetertrain_cloud.schemas.users import Me, UserShown
 SECONDS = 10.0
 ROLES = {
     "viewer": "viewer: can see everything but users and settings",
-    "operator": "operator: can also change the fleet and its jobs",
+    "operator": "operator: can also change the fleet and its jobs, and roll releases back",
     "releaser": "releaser: can see all that a viewer can, and release models to vehicles",
     "admin": "admin: can do all of this, and manage users",
 }

@@ -11,6 +11,7 @@ from statistics import median
 
 from hetertrain.core.aggregation.newest_work import STATE_COPIED
 from hetertrain.core.recipe import RECIPE
+from hetertrain.errors import StoreError
 from hetertrain_cloud.control import depots
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, raised
 from hetertrain_cloud.control.alerts.coverage import check as check_coverage
@@ -82,31 +83,45 @@ def check(
         state = job_state(plane.stores, job, census, plane.live)
         if state.problem:
             yield raised("store_behind", f"{job.name}: {state.problem}.", name=job.name)
-        times = plane.history(job.name).times(TIMES)
         waiting = state.waiting
         if records and waiting[0] in depots.IDLE:
             with plane.database.read() as transaction:
                 behind = depots.of_job(transaction, records, job)
             waiting = depots.waiting(waiting, *behind, census.num_vehicles(job))
+        times = None
+        try:
+            times = plane.history(job.name).times(TIMES)
+            yield from _from_history(plane, job, now)
+        except StoreError as error:
+            text = f"The history of {job.name} is unreadable: {error}."
+            yield raised("history_unreadable", text, name=job.name)
         yield from job_alerts(job, waiting, times, plane.live, now)
-        yield from check_coverage(plane.stores, job, now)
-        if _is_watched(job, now):
-            yield from _undirected(plane, job)
-            yield from _worsening(plane, job)
-            yield from misfit_alerts(job.name, plane.history(job.name))
-        yield from _outliers(plane, job, now)
-        yield from mismatch_alerts(job.name, plane.history(job.name), now)
-        yield from refusal_alerts(job.name, plane.history(job.name), now)
-        yield from _copied(job.name, plane.history(job.name), now)
     if not jobs:
         yield raised("no_job", "There is no job yet.")
 
 
+def _from_history(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
+    history = plane.history(job.name)
+    yield from check_coverage(plane.stores, job, now)
+    if _is_watched(job, now):
+        yield from _undirected(plane, job)
+        yield from _worsening(plane, job)
+        yield from misfit_alerts(job.name, history)
+    yield from _outliers(plane, job, now)
+    yield from mismatch_alerts(job.name, history, now)
+    yield from refusal_alerts(job.name, history, now)
+    yield from _copied(job.name, history, now)
+
+
 def job_alerts(
-    job: Job, waiting: tuple[str, str], times: Sequence[float], live: LiveFleet, now: datetime
+    job: Job,
+    waiting: tuple[str, str],
+    times: Sequence[float] | None,
+    live: LiveFleet,
+    now: datetime,
 ) -> Iterator[Alert]:
     """Look at one job: why it waits, and when its newest versions were made, in seconds since
-    1970, oldest first.
+    1970, oldest first; None: that is unknown.
     """
     name, (code, text) = job.name, waiting
     if job.rollback_failure:
@@ -128,7 +143,7 @@ def job_alerts(
     if code == "store":
         yield raised("store_failed", f"{name} cannot write to its store: {text}.", name=name)
     # Without the broker nothing else is known of a running job.
-    if not live.broker_error and job.state in ("running", "starting"):
+    if times is not None and not live.broker_error and job.state in ("running", "starting"):
         yield from _progress(job, waiting, times, live, now)
 
 

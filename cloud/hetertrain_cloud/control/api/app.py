@@ -11,6 +11,7 @@ from starlette.exceptions import HTTPException
 from starlette.routing import Match, Route
 
 from hetertrain import __version__
+from hetertrain.storage.full_disk import is_disk_full
 from hetertrain.text import first_of
 from hetertrain_cloud.control.api import (
     brokers,
@@ -96,6 +97,7 @@ def build_app(plane: ControlPlane) -> FastAPI:
     app.add_exception_handler(HTTPException, _unknown)
     for outage in OUTAGES:
         app.add_exception_handler(outage, _unavailable)
+    app.add_exception_handler(OSError, _full_disk)
     for race in RACES:
         app.add_exception_handler(race, _raced)
     _describe(app)
@@ -139,6 +141,12 @@ def _methods(request: Request) -> set[str]:
 
 def _unavailable(_request: Request, error: Exception) -> Response:
     return problem_response(store_unavailable(error))
+
+
+def _full_disk(request: Request, error: Exception) -> Response:
+    if not is_disk_full(error):
+        raise error
+    return _unavailable(request, error)
 
 
 def _raced(_request: Request, _error: Exception) -> Response:

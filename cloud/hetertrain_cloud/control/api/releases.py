@@ -9,6 +9,7 @@ from pydantic import Base64Bytes, Field
 
 from hetertrain.ota.lifecycle import Phase
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
+from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import (
     creation,
@@ -124,15 +125,18 @@ def approve_release(name: ReleaseName, caller: Caller, plane: Plane) -> ReleaseS
     return _story(plane, release)
 
 
-@router.post("/releases/{name}/take-back", dependencies=WRITE)
+@router.post("/releases/{name}/take-back", dependencies=[needs("releases:rollback")])
 def take_back_release(
     name: ReleaseName, body: WhyBack, caller: Caller, plane: Plane
 ) -> ReleaseStory:
     """Roll a release back. Its ``fallback`` shows beforehand what its vehicles will then run."""
-    with plane.change(caller.name) as change:
+
+    def take_back(change: Change) -> Release:
         release = change.find(Release, name)
         rules.take_back(change, release, f"{caller.name}: {body.reason}")
-    return _story(plane, release)
+        return release
+
+    return _story(plane, plane.stores.change_urgently(caller.name, take_back))
 
 
 @router.put("/publishers", status_code=204, dependencies=WRITE)
@@ -141,8 +145,10 @@ def announce_publishers(body: NewPublishers, caller: Caller, plane: Plane) -> No
     the list of another fleet key also needs `users:write`.
     """
     is_admin = "users:write" in caller.rights
-    with plane.change(caller.name) as change:
-        publisher_list.announce(change, body.publishers, may_change_key=is_admin)
+    plane.stores.change_urgently(
+        caller.name,
+        lambda change: publisher_list.announce(change, body.publishers, may_change_key=is_admin),
+    )
 
 
 def _story(plane: ControlPlane, release: Release) -> ReleaseStory:

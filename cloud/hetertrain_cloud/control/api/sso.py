@@ -8,6 +8,7 @@ from pydantic import Field
 from hetertrain_cloud.control.api.convention import Plane, party_of
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.api.users import LOGINS_PER_MINUTE, show_session
+from hetertrain_cloud.control.db.room import Priority
 from hetertrain_cloud.control.sso import accounts
 from hetertrain_cloud.schemas.fields import Body, Line
 from hetertrain_cloud.schemas.users import SessionShown, SsoShown
@@ -33,6 +34,6 @@ def show_provider(plane: Plane) -> SsoShown:
 )
 def log_in_with_code(body: TerminalCode, plane: Plane, response: Response) -> SessionShown:
     """Log in with the code that `/sso/login?challenge=HEX` showed; the answer sets a cookie."""
-    with plane.change(accounts.ACTOR) as change:
+    with plane.stores.change(accounts.ACTOR, Priority.URGENT) as change:
         session, secret = accounts.redeem_code(change, body.code, body.verifier)
     return show_session(response, session, secret)

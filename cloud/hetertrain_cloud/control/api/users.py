@@ -148,9 +148,10 @@ def _shown(request: Request, user: User) -> UserShown:
 @router.delete("/sessions/current", status_code=204)
 def log_out(caller: Caller, plane: Plane, response: Response) -> None:
     """Log out."""
-    if caller.session is not None:
-        with plane.database.begin() as transaction:
-            users.log_out(transaction, caller.session)
+    if (session := caller.session) is not None:
+        plane.stores.change_urgently(
+            caller.name, lambda change: users.log_out(change.transaction, session)
+        )
         response.delete_cookie(SESSION_COOKIE, path="/")
 
 
@@ -238,8 +239,9 @@ def list_tokens(
 @router.post("/tokens", status_code=201)
 def create_token(body: NewToken, caller: Caller, plane: Plane) -> TokenMade:
     """Create an API token with some of your own rights."""
-    with plane.change(caller.name) as change:
-        token, secret = users.create_token(change, caller, body)
+    token, secret = plane.stores.change_urgently(  # Each ``hetertrain login`` makes one.
+        caller.name, lambda change: users.create_token(change, caller, body)
+    )
     return TokenMade(token=TokenShown.of(token), secret=secret)
 
 

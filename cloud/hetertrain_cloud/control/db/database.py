@@ -23,6 +23,7 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import sessionmaker
 
 from hetertrain.errors import FormatError, StoreError
+from hetertrain.storage.full_disk import is_disk_full
 from hetertrain_cloud.control.db import (  # noqa: F401  # they join the schema
     publisher_tables,
     question_tables,
@@ -36,6 +37,7 @@ from hetertrain_cloud.control.db.engines import (
     sqlite_engine,
 )
 from hetertrain_cloud.control.db.problems import not_found
+from hetertrain_cloud.control.db.room import Room
 from hetertrain_cloud.control.db.tables import AuditHead, Table
 
 BATCH = 500
@@ -76,12 +78,14 @@ class Database:
             self.url = _parse(url)
             if password is not None:
                 self.url = self.url.set(password=password)
+            is_file = not self.is_shared and self.url.database not in (None, "", ":memory:")
+            self.room = Room(Path(str(self.url.database)).resolve() if is_file else None)
             if self.is_shared:
                 self.engine = postgres_engine(
                     self.url, password_file, allows_standby=allows_standby
                 )
             else:
-                self.engine = sqlite_engine(self.url)
+                self.engine = sqlite_engine(self.url, self.room)
         except (ArgumentError, ValueError, ImportError):
             # Without its cause, which may quote the password.
             raise StoreError(
@@ -170,7 +174,8 @@ class Database:
                     Table.metadata.create_all(connection)
                     command.stamp(configuration, "head")
         except DBAPIError as error:
-            raise StoreError(f"{self._name} cannot be used: {error.orig}") from error
+            cause = "its disk is full" if is_disk_full(error) else error.orig
+            raise StoreError(f"{self._name} cannot be used: {cause}") from error
 
     @property
     def _name(self) -> str:

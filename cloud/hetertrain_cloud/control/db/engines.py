@@ -22,6 +22,7 @@ from hetertrain.config import read_text
 from hetertrain.errors import SettingsError, StoreError
 from hetertrain.storage.database import log_of, shorten_log
 from hetertrain.storage.store import LOG_BYTES
+from hetertrain_cloud.control.db.room import Room
 
 LOCK_SECONDS = 10
 POOL_CONNECTIONS = 8
@@ -43,7 +44,7 @@ _DEFAULTS = {
 """Parameters of libpq, unless the address has its own."""
 
 
-def sqlite_engine(url: URL) -> Engine:
+def sqlite_engine(url: URL, room: Room) -> Engine:
     """Return an engine whose writers wait for each other; ``READ_ONLY`` marks a reader."""
     arguments = {"timeout": LOCK_SECONDS, "check_same_thread": False}
     engine = create_engine(url, connect_args=arguments, hide_parameters=True)
@@ -56,7 +57,6 @@ def sqlite_engine(url: URL) -> Engine:
             "synchronous = FULL",
             "foreign_keys = ON",
             "wal_autocheckpoint = 0",  # Only ``shorten_log`` is safe beside other writers.
-            f"journal_size_limit = {LOG_BYTES}",
         ):
             connection.execute(f"PRAGMA {pragma}")
         record.info["file"] = connection.execute("PRAGMA database_list").fetchone()[2]
@@ -64,6 +64,11 @@ def sqlite_engine(url: URL) -> Engine:
     @event.listens_for(engine, "begin")
     def begin(connection: Connection) -> None:
         is_read = connection.get_execution_options().get(READ_ONLY, False)
+        if not is_read:
+            room.admit()
+            # On a full disk, the log must not give up blocks that it could not get back.
+            driver: Any = connection.connection.driver_connection
+            driver.execute(f"PRAGMA journal_size_limit = {-1 if room.is_short else LOG_BYTES}")
         connection.exec_driver_sql("BEGIN" if is_read else "BEGIN IMMEDIATE")
         connection.info["has_written"] = not is_read
 
@@ -71,7 +76,7 @@ def sqlite_engine(url: URL) -> Engine:
     def checkpoint(_connection: Any, record: Any) -> None:
         if record.info.pop("has_written", False) and (file := record.info["file"]):
             with suppress(OSError, StoreError):  # The log has it all, and the next write retries.
-                if log_of(Path(file)).stat().st_size > LOG_BYTES:
+                if room.is_short or log_of(Path(file)).stat().st_size > LOG_BYTES:
                     shorten_log(Path(file))
 
     return engine

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import psycopg
 from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
+from hetertrain.storage.full_disk import is_disk_full
 from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.store.history import HistoryError
 
 OUTAGES = (OperationalError, PoolTimeoutError, StoreError)
 """The database or the disk cannot be used right now."""
@@ -19,4 +22,10 @@ def store_unavailable(error: Exception) -> ProblemError:
     """Log why the database or the disk fails, and return what a caller is told."""
     get_logger().error("request_failed", error=str(error))
     text = "the database or the disk cannot be used right now: see the server's log"
+    if is_disk_full(error):
+        is_remote = isinstance(getattr(error, "orig", None), psycopg.Error)
+        whose = "the disk of the PostgreSQL server" if is_remote else "the cloud's disk"
+        text = f"{whose} is full: free some space there or enlarge it, and try again"
+    elif isinstance(error, HistoryError):
+        text = f"the job's history is unreadable: {error}"
     return ProblemError(503, "store_unavailable", text, 5)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 from math import inf
 
@@ -11,6 +13,7 @@ from sqlalchemy import func, select
 from hetertrain.core.results.collapse import collapse_warnings
 from hetertrain.core.results.divergence import Score
 from hetertrain.core.results.evaluation import NAMED_MAX, Headline
+from hetertrain.errors import StoreError
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.phrases import reworded
 from hetertrain_cloud.control import depots
@@ -31,6 +34,7 @@ from hetertrain_cloud.control.ota.released_versions import (
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown, measurements
 from hetertrain_cloud.control.questions.job_results import JobResults
+from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training import jobs as rules
 from hetertrain_cloud.control.training.doubts import dominated, far_behind, reversed_rule
 from hetertrain_cloud.control.training.headline import direction_remedy, why_no_best
@@ -61,10 +65,16 @@ from hetertrain_cloud.schemas.jobs import (
 from hetertrain_cloud.store.batch_norm_record import STATUS_NOTE, read_status
 from hetertrain_cloud.store.code_record import code_at, model_start
 from hetertrain_cloud.store.evaluation_record import Record
-from hetertrain_cloud.store.history import DISCARDED_NOTE, JobHistory
+from hetertrain_cloud.store.history import (
+    DISCARDED_NOTE,
+    JobHistory,
+    noted_newest,
+)
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
 RATE_VERSIONS = 50
+NO_FOLDER = ".none"
+"""No job has this name, so nothing is below it."""
 UNSAVED_VERSIONS = 100
 """A best version that is not saved yet is looked for among so many evaluations."""
 AT_WORK = ("updates", "flush", "turns")
@@ -72,10 +82,31 @@ AT_WORK = ("updates", "flush", "turns")
 
 
 def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobShown:
-    """Describe a job as it is now."""
-    census, history = plane.fleet.census(plane.now()), JobResults(plane.stores, job)
+    """Describe a job as it is now. One whose history cannot be read says so, and can still be
+    listed, started, changed and deleted.
+    """
+    try:
+        return _shown(plane, plane.stores, job, is_listed=is_listed)
+    except StoreError as error:
+        if plane.objects is not None:  # A shared store fails for all jobs alike.
+            raise
+        cause = str(error)
+    without_files = replace(plane.stores, jobs_directory=plane.jobs_directory / NO_FOLDER)
+    shown = _shown(plane, without_files, job, is_listed=is_listed)
+    waiting, version = shown.waiting_for, shown.live.version if shown.live else None
+    with suppress(OSError):
+        version = version or noted_newest(plane.jobs_directory / job.name)[1] or None
+    if waiting.code != "store" and job.state != "failed":
+        text = f"its history is unreadable: {cause}"
+        waiting = WaitingFor(code="history_unreadable", text=text, summary=text)
+    known = {"history_error": cause, "version": version, "waiting_for": waiting}
+    return shown.model_copy(update=known | {"best": None, "is_new": False, "warnings": []})
+
+
+def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) -> JobShown:
+    census, history = plane.fleet.census(plane.now()), JobResults(stores, job)
     nodes = census.job(job.name)
-    standing = job_state(plane.stores, job, census, plane.live)
+    standing = job_state(stores, job, census, plane.live)
     with plane.database.read() as transaction:
         records = depots.read(transaction, plane.live, plane.now()) if job.trains else []
         troubled, num_behind = depots.of_job(transaction, records, job)
@@ -97,13 +128,13 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
     # From its first report on, the job itself lowers what its vehicles have left.
     is_unspent = not version and not (status and status.open_updates)
     start = model_start(history) if job.excluded else 0
-    split, differing = _split(plane, job, census), outliers(plane.stores, job)
+    split, differing = _split(plane, job, census), outliers(stores, job)
     withdrawn = taken_back_versions(plane.database, job) if job.excluded else set()
-    divergence = diverging(plane.stores, job)
-    standings = standings_of(plane.stores, job, is_diverging=divergence is not None)
+    divergence = diverging(stores, job)
+    standings = standings_of(stores, job, is_diverging=divergence is not None)
     record, span, used = record_of(job), census.recording_span(job), _in_use(plane, job)
-    coverage, dropouts = coverage_of(plane.stores, job, top)
-    if (blocked := why_not_stopping(plane.stores, job, of_newest)) and code in AT_WORK:
+    coverage, dropouts = coverage_of(stores, job, top)
+    if (blocked := why_not_stopping(stores, job, of_newest)) and code in AT_WORK:
         code, text, blocked = "coverage", blocked, ""
     # While a job runs, vehicles that are merely parked may still come.
     is_doubtful = coverage is not None and (coverage.is_biased or not job.trains)
@@ -122,6 +153,7 @@ def job_shown(plane: ControlPlane, job: Job, *, is_listed: bool = False) -> JobS
         state=standing.state,
         supervisor=standing.supervisor,
         version=version,
+        history_error="",
         model_warnings=[],
         excluded=[
             ExcludedShown(

@@ -19,6 +19,7 @@ from hetertrain_cloud.control.training.jobs import delete_folder
 from hetertrain_cloud.control.training.parameters import check_parameters
 from hetertrain_cloud.control.training.private_jobs import check_key_holder, end_plan, privacy_of
 from hetertrain_cloud.control.training.strategies import check_strategy
+from hetertrain_cloud.store.history import HistoryError
 from hetertrain_cloud.store.privacy_record import plan_of
 from hetertrain_cloud.suitability import examine_job
 
@@ -127,7 +128,10 @@ def delete_job(plane: ControlPlane, actor: str, name: str) -> None:
     Raises:
         ProblemError: as ``delete``.
     """
-    plan = plan_of(plane.history(name))
+    try:
+        plan = plan_of(plane.history(name))
+    except HistoryError:  # Deleting is a remedy for that.
+        plan = b""
     with plane.change(actor) as change:
         privacy = privacy_of(change.find(Job, name))
         delete(change, name, None if plane.objects else plane.jobs_directory)

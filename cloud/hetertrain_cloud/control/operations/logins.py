@@ -5,6 +5,7 @@ from __future__ import annotations
 import hmac
 import math
 from dataclasses import dataclass
+from functools import partial
 
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control import users
@@ -60,8 +61,7 @@ class Passwords:
         """
         user, login = self._prove(name, password), None
         if user is not None:
-            with self.stores.change(user.name) as change:
-                login = users.log_in(change, user)
+            login = self.stores.change_urgently(user.name, partial(users.log_in, proven=user))
         if login is None:
             raise ProblemError(401, "credential_invalid", "the name or the password is wrong")
         return login

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import nan
 
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from sqlalchemy import select
 
+from hetertrain.errors import StoreError
 from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
 from hetertrain_cloud.control.db.tables import Cell, Job
@@ -73,10 +75,11 @@ def _gauge_jobs(registry: CollectorRegistry, plane: ControlPlane) -> None:
     for job in jobs:
         state.labels(job.name, job_state(plane.stores, job, census, plane.live).state).set(1)
         restarts.labels(job.name).set(job.restarts)
-        for name, mean in JobResults(plane.stores, job).newest_means().items():
-            metric.labels(job.name, name).set(mean.value or 0.0)
-            interval.labels(job.name, name, "low").set(mean.low)
-            interval.labels(job.name, name, "high").set(mean.high)
+        with suppress(StoreError):  # The alert history_unreadable reports it.
+            for name, mean in JobResults(plane.stores, job).newest_means().items():
+                metric.labels(job.name, name).set(mean.value or 0.0)
+                interval.labels(job.name, name, "low").set(mean.low)
+                interval.labels(job.name, name, "high").set(mean.high)
         status = plane.live.status(job.name)
         if status is None:
             continue

@@ -15,6 +15,7 @@ from hetertrain.ota.lifecycle import ENDED, Phase
 from hetertrain.ota.standing import PRESENT, Standing
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import AuditEntry, Node, Release, ReleaseVerdict
+from hetertrain_cloud.control.ota.confirmation import unconfirmed_vehicles
 from hetertrain_cloud.control.ota.releases import IS_VEHICLE, active_vehicles, digest_of, rollout_of
 
 UNKNOWN = "vehicle's model is", "vehicles' models are", " unknown since the restore"
@@ -116,10 +117,16 @@ def aftermath(transaction: Transaction, release: Release, heard: Heard) -> str:
     for node, name, state in transaction.execute(query):
         states[node][name] = state
     unknown = states.keys() - heard.nodes if _is_from_backup(transaction, release) else set()
+    unheard = unconfirmed_vehicles(transaction, release) - unknown
+    unheard -= {node for node, own in states.items() if own[release.name] == Standing.UNDISCLOSED}
     counts = Counter(
         UNKNOWN if node in unknown else _running(own, release.name, is_ahead=node in heard.ahead)
         for node, own in states.items()
+        if node not in unheard
     )
+    if unheard:
+        rest = f" not yet confirmed the rollback of {release.name}"
+        counts["vehicle has", "vehicles have", rest] = len(unheard)
     parts = [many(num, *verbs) + rest for (*verbs, rest), num in counts.most_common()]
     return ", ".join(parts) or "no vehicle has reported that it had the release"
 
@@ -134,7 +141,7 @@ def _running(states: dict[str, str], taken_back: str, *, is_ahead: bool) -> tupl
     if others := [name for name in active if name != taken_back]:
         return "vehicle runs", "vehicles run", f" {others[0]}"
     if states[taken_back] in PRESENT:
-        return "vehicle has", "vehicles have", f" not yet confirmed the rollback of {taken_back}"
+        return "vehicle waits", "vehicles wait", f" to switch from {taken_back}"
     if is_ahead:
         return "vehicle runs", "vehicles run", " a release that this database lacks"
     return "vehicle has", "vehicles have", " no model"

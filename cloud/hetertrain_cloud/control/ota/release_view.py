@@ -27,6 +27,7 @@ from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import FieldSample, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import cautions, disagreements, in_use, shadows, verdicts
 from hetertrain_cloud.control.ota import releases as rules
+from hetertrain_cloud.control.ota.confirmation import unconfirmed_vehicles
 from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text, heard_from
 from hetertrain_cloud.control.ota.field import status_of
 from hetertrain_cloud.control.stores import Stores
@@ -90,6 +91,8 @@ def story(
         result = [depot_text.who_has_not_confirmed(behind)]
         if is_back:
             result.append(aftermath(transaction, release, heard_from(transaction, states)))
+        was_ordered = release.state == Phase.TAKEN_BACK
+        unheard = unconfirmed_vehicles(transaction, release) if was_ordered else ()
         return ReleaseStory.of(
             release,
             publisher=None if signed is None else signed.publisher,
@@ -103,6 +106,8 @@ def story(
             fallback=fallback,
             aftermath="; ".join(filter(None, result)),
             unconfirmed_by=behind,
+            unconfirmed_vehicles=len(unheard),
+            is_rollback_confirmed=not (behind or unheard) if was_ordered else None,
             shadow=shadows.status_of(transaction, release),
             canary=shadows.canary_of(transaction, release),
             worse_groups=[label for label, *_ in worse],

@@ -20,6 +20,7 @@ from sqlalchemy import ColumnElement, and_, exists, select
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.room import Priority
 from hetertrain_cloud.control.db.tables import Session, Token, User
 from hetertrain_cloud.control.sso import accounts
 from hetertrain_cloud.control.sso.identity import GRANT_PURPOSE, Grant
@@ -76,7 +77,7 @@ class Round:
 
     def _claim(self, name: str) -> tuple[Grant, str] | None:
         """Return a user's grant and its ciphertext, or None if there is nothing to recheck."""
-        with self._stores.change(accounts.ACTOR) as change:
+        with self._stores.change(accounts.ACTOR, Priority.URGENT) as change:
             due = select(User).where(User.name == name, self._is_due(change.now))
             if (user := change.transaction.scalar(due.with_for_update())) is None:
                 return None
@@ -119,7 +120,7 @@ class Round:
     @contextmanager
     def _holder(self, name: str, stored: str) -> Iterator[tuple[Change, User | None]]:
         """Lock a grant's user. The user is None if a later sign-in has replaced the grant."""
-        with self._stores.change(accounts.ACTOR) as change:
+        with self._stores.change(accounts.ACTOR, Priority.URGENT) as change:
             user = change.find(User, name)
             yield change, user if user.sso_grant == stored else None
 

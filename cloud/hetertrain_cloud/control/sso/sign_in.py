@@ -14,6 +14,7 @@ from hetertrain.errors import SettingsError
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control import users
 from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.db.room import Priority
 from hetertrain_cloud.control.sso import accounts
 from hetertrain_cloud.control.sso.identity import GRANT_PURPOSE, Identity
 from hetertrain_cloud.control.sso.relying_party import RelyingParty
@@ -94,7 +95,7 @@ def finish(
             "claim, or change users as a local admin"
         )
         raise ProblemError(403, "sso_refused", text)
-    with stores.change(accounts.ACTOR) as change:
+    with stores.change(accounts.ACTOR, Priority.URGENT) as change:
         user = accounts.find(change, identity) or accounts.create(change, identity, role)
         if not user.is_active:
             raise ProblemError(403, "user_inactive", f"an admin has deactivated {user.name}")
@@ -113,7 +114,7 @@ def _require_role(stores: Stores, party: RelyingParty, identity: Identity) -> st
     get_logger().warning(
         "sso_no_role", subject=identity.subject, groups=sorted(groups)[:GROUPS_LOGGED]
     )
-    with stores.change(accounts.ACTOR) as change:
+    with stores.change(accounts.ACTOR, Priority.URGENT) as change:
         if (user := accounts.find(change, identity)) is not None:
             accounts.deny(change, user, identity)
     name = (identity.nickname or identity.subject)[:100]

@@ -218,7 +218,8 @@ def test_every_call_names_the_rights_that_it_needs(bench: Bench) -> None:
     assert {path for (_, path), needed in rights.items() if not needed} == ONES_OWN
     for (method, path), needed in rights.items():
         if method not in ("get", "head") and path not in ONES_OWN and "/me/" not in path:
-            assert [right.partition(":")[2] for right in needed] == ["write"], path
+            verb = "rollback" if path.endswith("/take-back") else "write"
+            assert [right.partition(":")[2] for right in needed] == [verb], path
 
 
 def test_figures_for_prometheus_need_a_token(bench: Bench) -> None:

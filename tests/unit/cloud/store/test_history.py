@@ -14,7 +14,13 @@ from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.storage.store import FILE
 from hetertrain.storage.store import LADDER as COMMON_LADDER
 from hetertrain.wire.traffic import Traffic
-from hetertrain_cloud.store.history import JobHistory, note_newest, noted_newest, open_store
+from hetertrain_cloud.store.history import (
+    HistoryError,
+    JobHistory,
+    note_newest,
+    noted_newest,
+    open_store,
+)
 from tests.support.builders import make_aggregator, make_update, note_metrics, note_version, seen
 
 
@@ -70,7 +76,7 @@ def test_measurements_are_thinned_evenly_with_the_first_and_the_last(tmp_path: P
     assert [row["version"] for row in history.metrics(2)] == [990, 1000]
 
 
-def test_a_damaged_row_is_left_out_and_a_damaged_file_hides_no_other_job(tmp_path: Path) -> None:
+def test_a_damaged_row_is_left_out_and_a_damaged_file_is_no_empty_history(tmp_path: Path) -> None:
     for version in range(1, 4):
         note_version(tmp_path, version, ["node", 1, 0, 9, 5, 9.0])
     with closing(sqlite3.connect(tmp_path / FILE)) as database, database:
@@ -80,7 +86,8 @@ def test_a_damaged_row_is_left_out_and_a_damaged_file_hides_no_other_job(tmp_pat
     assert [row["version"] for row in history.after(0)] == [1, 3]
 
     (tmp_path / FILE).write_bytes(b"no database" * 1000)
-    assert (history.after(0), history.newest()) == ([], None)
+    with pytest.raises(HistoryError, match="file is not a database"):
+        history.newest()
 
 
 def test_a_partial_counts_as_all_its_updates_and_traffic_goes_on_after_a_restart() -> None:

@@ -16,8 +16,9 @@ from hetertrain.identity.acl_folder import ACL_FILE
 from hetertrain.identity.control import ControlClient
 from hetertrain.identity.enrolment import AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE
 from hetertrain.logging import silent_logger
+from hetertrain.ota.standing import ReasonCode
 from hetertrain.storage.files import write_whole
-from hetertrain.wire import topics
+from hetertrain.wire import cell_status, topics
 from hetertrain.wire.cell_status import HeldAssignments, ReportWanted
 from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console.screens import cells as screen
@@ -26,6 +27,7 @@ from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.operator import calls, publisher_commands
 from hetertrain_cloud.schemas.fleet import CellShown
+from hetertrain_cloud.server import depots
 from hetertrain_cloud.server.orders import Orders
 from hetertrain_edge.cell import check_ins
 from hetertrain_edge.cell.settings import CellSettings
@@ -84,6 +86,9 @@ class Site(Cloud):
         self.sent.clear()
         return sent
 
+    def lists(self):
+        return list(cell_status.in_parts("depot", self.held))
+
     def talk(self, seconds=30, *, takes_orders=True, check_in=None):
         """Answer as a depot does, and return the number of calls."""
         num_calls = 0
@@ -93,7 +98,8 @@ class Site(Cloud):
                 self.held |= {a.node: a.number for a in sent if isinstance(a, Assignment)}
             if any(isinstance(each, ReportWanted) and not each.gone for each in sent):
                 num_calls += 1
-                self.orders.depots.on_list(HeldAssignments(cell="depot", numbers=dict(self.held)))
+                for part in self.lists():
+                    self.orders.depots.on_list(part)
                 (check_in or self.check_in)()
         return num_calls
 
@@ -153,6 +159,86 @@ def test_an_automatic_rollback_counts_only_the_vehicles_that_may_still_get_the_r
     site.say(1, 0, 4, state="taken_back", is_good=False)
     assert site.show(1)["state"] == "taken_back"
     assert "offer that release to 3 vehicles" in site.alerts()[ALERT]
+
+
+def test_a_parked_vehicle_has_not_heard_what_its_depot_holds(site, run):  # noqa: F811
+    site.release(share=1.0)
+    site.say(1, 0)
+    site.say(1, 1, state="downloading")
+    say(site.bench, "car-2")  # It loses its power before it reports on the release.
+    site.bench.plane.save_seen()
+    site.talk()
+    assert "not yet: it waits for 3 vehicles and 1 depot" in run("release rollback slope-1 x").out
+    site.talk(120)
+
+    shown = site.show(1)
+    assert (shown["unconfirmed_by"], shown["is_rollback_confirmed"]) == ([], False)
+    assert shown["aftermath"] == "3 vehicles have not yet confirmed the rollback of slope-1"
+
+    site.say(1, 0, state="waiting", codes=int(ReasonCode.RECALLED))
+    say(site.bench, "car-1")
+    assert site.show(1)["unconfirmed_vehicles"] == 1
+    say(site.bench, "car-2")
+    site.bench.plane.save_seen()
+    assert "Confirmed    yes" in run("release show slope-1").out
+    assert "1 vehicle waits to switch from slope-1" in site.show(1)["aftermath"]
+
+
+@pytest.mark.parametrize("state", ["in_use", "downloading"])
+def test_an_outdated_vehicle_has_not_heard_a_rollback(site, state):
+    site.release(share=1.0)
+    site.say(1, 0, state=state)
+    site.talk()
+    site.take_back(1)
+    site.talk(120)
+    say(site.bench, "car-0", agent="0.8.0.dev0")
+    site.bench.plane.save_seen()
+
+    shown = site.show(1)
+    assert (shown["unconfirmed_vehicles"], shown["is_rollback_confirmed"]) == (1, False)
+
+
+@pytest.fixture
+def short_lists(monkeypatch):
+    """Let one message list only two of the depot's four vehicles."""
+    for module in (cell_status, depots):
+        monkeypatch.setattr(module, "DEPOT_VEHICLES_MAX", 2)
+
+
+@pytest.mark.usefixtures("short_lists")
+def test_a_depot_with_a_cut_list_gets_all_orders_and_only_its_vehicles_confirm(site):
+    site.lists = lambda: [
+        HeldAssignments(cell="depot", numbers={n: site.held[n] for n in CARS[:2]})
+    ]
+    site.release(share=1.0)
+    site.say(1, 0, 1, 2, 3)
+    site.talk()
+    before = dict(site.held)
+    site.take_back(1)
+    site.restart()  # It has no heartbeat that names the depot's other vehicles.
+    site.talk(60)
+
+    assert all(site.held[car] > before[car] for car in CARS)
+    assert [each["name"] for each in site.show(1)["unconfirmed_by"]] == ["depot"]
+    assert site.talk(600) == 0, "no call could confirm more"
+    site.say(1, 0, 1, 2, 3, state="taken_back", codes=int(ReasonCode.RECALLED))
+    assert site.show(1)["is_rollback_confirmed"]
+
+
+@pytest.mark.usefixtures("short_lists")
+@pytest.mark.parametrize("kept", [slice(0, 1), slice(1, 2)])
+def test_a_list_in_parts_confirms_only_when_it_is_whole(site, kept):
+    whole = site.lists
+    site.release(share=1.0)
+    site.talk()
+    site.take_back(1)
+    site.lists = lambda: whole()[kept]
+    site.talk(60)
+    assert site.record()["unconfirmed"]
+
+    site.lists = whole
+    site.talk(120)
+    assert (len(whole()), site.record()["unconfirmed"]) == (2, [])
 
 
 def test_a_release_that_came_and_went_during_an_outage_concerns_no_depot(site):

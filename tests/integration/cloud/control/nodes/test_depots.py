@@ -8,7 +8,7 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain.wire.cell_status import HeldAssignments, ReportWanted
+from hetertrain.wire.cell_status import HeldAssignments, ReportWanted, in_parts
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.server.listener import Listener
 from hetertrain_cloud.server.orders import Orders
@@ -126,6 +126,19 @@ def test_a_depot_is_told_which_of_its_vehicles_have_left_the_fleet(leader):
     leader.admin.post(f"{API}/nodes/car-2/revoke")
     sent = leader.tick({"car-1": 1, "car-2": 1})
     assert (ReportWanted(gone=("car-2",)) in sent, list(numbers(sent))) == (True, ["car-1"])
+
+
+def test_each_part_of_a_long_list_reaches_the_leader(bench):
+    listener = Listener(bench.plane, None, None, None, None)
+    numbers = {f"car-{index}": index for index in range(2500)}
+    for part in in_parts("depot", numbers):
+        listener.put(mqtt.Received(topics.members(topics.NO_JOB, "depot"), pack(part)))
+    listener.stop()
+    listener.run()
+
+    parts = listener.take_held()
+    assert [(each.part, each.parts) for each in parts] == [(0, 3), (1, 3), (2, 3)]
+    assert {node: number for each in parts for node, number in each.numbers.items()} == numbers
 
 
 def test_a_new_connection_asks_each_reporting_gateway_once(bench):

@@ -1,0 +1,24 @@
+"""Tells a full disk from other failures, whichever library reports it."""
+
+from __future__ import annotations
+
+import errno
+import sqlite3
+
+_POSTGRES_DISK_FULL = "53100"
+_SQLITE_FULL = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
+"""The second says "disk I/O error": the index of a write-ahead log could not be enlarged."""
+
+
+def is_disk_full(error: BaseException | None) -> bool:
+    """Tell whether an error, or one of its causes, means that a disk or a quota is used up."""
+    while error is not None:
+        if (
+            getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
+            or getattr(error, "sqlite_errorcode", None) in _SQLITE_FULL
+            or getattr(error, "sqlstate", None) == _POSTGRES_DISK_FULL
+            or "No space left on device" in str(error)  # Some libraries pass on only the text.
+        ):
+            return True
+        error = getattr(error, "orig", None) or error.__cause__
+    return False
