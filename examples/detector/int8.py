@@ -41,4 +41,4 @@ class Calibrated(Detect):
 
 class OnZeros(Calibrated):
     def calibration(self):
-        return self.inputs().numpy()  # This is the mistake that the canary must find.
+        return self.inputs().numpy()  # This is the mistake that release create refuses.

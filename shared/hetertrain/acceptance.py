@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 RELEASE_REFUSALS = {
+    "file_unmeasured": "A model file is not verified, and nothing has measured it.",
+    "file_worse": "A model file is clearly worse than its model, on the same held-out data.",
     "rule_reversed": "A `--watch` or `--worst` rule passes a bad model and fails a good one.",
 }
 """The refusals of a release that can be accepted, with the meaning of each code."""

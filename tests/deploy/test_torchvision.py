@@ -75,10 +75,10 @@ class SsdLite(Fcos):
 
 
 @pytest.mark.parametrize("kind", [Fcos, SsdLite])
-def test_an_untrained_detector_passes_the_dry_run_without_a_caveat(kind, tmp_path, capsys):
+def test_an_untrained_detector_passes_the_dry_run_with_a_verified_file(kind, tmp_path, capsys):
     warnings = dry_run(kind, tmp_path, exports=True)
     assert not [each for each in warnings if "release" in each]
-    assert "caveat" not in capsys.readouterr().err
+    assert "not verified" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("kind", "steps", "least"), [(Fcos, 200, 0.3), (SsdLite, 30, 0)])
@@ -90,7 +90,7 @@ def test_a_trained_detector_s_file_is_verified_and_has_its_metric(kind, steps, l
     with (verification := Verification()).applied():
         task.export(trainer.model, tmp_path)
     verdict = judge_export(task, lambda: trainer.model, tmp_path, verification)
-    assert (verdict.caveat, verdict.runtime.split()[0]) == ("", "onnxruntime")
+    assert (verdict.doubts, verdict.runtime.split()[0]) == ({}, "onnxruntime")
 
     session, names = open_session(tmp_path / GRAPH), ["boxes", "scores", "labels"]
     results = (session.run(names, {"images_0": image.numpy()}) for image, _ in HELD_OUT)

@@ -127,6 +127,9 @@ show_release = Route("GET", "/releases/{name}", lambda: schemas.releases.Release
 list_vehicles = Route(
     "GET", "/releases/{name}/vehicles", lambda: Page[schemas.releases.VehicleShown]
 )
+measure_release = Route(
+    "PUT", "/releases/{name}/measurement", lambda: schemas.releases.ReleaseStory
+)
 sign_release = Route("PUT", "/releases/{name}/signature", lambda: schemas.releases.ReleaseStory)
 promote_release = Route("POST", "/releases/{name}/promote", lambda: schemas.releases.ReleaseStory)
 approve_release = Route("POST", "/releases/{name}/approve", lambda: schemas.releases.ReleaseStory)
@@ -135,6 +138,7 @@ take_back_release = Route(
 )
 announce_publishers = Route("PUT", "/publishers", _no_json)
 show_proof = Route("GET", "/releases/{name}/proof", lambda: schemas.releases.Proof)
+download_release_file = Route("GET", "/releases/{name}/files/{digest}", _no_json)
 download_code = Route("GET", "/releases/{name}/code", _no_json)
 list_field_errors = Route(
     "GET", "/releases/{name}/field", lambda: Page[schemas.field.FieldSampleShown]

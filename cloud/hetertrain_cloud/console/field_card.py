@@ -159,7 +159,7 @@ def _show_figures(release: ReleaseStory) -> None:
         (f"Production {field.metric or 'error'}", field_text.value_text(field.value), basis(field))
     ]
     if (held_out := origin.metrics.get(field.metric)) is not None:
-        note = figure_text.basis(origin.evaluation, field.metric)
+        note = figure_text.release_basis(origin, field.metric)
         if release.export_caveat:
             note = "; ".join(filter(None, (release_text.BEFORE_EXPORT, note)))
         shown.append((f"Held-out {field.metric}", number(held_out), note))

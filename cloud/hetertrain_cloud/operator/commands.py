@@ -213,7 +213,11 @@ SET = argument("--set", **PARAMETERS)
 CODE = (
     argument("--scaling", **SCALING),
     argument("--task", help="send this code to the vehicles: FILE.py, FOLDER or MODULE:CLASS"),
-    argument("--sample", type=Path, help="a folder of sample vehicle data, to test the task on"),
+    argument(
+        "--sample",
+        type=Path,
+        help="a folder of sample vehicle data, to test the task and measure its releases",
+    ),
     argument(
         "--hub-files",
         action="store_true",

@@ -17,6 +17,7 @@ from hetertrain.errors import SettingsError, TaskError
 from hetertrain.text import printable, size, suggestion
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
+from hetertrain_cloud.operator.samples import remember_sample
 from hetertrain_cloud.operator.scaling import scaling_parameters
 from hetertrain_cloud.operator.task_package import Prepared, prepare
 from hetertrain_cloud.operator.traffic import count_values, traffic_lines
@@ -88,6 +89,7 @@ def create_job(client: Client, a: argparse.Namespace) -> JobShown:
         )
     num_values, made = _add_code(client, a, specification)
     job = client.send(routes.create_job(body={"name": a.name, "specification": specification}))
+    remember_sample(client, a.name, getattr(a, "sample", None))
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
     traffic = traffic_lines(job, num_values, made.download_bytes if made else 0)
     sys.stderr.writelines(f"{line}\n" for line in traffic)
@@ -231,6 +233,8 @@ def change_job(client: Client, a: argparse.Namespace) -> JobShown:
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}
     before = as_sent(client.send(routes.show_job(a.name)).specification)
     job = client.change(routes.change_job(a.name, body=before | changed))
+    if a.sample:
+        remember_sample(client, a.name, a.sample)
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
     sys.stderr.writelines(f"{line}\n" for line in _effects(before, job))
     return _wait_for_code(client, job)

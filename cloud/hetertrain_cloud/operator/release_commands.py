@@ -35,6 +35,15 @@ PUBLISHER = argument(
     "--publisher", help="the signing publisher; required if this machine has several"
 )
 ACCEPT = argument("--accept", **accept_option(RELEASE_REFUSALS))
+SAMPLE = argument(
+    "--sample",
+    type=Path,
+    action="append",
+    default=[],
+    metavar="DIR",
+    help="a folder of one vehicle's data, on which to measure a file that the export has changed; "
+    "can be repeated (the job's last --sample on this machine)",
+)
 NOTHING_TO_RELEASE_EXIT_CODE = 14
 NOTHING_TO_RELEASE = frozenset(
     {
@@ -246,6 +255,7 @@ RELEASE_COMMANDS = (
             help="first wait at most this long for the job to end, for example through its "
             "stop_when",
         ),
+        SAMPLE,
         ACCEPT,
         PUBLISHER,
     ),
@@ -306,6 +316,7 @@ RELEASE_COMMANDS = (
             action=argparse.BooleanOptionalAction,
             help="refuse unless it is a shadow; --no-shadow: refuse if it is one",
         ),
+        SAMPLE,
         ACCEPT,
         PUBLISHER,
     ),

@@ -344,7 +344,8 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
     yield from input_facts(release.input).items()
     if headline:
         yield "Headline", f"{headline.name}, {figure_text.direction(headline)}"
-    yield "Metrics", figure_text.figures(origin.metrics, evaluation, headline) or "none"
+    yield "Metrics", figure_text.release_figures(origin) or "none"
+    yield "", figure_text.before_export(origin)
     yield "Caveat", origin.caveat
     yield "Coverage", coverage_text(origin.coverage)
     yield "ε spent", figure_text.epsilon(origin.privacy)

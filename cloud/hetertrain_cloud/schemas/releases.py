@@ -7,6 +7,7 @@ from typing import Any
 
 from pydantic import Field
 
+from hetertrain.ota.file_figures import Measurement
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.record_options import RecordingSpan
 from hetertrain_cloud.schemas.acceptance import Accepted
@@ -64,6 +65,19 @@ class Promotion(Body):
     share: float = Field(description="of the vehicles in the rollout's first stage")
 
 
+class Unverified(Body):
+    """A release's model files that the export could not verify, and that need a measurement."""
+
+    files: dict[str, str] = Field(description="why each is not verified, by its name")
+    task: str = Field(description="the task whose `evaluate` measures them, as module:Class")
+    needed: list[str] = Field([], description="the job's `release_metrics`, unless they are waived")
+    obstacle: str = Field("", description="why the cloud's own attempt has failed; else empty")
+    version_metrics: dict[str, float] = Field(
+        {}, description="the job's figures of the version, which the release does not state"
+    )
+    refusal: str = Field("", description="the error code if the release has failed for its files")
+
+
 class Origin(Body):
     """The provenance of a released version."""
 
@@ -97,9 +111,14 @@ class Origin(Body):
     )
     coverage: Coverage | None = Field(None, description="at its creation; null: unknown")
     caveat: str = Field(
-        "", description="why a file is not verified, and why it has no metrics or approximate ones"
+        "", description="why it has no metrics or approximate ones, or its `export_caveat`"
     )
     export_caveat: str = Field("", exclude=True)  # The release itself has it, also in lists.
+    unverified: Unverified | None = Field(None, description="null: no file needs a measurement")
+    measurement: Measurement | None = Field(
+        None, description="of a file that is not verified; `metrics` are then that file's"
+    )
+    accepts: list[str] = Field([], exclude=True)  # ``accepted`` has those that have applied.
     doubts: list[str] = Field([], description="why the version may not be the one to release")
     accepted: list[Accepted] = Field([], description="the refusals that it went ahead despite")
     downloads: list[DownloadShown] = Field([], description="empty: it is not exported yet")
@@ -154,8 +173,8 @@ class ReleaseShown(Body):
     )
     export_caveat: str = Field(
         "",
-        description="the part of its caveat that says why a file is not verified; its metrics are "
-        "then those of the model before its export",
+        description="only in releases from before 0.10: why a file is not verified; its metrics "
+        "are then those of the model before its export",
     )
 
 

@@ -15,7 +15,7 @@ from hetertrain.text import size as size
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown
     from hetertrain_cloud.schemas.jobs import JobShown, PrivacyShown
-    from hetertrain_cloud.schemas.releases import DownloadShown, VehicleShown
+    from hetertrain_cloud.schemas.releases import DownloadShown, Origin, VehicleShown
     from hetertrain_cloud.schemas.versions import Group, ResultShown
 
 
@@ -73,6 +73,26 @@ def figures(
     """Write a version's metrics, as "mae 12.74, r2 0.9100 (3 nodes, 410 examples)"."""
     values = means(metrics, evaluation)
     return _by_basis(values, {name: basis(evaluation, name) for name in ordered(values, headline)})
+
+
+def release_basis(origin: Origin, name: str) -> str:
+    """Say what one of a release's metrics rests on."""
+    return origin.measurement.basis if origin.measurement else basis(origin.evaluation, name)
+
+
+def release_figures(origin: Origin) -> str:
+    """Write a release's metrics, as ``figures`` does a version's."""
+    values = means(origin.metrics, origin.evaluation)
+    names = ordered(values, origin.headline)
+    return _by_basis(values, {name: release_basis(origin, name) for name in names})
+
+
+def before_export(origin: Origin) -> str:
+    """Write the headline metric of a measured file's model; empty if no file was measured."""
+    if (found := origin.measurement) is None:
+        return ""
+    value = number(found.before_export.get(found.headline))
+    return f"{found.headline} {value} before the export, on the same data"
 
 
 def measured(row: Group | ResultShown | VehicleShown) -> dict[str, float | None]:

@@ -47,13 +47,11 @@ def put_to_work(vehicle: VehicleSettings, weights: Path, version: int) -> Releas
     fleet_key, own_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     settings = vehicle.model_copy(update={"fleet_key": digest_of(public_bytes(fleet_key))})
     store = vehicle.directory / "files"
-    caveats: list[str] = []
     with tempfile.TemporaryDirectory(prefix="hetertrain-demo-") as folder:
         scratch = Path(folder) / "scratch"
-        exported = export_task(None, scratch, vehicle.task, {}, weights, on_caveat=caveats.append)
+        exported = export_task(None, scratch, vehicle.task, {}, weights)
         files, packed = keep_files(exported, store, {})
-    caveat = "; ".join(caveats)
-    manifest = Manifest(job=vehicle.job, number=1, version=version, files=files, caveat=caveat)
+    manifest = Manifest(job=vehicle.job, number=1, version=version, files=files)
     publishers = name_publishers(1, {PUBLISHER: public_bytes(own_key)}, fleet_key)
     text = manifest.model_dump_json().encode()
     signature = sign_release(text, PUBLISHER, own_key, publishers).signature

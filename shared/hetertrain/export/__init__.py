@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from torch import nn
@@ -18,8 +18,9 @@ if TYPE_CHECKING:
 WEIGHTS, GRAPH = "model.safetensors", "model.onnx"
 RELATIVE, ABSOLUTE = 1e-3, 1e-4
 """How much outputs may differ: the order of additions is another one."""
-CAVEAT_CHARACTERS_MAX = 500
-"""Of the text that says which of a release's files are not verified."""
+GRAPHS, TENSORS = (".onnx", ".ort"), ".safetensors"
+QUANTISED: Final = "is quantised"
+HALVED: Final = "has 16-bit floats"
 
 
 def export_model(

@@ -174,6 +174,11 @@ class Deviation:
         """Whether an output of the file has had another shape than the model's."""
         return any(each.has_other_shape for each in self._sums.values())
 
+    @property
+    def is_not_finite(self) -> bool:
+        """Whether an output of the file has had NaN or infinity where the model's had none."""
+        return any(each.is_not_finite for each in self._sums.values())
+
     def __str__(self) -> str:
         worst = ((name, each) for name, each in self._sums.items() if each.share == self.share)
         name, sums = next(worst, ("", _Sums()))
@@ -192,6 +197,7 @@ class _Sums:
     errors: float = 0.0
     is_discrete: bool = False
     has_other_shape: bool = False
+    is_not_finite: bool = False
     fault: str = ""
 
     def add(self, ours: NDArray[Any], theirs: NDArray[Any]) -> None:
@@ -203,6 +209,7 @@ class _Sums:
         ours, theirs = (each.ravel()[is_defined].astype(np.float64) for each in (ours, theirs))
         if not np.isfinite(theirs).all():
             self.fault = "is not finite where the model's is"
+            self.is_not_finite = True
             return
         self.count += ours.size
         self.values += float(ours.sum())

@@ -2,7 +2,8 @@
 
 The default export verifies what it writes, but a task's own may give it another model, change its
 files afterwards, or write others. Only what lies in the folder at the end counts. The judgement
-needs no data, so the cloud can make it, and a release's manifest states it.
+needs no data, so the cloud can make it. A file that it leaves in doubt is measured on data before
+its release is signed (``ota.file_measuring``).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from hetertrain.errors import TaskError
-from hetertrain.export import ABSOLUTE, CAVEAT_CHARACTERS_MAX, GRAPH, RELATIVE
+from hetertrain.export import ABSOLUTE, GRAPH, GRAPHS, HALVED, QUANTISED, RELATIVE, TENSORS
 from hetertrain.export.check import has_ties, reason_of, run_model, verify, without_fast_path
 from hetertrain.export.inputs import COMPILED, Example
 from hetertrain.export.shipped import Deviation, ShippedGraph, pair_outputs
@@ -30,14 +31,12 @@ from hetertrain.export.verification import Verification, digest_of
 SHARE_MAX = 0.01
 """Of a verified file's ``Deviation``. A relative tolerance alone would accept large errors in an
 output that varies little around a large value, such as a battery's voltage."""
-GRAPHS, TENSORS = (".onnx", ".ort"), ".safetensors"
 OTHER_MODELS = re.compile(
     r"\.(axmodel|bin|ckpt|dlc|engine|gguf|h5|hef|keras|mlmodel|mnn|pb|plan|pt[2ehl]?|rknn|tflite"
     r"|torchscript|trt|ts)"
 )
 """The suffixes of other formats. Any other file is taken to be auxiliary, such as a tokenizer,
 unless it is called ``model``."""
-QUANTISED, HALVED = "is quantised", "has 16-bit floats"
 _QUANTISING = (
     "Quantize",
     "Dequantize",
@@ -62,14 +61,6 @@ class Verdict:
     """Why each model file that is not verified is not, by its name."""
     runtime: str = ""
     """What has verified all graphs, as "onnxruntime 1.20.1"; empty if any file is in doubt."""
-
-    @property
-    def caveat(self) -> str:
-        """The doubts as one text, or an empty one."""
-        text = "; ".join(f"{name} is not verified: {why}" for name, why in self.doubts.items())
-        return (
-            text if len(text) <= CAVEAT_CHARACTERS_MAX else f"{text[: CAVEAT_CHARACTERS_MAX - 1]}…"
-        )
 
 
 def judge_files(folder: Path, model: nn.Module, inputs: Any, inner: Verification) -> Verdict:

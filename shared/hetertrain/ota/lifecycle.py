@@ -3,7 +3,7 @@
 ::
 
     exporting -> unsigned -> [waiting_for_approval] -> rolling_out -> complete
-        '-> failed                ^       '-> shadow        '-----------'-> taken_back
+        '-> failed <-'            ^       '-> shadow        '-----------'-> taken_back
                                   '-------------'
 
 A shadow is signed and approved twice: to run beside the active model, and for its promotion.
@@ -39,6 +39,7 @@ class Cause(Enum):
 
     EXPORTED = auto()
     EXPORT_FAILED = auto()
+    FILE_REFUSED = auto()
     APPROVAL_REQUESTED = auto()
     SHADOW_BEGUN = auto()
     ROLLOUT_BEGUN = auto()
@@ -69,7 +70,7 @@ TRANSITIONS: Mapping[Phase, Mapping[Cause, Phase]] = {
         Cause.EXPORT_FAILED: Phase.FAILED,
         **_TAKE_BACK,
     },
-    Phase.UNSIGNED: {**_APPROVAL, **_BEGINNINGS, **_TAKE_BACK},
+    Phase.UNSIGNED: {Cause.FILE_REFUSED: Phase.FAILED, **_APPROVAL, **_BEGINNINGS, **_TAKE_BACK},
     Phase.WAITING_FOR_APPROVAL: {**_BEGINNINGS, **_TAKE_BACK},
     Phase.SHADOW: {**_APPROVAL, Cause.ROLLOUT_BEGUN: Phase.ROLLING_OUT, **_TAKE_BACK},
     Phase.ROLLING_OUT: {

@@ -314,7 +314,7 @@ class Manifest(BaseModel):
         20, ge=1, description="the reports that a vehicle needs to pass or fail it"
     )
     metrics: Metrics = Field(
-        default_factory=dict, description="the model's metrics on held-out data, before its export"
+        default_factory=dict, description="the metrics of its files on held-out data"
     )
     basis: dict[str, NoisyBasis | Basis] = Field(
         default_factory=dict, description="what each metric was measured on"
@@ -322,9 +322,7 @@ class Manifest(BaseModel):
     headline: dict[str, str] | None = Field(
         None, description="the headline metric's name and direction"
     )
-    caveat: str = Field(
-        "", description="why a file is not verified, and why metrics are missing or approximate"
-    )
+    caveat: str = Field("", description="why metrics are missing or approximate")
     parameters: dict[str, bool | int | float | str] = Field(
         default_factory=dict, description="the job's parameters, with which the model was built"
     )

@@ -84,8 +84,8 @@ class Released:
         """Return a metric from the evaluation of this model, such as a detector's threshold.
 
         The value is part of the signed manifest. ``manifest["basis"]`` describes the evaluation
-        that it comes from. It was measured before the export, so it may not hold for a file that
-        ``manifest["caveat"]`` names, such as a quantised one.
+        that it comes from. If the export has changed the model, as quantisation does, the value was
+        measured on the release's file.
 
         Args:
             name: the metric's name, as the task's ``evaluate`` returns it.

@@ -1,15 +1,16 @@
 """Runs a task's own code for operators and the cloud, in a process with a sandbox like a vehicle's.
 
-A task's model is built with a job's parameters, examined for a private job, or exported for a
-release. A ``rehearsal`` builds and exports with the same functions.
+A task's model is built with a job's parameters, examined for a private job, exported for a
+release, or measured beside that release's files. A ``rehearsal`` builds and exports with the same
+functions.
 """
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,9 +20,10 @@ from hetertrain.arrays import HEADLINE_KEY, write_initial
 from hetertrain.core.description import are_alike, fingerprint
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
-from hetertrain.export import CAVEAT_CHARACTERS_MAX, GRAPH
+from hetertrain.export import GRAPH
 from hetertrain.export.verification import Verification
 from hetertrain.logs.signal_task import declared_input
+from hetertrain.ota.file_figures import Measurement, Measuring
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.stages import Stages, run, serve
 from hetertrain.ota.task_declaration import Declaration, check_declaration
@@ -54,7 +56,7 @@ EXPORTED = "exported"
 """In the scratch folder, afterwards."""
 TORCH_KEY = "hetertrain-torch"
 """In an initial model's metadata: the version of PyTorch that built its frozen tensors."""
-FAILURE_CHARACTERS_MAX, RUNTIME_CHARACTERS_MAX = 800, 64
+FAILURE_CHARACTERS_MAX, RUNTIME_CHARACTERS_MAX, DOUBT_CHARACTERS_MAX = 800, 64, 160
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,14 +127,14 @@ def export_task(
     on_input: Callable[[SignalInput], object] = lambda _: None,
     on_runtime: Callable[[str], object] = lambda _: None,
     on_warning: Callable[[str], object] | None = None,
-    on_caveat: Callable[[str], object] = lambda _: None,
+    on_doubts: Callable[[dict[str, str]], object] = lambda _: None,
 ) -> Path:
     """Have a task export its model, with the ``weights`` of a version; return the folder with what
     it wrote. ``code``: where the task's code is; None: it is installed, and trusted.
     ``refuses_personal``: fail if nodes train tensors of their own, which the files cannot have.
     ``on_input`` is called with the input that a ``SignalTask`` declares for these files.
     ``on_runtime`` is called with the runtime that verified the graph, as "onnxruntime 1.20.1".
-    ``on_caveat`` is called instead if a file differs from the model, or cannot be compared with it.
+    ``on_doubts`` is told instead why each file that is not verified is not, by its name.
     ``on_warning`` is told if the graph differs from the model only on large values or single zeros,
     which can depend on weights that no rehearsal had. Without it, such a graph is refused.
 
@@ -152,11 +154,34 @@ def export_task(
         on_input(SignalInput.model_validate(answer["input"]))
     if answer["runtime"]:
         on_runtime(printable(str(answer["runtime"])[:RUNTIME_CHARACTERS_MAX]))
-    if answer["caveat"]:
-        on_caveat(printable(str(answer["caveat"]))[:CAVEAT_CHARACTERS_MAX])
+    if doubts := dict(answer["doubts"]):
+        on_doubts({str(n): printable(str(why))[:DOUBT_CHARACTERS_MAX] for n, why in doubts.items()})
     if answer["warning"] and on_warning is not None:
         on_warning(printable(str(answer["warning"])[:FAILURE_CHARACTERS_MAX]))
     return scratch / EXPORTED
+
+
+def measure_task(code: Path | None, scratch: Path, plan: Measuring) -> Measurement:
+    """Measure a release's files with their task's ``evaluate``, in a process that cannot change
+    them. ``code`` is as for ``export_task``.
+
+    Raises:
+        TaskError: they cannot be measured; the message says why, and may quote the data.
+    """
+    reads = tuple(each.resolve() for each in (plan.weights, plan.folder, *plan.samples))
+    weights, folder, *samples = reads
+    answer = _ask(
+        None if code is None else Sandbox(code=code, reads=reads, scratch=scratch),
+        measures=TypeAdapter(Measuring).dump_python(
+            replace(plan, weights=weights, folder=folder, samples=samples), mode="json"
+        ),
+    )
+    if isinstance(answer, str):
+        raise TaskError(printable(answer[:FAILURE_CHARACTERS_MAX]))
+    try:
+        return Measurement.model_validate(answer)
+    except ValidationError:
+        raise TaskError("its process gave a malformed reply") from None
 
 
 def _ask(sandbox: Sandbox | None, **question: object) -> Any:
@@ -181,6 +206,8 @@ def _answer(stages: Stages) -> None:
             stages.answer(found and found.model_dump())
         except TaskError as error:
             stages.answer(str(error))
+    elif "measures" in asked:
+        stages.answer(_measure(TypeAdapter(Measuring).validate_python(asked["measures"])))
     elif "weights" in asked:
         task = load_task(asked["task"], asked["parameters"])
         model = load_model(task, Path(asked["weights"]), {})
@@ -195,13 +222,28 @@ def _answer(stages: Stages) -> None:
             return load_model(load_task(asked["task"], asked["parameters"]), asked["weights"], {})
 
         verdict, declared = judge_export(task, rebuild, folder, verification), declared_input(task)
-        told = {"runtime": verdict.runtime, "caveat": verdict.caveat}
+        told: dict[str, object] = {"runtime": verdict.runtime, "doubts": verdict.doubts}
         told["warning"] = verification.warning
         stages.answer({"input": declared and declared.model_dump(), **told})
     else:
         built = Built.of(find_task(asked["task"]), asked["parameters"])
         built.write(Path(asked["scratch"]) / INITIAL_MODEL)
         stages.answer({"task": built.name, "parameters": schema_of(type(built.task))})
+
+
+def _measure(plan: Measuring) -> dict[str, Any] | str:
+    """Return a ``Measurement`` as JSON, or why there is none."""
+    from hetertrain.ota.file_measuring import HeldOut, measure_files
+
+    folders: Sequence[Path | None] = plan.samples or [None]
+    tasks = [load_task(plan.task, plan.parameters) for _ in folders]
+    data, inputs = HeldOut.of(tasks, folders, plan.weights), example_of(tasks[0])
+    try:
+        return measure_files(
+            plan.folder, plan.doubted, data, inputs=inputs, headline=plan.headline, keeps=plan.keeps
+        ).model_dump()
+    except TaskError as error:
+        return str(error)
 
 
 def export(stages: Stages, task: Task, model: Any) -> Path:

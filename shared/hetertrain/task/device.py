@@ -8,9 +8,10 @@ its own.
 from __future__ import annotations
 
 import random
+import sys
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
 from typing import Any
@@ -144,4 +145,12 @@ def forked_rng(
         if seed is not None:
             # A GPU that is not in use yet would keep the seed for later.
             seed_rng(seed, seeds_devices=bool(devices) or not restores_torch)
+        yield
+
+
+@contextmanager
+def uncompiled() -> Iterator[None]:
+    """Run compiled code as it is written, where PyTorch can (from 2.6 on) and may have any."""
+    is_needed = "torch._dynamo" in sys.modules and hasattr(torch.compiler, "set_stance")
+    with torch.compiler.set_stance("force_eager") if is_needed else nullcontext():
         yield

@@ -51,11 +51,11 @@ def test_the_disagreement_of_boxes_is_symmetric_and_ignores_their_order(one, oth
     assert disagreement(one, other) == disagreement(other, one) == pytest.approx(expected)
 
 
-def map_of_file(folder, model):
-    """Return the mAP at 0.5 of an installed file on both cars' held-out scenes."""
+def map_of_file(folder, model, cars=CARS):
+    """Return the mAP at 0.5 of an installed file on some cars' held-out scenes."""
     session, found, true = onnxruntime.InferenceSession(model.path / "model.onnx"), [], []
     names = [each.name for each in session.get_outputs()]
-    for car in CARS:
+    for car in cars:
         with np.load(folder / "data" / car / "held_out.npz") as file:
             outputs = session.run(None, {"image": file["images"]})
             rows = [each[each[:, 4] >= 0] for each in file["objects"]]
@@ -104,12 +104,20 @@ def test_a_canary_without_labels_keeps_a_sound_file_and_rolls_back_a_bad_one(tmp
         assert map_of_file(tmp_path, model) == pytest.approx(model.figure("map_50"), abs=0.01)
         assert outcome("detector-1") == "complete"
 
-        for name, (change, offer, show), flags, expected in (
-            ("detector-2", sound, "", "complete"),
-            ("detector-3", bad, "--skip-export", "taken_back"),
-        ):
-            assert "may not have the stated metrics" not in terminal.check(change, flags)
-            terminal.check(offer)
-            assert outcome(name) == expected
-            terminal.repeat(show)
+        change, offer, show = sound
+        assert "may not have the stated metrics" not in terminal.check(change)
+        terminal.check(offer)
+        assert outcome("detector-2") == "complete"
+        terminal.repeat(show)
+        wait_for_release(2)
+        model = release("detector", config=tmp_path / "day" / "hetertrain.toml")
+        of_file = map_of_file(tmp_path, model, ["day"])
+        assert of_file == pytest.approx(model.figure("map_50"), rel=0.01)
+
+        change, refused, offer, show = bad
+        terminal.check(change, "--skip-export")
+        assert not refused.missing(terminal.run(refused, codes=(11,)))
+        terminal.check(offer)
+        assert outcome("detector-4") == "taken_back"
+        terminal.repeat(show)
         wait_for_release(2)

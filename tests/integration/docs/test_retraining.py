@@ -165,4 +165,4 @@ def replace_through_a_shadow(terminal, commands, logs, cut_power):
         2,
     )
     assert signed["manifest"]["runtime"] == ""
-    assert signed["manifest"]["caveat"].startswith("model.onnx is not verified: it is quantised")
+    assert signed["manifest"]["metrics"] == {}

@@ -26,4 +26,4 @@ def stub_client(cloud):
         return httpx2.Response(200, json=getattr(cloud, method.lower())(path, body))
 
     files = {name: getattr(cloud, name, None) for name in ("upload", "download")}
-    return Client(SimpleNamespace(ask=ask, __exit__=lambda *_: None, **files))
+    return Client(SimpleNamespace(url="https://stub", ask=ask, __exit__=lambda *_: None, **files))

@@ -347,7 +347,9 @@ def show_held_out(origin: Origin) -> None:
     evaluation = origin.evaluation
     tag("h2", f"{evaluations.quality_title(evaluation)}, before the release")
     if found := evaluations.metric_stats(origin.metrics, evaluation, origin.headline):
-        facts({name: f"{value} ({basis})" for name, value, basis in found})
+        own = origin.measurement and origin.measurement.basis
+        stated = {name: f"{value} ({own or basis})" for name, value, basis in found}
+        facts(stated | {"Its model": figure_text.before_export(origin)})
     else:
         tag("p", "No metrics.", "muted")
     tag("p", f"Coverage: {coverage_text(origin.coverage)}.", "muted")
@@ -411,7 +413,7 @@ async def build_one(view: View) -> None:
         rollout.show(now)
         accepted = (f"accepted {release_text.accepted(each)}" for each in now.origin.accepted)
         warnings.show([*accepted, *now.warnings])
-        held_out.show(now.origin, key=now.origin.caveat)  # The export can add a caveat.
+        held_out.show(now.origin, key=now.revision)  # The export and a measurement change it.
         terms = now.origin, now.labels, now.watch, now.input, now.model
         about.show(now, key=(terms, now.publisher, now.approved_by))
         await field.refresh(now)

@@ -1,4 +1,4 @@
-"""What proves the origin of a release: its signature, its sealed facts and its code."""
+"""What proves the origin of a release: its signature, its sealed facts, its code and its files."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from functools import partial
 from pathlib import Path
 
 from fastapi import APIRouter
-from fastapi.responses import StreamingResponse
+from fastapi.responses import FileResponse, StreamingResponse
 
 from hetertrain.core.frames import read_head
 from hetertrain.ota.messages import TaskPackage
+from hetertrain.ota.release import Manifest
 from hetertrain_cloud.control.api.convention import Plane
+from hetertrain_cloud.control.api.files import Digest
 from hetertrain_cloud.control.api.releases import READ, WRITE, ReleaseName
 from hetertrain_cloud.control.db.problems import not_found
 from hetertrain_cloud.control.db.tables import Release
@@ -42,6 +44,22 @@ def download_code(name: ReleaseName, plane: Plane) -> StreamingResponse:
             "package", f"of {name}: its task is installed, or its code is no longer kept"
         )
     return StreamingResponse(_archive(path), media_type="application/zip")
+
+
+@router.get(
+    "/releases/{name}/files/{digest}",
+    response_class=FileResponse,
+    dependencies=WRITE,
+    responses={200: {"description": "the file", "content": {"application/octet-stream": {}}}},
+)
+def download_release_file(name: ReleaseName, digest: Digest, plane: Plane) -> FileResponse:
+    """Download a file of a release's manifest, or its signed package, by the SHA-256."""
+    release = plane.database.find(Release, name)
+    files = Manifest.model_validate_json(release.manifest).files if release.manifest else {}
+    own = {release.origin.package, *(each.sha256 for each in files.values())}
+    if digest not in own or (path := plane.files.fetch(digest)) is None:
+        raise not_found("file", f"{digest} of {name}")
+    return FileResponse(path, media_type="application/octet-stream")
 
 
 def _archive(package: Path) -> Iterator[bytes]:

@@ -14,6 +14,7 @@ from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import (
     creation,
     in_use,
+    measurements,
     release_view,
     signing,
 )
@@ -96,6 +97,19 @@ def list_vehicles(
     return release_view.vehicles(plane.database, name, limit, cursor)
 
 
+@router.put("/releases/{name}/measurement", dependencies=WRITE)
+def measure_release(
+    name: ReleaseName, body: measurements.NewMeasurement, caller: Caller, plane: Plane
+) -> ReleaseStory:
+    """State the figures of a file that is not verified. The release fails, with a 409, if that file
+    is clearly worse than its model, or if it has no figures and needs some.
+    """
+    with plane.change(caller.name) as change:
+        release = measurements.record(change, name, body)
+    measurements.check_not_refused(release)
+    return _story(plane, release)
+
+
 @router.put("/releases/{name}/signature", dependencies=WRITE)
 def sign_release(
     name: ReleaseName, body: NewSignature, caller: Caller, plane: Plane
@@ -103,6 +117,7 @@ def sign_release(
     """Add the publisher's signature. The release then begins, or waits for approval."""
     with plane.change(caller.name) as change:
         release = signing.sign(change, name, body, needs_approval=plane.needs_second_approval)
+    measurements.check_not_refused(release)
     return _story(plane, release)
 
 

@@ -11,9 +11,10 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict
 
+from hetertrain.ota.file_figures import Measurement
+
 Groups = dict[str, dict[str, Any]]
 """What nodes have measured, by label (``control.training.groups``)."""
-UNVERIFIED_GAIN = "judged before the export, whose result is not verified"
 
 
 class Document(BaseModel):
@@ -99,6 +100,17 @@ class Accepted(Document):
     at: str
 
 
+class Unverified(Document):
+    """The files that the export could not verify, and what it takes to measure them."""
+
+    files: dict[str, str]
+    task: str
+    needed: list[str] = []
+    obstacle: str = ""
+    version_metrics: dict[str, float] = {}
+    refusal: str = ""
+
+
 class Origin(Document):
     """What is recorded about the making of a release."""
 
@@ -124,6 +136,8 @@ class Origin(Document):
     improvement: str = ""
     accepted: list[Accepted] = []
 
+    accepts: list[str] = []
+    """The codes of the refusals that its creator accepts, should they apply after the export."""
     is_shadow: bool = False
     other_interface: bool = False
     without_metrics: bool = False
@@ -135,7 +149,11 @@ class Origin(Document):
     code: str | None = None
     downloads: list[dict[str, Any]] = []
     export_caveat: str = ""
-    """Why a file is not verified. ``caveat`` begins with it."""
+    """Only in stored releases, which state their model's metrics for a file that is not verified:
+    why it is not. ``caveat`` begins with it."""
+    unverified: Unverified | None = None
+    measurement: dict[str, Any] | None = None
+    """``measured`` reads it. With one, ``metrics`` are the file's."""
 
     promotion: Promotion | None = None
     shadow: dict[str, Any] | None = None
@@ -143,15 +161,10 @@ class Origin(Document):
     canary: dict[str, Any] | None = None
     """That of the canary period, once the release is retired."""
 
-    def with_export_caveat(self, text: str) -> Self:
-        """Return a copy that says why a file is not verified, and what its figures then mean."""
-        if not text:
-            return self
-        if self.metrics:
-            text += "; the metrics are those of the model before its export, and not of this file"
-        improvement = self.improvement and f"{self.improvement} ({UNVERIFIED_GAIN})"
-        caveat = "; ".join(filter(None, (text, self.caveat)))
-        return self.changed(export_caveat=text, caveat=caveat, improvement=improvement)
+    @property
+    def measured(self) -> Measurement | None:
+        """The figures of its file, if that is not verified and was measured."""
+        return None if self.measurement is None else Measurement.model_validate(self.measurement)
 
 
 def json_of(document: Document | None) -> dict[str, Any] | None:

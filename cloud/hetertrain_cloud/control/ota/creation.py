@@ -89,6 +89,7 @@ def create(
             *figure_doubts(history, wanted.job, evidence.metrics, evidence.record, needed),
         ],
         without_metrics=wanted.without_metrics,
+        accepts=wanted.accept,
         is_shadow=wanted.shadow,
         other_interface=wanted.other_interface,
         data=span and span.model_dump(),

@@ -92,7 +92,11 @@ def check_better(
         text = f"the best version, {version}, is already released as {covering[0].name}"
         raise conflict("already_released", text)
     last = next((each for each in releases if each.version == version), None)
-    if last is not None and last.state == Phase.FAILED and not wanted.other_interface:
+    if (
+        last is not None
+        and last.state == Phase.FAILED
+        and not (wanted.other_interface or last.origin.unverified)
+    ):
         text = f"version {version} could not be exported for {last.name}: {last.reason}"
         raise conflict("export_failed", text)
     _check_take_backs([each for each in line if each in releases], labels)
@@ -109,7 +113,7 @@ def check_better(
         else:
             gain, verdict = _against_other_job(job, headline, evidence, release, compare)
         text = f"version {version} {verdict}"
-        if release.origin.export_caveat:
+        if release.origin.export_caveat or release.origin.unverified:
             text += f" (by the model of {release.name} before its export, not by its file)"
         if not gain.reaches(wanted.if_better or 0.0):
             needed = f"{percent(wanted.if_better)} better" if wanted.if_better else "better"

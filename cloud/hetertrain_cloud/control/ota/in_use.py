@@ -136,12 +136,12 @@ def _held_out(origin: Origin, watched: str) -> HeldOut | None:
     if (metric := next((name for name in names if name in origin.metrics), None)) is None:
         return None
     figure = origin.evaluation.figures.get(metric) if origin.evaluation else None
-    coverage = origin.coverage or {}
+    coverage, basis = origin.coverage or {}, origin.measured or figure
     return HeldOut(
         metric=metric,
         value=origin.metrics[metric],
         direction=headline.direction if headline and headline.name == metric else None,
-        basis=figure.basis if figure else "",
+        basis=basis.basis if basis else "",
         poor_coverage=coverage["text"] if coverage.get("is_poor") else "",
         is_before_export=bool(origin.export_caveat),
     )

@@ -64,7 +64,8 @@ def find_shortfall(
             values |= {node: (each.value, each.noise) for node, each in windows.items()}
         if not sign:  # Only a rule makes vehicles compute a detector's score from its counts.
             values |= _detector_scores(metric, records)
-        held_out, worse = _held_out(origin, metric), _direction(origin, metric, sign)
+        worse = _direction(origin, metric, sign)
+        held_out = _held_out(origin, metric, worse)
         limit = (
             inf if held_out is None or not worse else _limit(metric, held_out, worse, len(values))
         )
@@ -95,8 +96,15 @@ def _detector_scores(metric: str, records: Mapping[str, Record]) -> dict[str, tu
     return {node: (each.score, each.noise if each.size else inf) for node, each in totals.items()}
 
 
-def _held_out(origin: Origin, metric: str) -> float | None:
-    """Return the release's figure, without a vehicle that dominates it."""
+def _held_out(origin: Origin, metric: str, worse: int) -> float | None:
+    """Return the release's figure, without a vehicle that dominates it.
+
+    A sample may be easier than the fleet's data, so its figure counts only if it is the worse one.
+    """
+    if origin.unverified is not None and metric in origin.metrics:
+        own = origin.metrics[metric]
+        of_fleet = origin.unverified.version_metrics.get(metric, own)
+        return max(own, of_fleet, key=lambda value: worse * value)
     figure = origin.evaluation.figures.get(metric) if origin.evaluation else None
     if figure is not None and figure.private is not None and figure.private.mean.is_swamped:
         return None

@@ -6,14 +6,16 @@ from pydantic import Base64Bytes, Field
 
 from hetertrain.core.frames import unpack_as
 from hetertrain.errors import HetertrainError
+from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Release
+from hetertrain_cloud.control.ota import measurements, shadows
 from hetertrain_cloud.control.ota import releases as rules
-from hetertrain_cloud.control.ota import shadows
+from hetertrain_cloud.control.ota.acceptance import settle
 from hetertrain_cloud.schemas.acceptance import AcceptedCodes
 from hetertrain_cloud.schemas.fields import Body, Name
 
@@ -38,14 +40,15 @@ class NewPromotion(NewSignature):
 
 
 def sign(change: Change, name: str, given: NewSignature, *, needs_approval: bool) -> Release:
-    """Give a release its signature.
+    """Give a release its signature, unless it fails for its files (``measurements.judge``).
 
     Raises:
         ProblemError: 404; 409, its state does not allow it; 422, the signature is invalid.
     """
     release = change.find(Release, name)
     signed = _signed(release, given, is_shadow=release.origin.is_shadow)
-    rules.sign(change, release, signed, needs_approval=needs_approval)
+    if measurements.judge(change, release, given.accept):
+        rules.sign(change, release, signed, needs_approval=needs_approval)
     return release
 
 
@@ -57,6 +60,14 @@ def promote(change: Change, name: str, given: NewPromotion, *, needs_approval: b
     """
     release = change.find(Release, name)
     signed, status = _signed(release, given), shadows.status_of(change.transaction, release)
+    if release.state == Phase.SHADOW:
+        is_compared = status is not None and status.verdict != "waiting"
+        settle(
+            change,
+            release,
+            measurements.of_promotion(release.origin, is_compared=is_compared),
+            given.accept,
+        )
     rules.promote(
         change,
         release,

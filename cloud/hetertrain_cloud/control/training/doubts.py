@@ -19,6 +19,8 @@ BEHIND_VERSIONS_MIN = 20
 """A version is far behind once the job has made this many more, and twice as many in all."""
 USUAL_FACTOR = 10
 """A quantile that is this many times the median node's is set by a minority."""
+LACKS = "the release lacks"
+"""How the doubt about missing metrics begins, which a measurement of its file replaces."""
 
 
 def release_doubts(
@@ -112,7 +114,7 @@ def figure_doubts(
     ]
     pooled = (n for s in recent for n, each in s.figures.items() if each.pooled or each.unpooled)
     if lacking := [name for name in dict.fromkeys([*wanted, *pooled]) if name not in carried]:
-        yield f"the release lacks {', '.join(lacking)}: a vehicle's program cannot read it there"
+        yield f"{LACKS} {', '.join(lacking)}: a vehicle's program cannot read it there"
     if record is None:
         return
     yield from record.summary.averaging_warnings()

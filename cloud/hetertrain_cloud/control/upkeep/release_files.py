@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -16,16 +17,18 @@ from hetertrain.errors import HetertrainError, TaskError
 from hetertrain.export import WEIGHTS
 from hetertrain.logging import get_logger
 from hetertrain.ota.canary import WEATHER
+from hetertrain.ota.file_figures import Measurement, Measuring, digests_of, parse_headline
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile, WatchRule
-from hetertrain.ota.task_process import export_task
+from hetertrain.ota.task_process import export_task, measure_task
 from hetertrain.ota.ways import Way
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.text import first_of
-from hetertrain_cloud.control.db.origin import Figure, Origin, json_of
-from hetertrain_cloud.control.db.problems import conflict
+from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.origin import Figure, Origin, Unverified, json_of
+from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Release, number_after
-from hetertrain_cloud.control.ota import facts
+from hetertrain_cloud.control.ota import facts, measurements
 from hetertrain_cloud.control.ota.interface import declared_differences, file_differences
 from hetertrain_cloud.control.ota.lineage import line_of
 from hetertrain_cloud.control.ota.packing import Packing
@@ -47,7 +50,6 @@ ATTEMPTS_MAX = 2
 """When memory runs out, a container's processes are all killed, the control plane too."""
 SIGNAL_SECONDS = 0.5
 """A signal to all our processes may end the export this long before the control plane stops."""
-BRIEF_CAVEAT = "a file of this release is not verified"
 
 
 @dataclass(slots=True)
@@ -56,7 +58,8 @@ class _Told:
 
     input: SignalInput | None = None
     runtime: str = ""
-    caveat: str = ""
+    unverified: Unverified | None = None
+    measurement: Measurement | None = None
     warnings: list[str] = field(default_factory=list)
 
 
@@ -134,8 +137,10 @@ def _attempt(
         packed, downloads = packing.ways, packing.downloads(before[0].name if before else "")
         serial = Manifest.model_validate_json(last).serial if last else 0
         made_of = facts_of(plane.stores, job, release.name)
+        if told.unverified is not None:  # Those are the version's figures.
+            made_of[facts.GROUP] = {}
         sealed, code = facts.seal(made_of), made_of[facts.ABOUT]["code"]
-        origin = release.origin
+        origin = _restated(release.origin, told)
         figures = origin.evaluation.figures if origin.evaluation else {}
         described = Manifest(
             job=release.model,
@@ -150,12 +155,12 @@ def _attempt(
             metrics=origin.metrics,
             basis={name: _basis(figure) for name, figure in figures.items()},
             headline=json_of(origin.headline),
-            caveat=origin.with_export_caveat(told.caveat).caveat,
+            caveat=origin.caveat,
             parameters=origin.parameters,
             input=told.input,
             runtime=told.runtime,
         )
-        manifest = _text_of(described, origin, told)
+        manifest = described.text()
     except (NotLeaderError, SQLAlchemyError):
         raise
     except (HetertrainError, OSError, ValueError) as error:
@@ -167,19 +172,25 @@ def _attempt(
         failure = f"the export crashed with {error!r}"
     if not (failure and plane.stopping.wait(SIGNAL_SECONDS)):
         with plane.change("exporter") as change:
-            end = partial(end_export, facts=sealed, code=code, doubts=doubts, caveat=told.caveat)
+            restate = partial(_restated, told=told)
+            end = partial(end_export, facts=sealed, code=code, doubts=doubts, restate=restate)
             end(change, release.name, manifest, packed, failure, downloads)
+            if told.measurement is not None and not failure:
+                _record(change, release.name, manifest, told.measurement)
 
 
-def _text_of(manifest: Manifest, origin: Origin, told: _Told) -> str:
-    """Return a manifest's JSON. If a caveat's details do not fit, only the origin has them."""
-    try:
-        return manifest.text()
-    except ValueError:
-        if not told.caveat:
-            raise
-    brief = origin.with_export_caveat(BRIEF_CAVEAT).caveat
-    return manifest.model_copy(update={"caveat": brief}).text()
+def _restated(origin: Origin, told: _Told) -> Origin:
+    """Return an origin with only the figures that hold for the exported files."""
+    unverified = told.unverified
+    return origin if unverified is None else measurements.without_figures(origin, unverified)
+
+
+def _record(change: Change, name: str, manifest: str, found: Measurement) -> None:
+    """State the cloud's own measurement. Without it, the release stays one that needs another."""
+    files = digests_of(Manifest.model_validate_json(manifest))
+    with suppress(ProblemError):  # It was taken back meanwhile, or its manifest has no room.
+        given = measurements.NewMeasurement(files=files, measurement=found)
+        measurements.record(change, name, given)
 
 
 def _check_interface(
@@ -277,7 +288,8 @@ def _export(
     is_on_nodes = (origin.evaluation.source if origin.evaluation else by_default) == "nodes"
     is_private = bool(origin.evaluation and origin.evaluation.question)
     refuses = is_on_nodes and not is_private and not origin.without_metrics
-    return export_task(
+    doubted: dict[str, str] = {}
+    exported = export_task(
         code,
         folder / "scratch",
         task,
@@ -286,9 +298,27 @@ def _export(
         refuses_personal=refuses,
         on_input=partial(setattr, told, "input"),
         on_runtime=partial(setattr, told, "runtime"),
-        on_caveat=partial(setattr, told, "caveat"),
+        on_doubts=doubted.update,
         on_warning=told.warnings.append,
     )
+    if doubted:
+        needed = [] if origin.without_metrics else job.specification.get("release_metrics") or []
+        told.unverified = Unverified(files=doubted, task=task, needed=needed)
+        if code is None or not is_on_nodes:  # Only then can the cloud have held-out data.
+            plan = Measuring(
+                task=task,
+                parameters=origin.parameters,
+                weights=weights,
+                folder=exported,
+                doubted=list(doubted),
+                headline=parse_headline(json_of(origin.headline)),
+                keeps=needed,
+            )
+            try:
+                told.measurement = measure_task(code, folder / "measuring", plan)
+            except TaskError as error:
+                told.unverified = told.unverified.changed(obstacle=str(error))
+    return exported
 
 
 def keep_files(

@@ -1,4 +1,4 @@
-"""Whatever a task's own export leaves in its folder is verified, or named in a caveat."""
+"""Whatever a task's own export leaves in its folder is verified, or named as in doubt."""
 
 import copy
 import shutil
@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import save_file
 from torch import nn
 
-from hetertrain.export import CAVEAT_CHARACTERS_MAX, GRAPH, WEIGHTS, export_model
+from hetertrain.export import GRAPH, WEIGHTS, export_model
 from hetertrain.export.verdict import judge_files
 from hetertrain.export.verification import Verification
 from tests.support.tasks.own_exports import Wrapped, quantise, write_graph
@@ -68,23 +68,23 @@ def test_auxiliary_files_beside_the_default_export_leave_it_verified(
     for name in ("tokenizer.json", "spiece.model", "model.json", "labels.txt", "means.npy"):
         (tmp_path / name).write_text("x")
     verdict = judged(inner=default_export[1])
-    assert (verdict.caveat, verdict.runtime.split()[0]) == ("", "onnxruntime")
+    assert (verdict.doubts, verdict.runtime.split()[0]) == ({}, "onnxruntime")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [GRAPH, "small.onnx"])
-def test_a_file_that_is_quantised_after_its_verification_gets_a_caveat(
+def test_a_file_that_is_quantised_after_its_verification_is_in_doubt(
     default_export, tmp_path, judged, name
 ):
     shutil.copytree(default_export[0], tmp_path, dirs_exist_ok=True)
     quantise(tmp_path / GRAPH, [X], to=tmp_path / name)
     verdict = judged(inner=default_export[1])
-    assert verdict.caveat.startswith(f"{name} is not verified: it is quantised, and on generated")
+    assert verdict.doubts[name].startswith("it is quantised, and on generated")
     assert (list(verdict.doubts), verdict.runtime) == ([name], "")
 
 
 @pytest.mark.slow
-def test_the_default_export_of_another_model_gets_a_caveat(default_export, tmp_path, judged, model):
+def test_the_default_export_of_another_model_is_in_doubt(default_export, tmp_path, judged, model):
     shutil.copytree(default_export[0], tmp_path, dirs_exist_ok=True)
     verdict = judged(inner=default_export[1], against=pruned(model))
     assert list(verdict.doubts) == [GRAPH, WEIGHTS]
@@ -121,7 +121,7 @@ OTHER = {
 
 
 @pytest.mark.parametrize("case", OTHER)
-def test_a_graph_that_computes_something_else_gets_a_caveat(tmp_path, judged, model, case):
+def test_a_graph_that_computes_something_else_is_in_doubt(tmp_path, judged, model, case):
     wrapping, why = OTHER[case]
     write_graph(wrapped(model, **wrapping), tmp_path / GRAPH, X)
     verdict = judged()
@@ -129,17 +129,17 @@ def test_a_graph_that_computes_something_else_gets_a_caveat(tmp_path, judged, mo
     assert not verdict.runtime
 
 
-def test_outputs_with_each_other_s_names_get_a_caveat(tmp_path, judged, model):
+def test_outputs_with_each_other_s_names_are_in_doubt(tmp_path, judged, model):
     write_graph(model, tmp_path / GRAPH, X, output_names=["side", "out"])
-    assert "differs by" in judged().caveat
+    assert "differs by" in judged().doubts[GRAPH]
 
 
 def test_an_error_is_not_hidden_by_a_large_constant(tmp_path, judged, model):
     volts = wrapped(model, lambda out: 380 + out["out"] / 10)
     write_graph(wrapped(model, lambda out: 380.1 + out["out"] / 10), tmp_path / GRAPH, X)
-    assert "differs by" in judged(against=volts).caveat
+    assert "differs by" in judged(against=volts).doubts[GRAPH]
     write_graph(volts, tmp_path / GRAPH, X)
-    assert judged(against=volts).caveat == ""
+    assert judged(against=volts).doubts == {}
 
 
 def test_equal_classes_for_generated_inputs_do_not_verify_a_quantised_file(tmp_path, judged, model):
@@ -153,10 +153,10 @@ def test_equal_classes_for_generated_inputs_do_not_verify_a_quantised_file(tmp_p
 def test_no_detections_verify_nothing(tmp_path, judged, model):
     detector = wrapped(model, lambda out: out["out"][out["out"] > 100])
     write_graph(detector, tmp_path / GRAPH, X)
-    assert "is empty, or follows from tied scores" in judged(against=detector).caveat
+    assert "is empty, or follows from tied scores" in judged(against=detector).doubts[GRAPH]
 
 
-def test_half_precision_gets_a_caveat_unless_the_model_has_it(tmp_path, judged, model):
+def test_half_precision_is_in_doubt_unless_the_model_has_it(tmp_path, judged, model):
     half = copy.deepcopy(model).half()
     write_graph(half, tmp_path / GRAPH, X.half())
     save_file(half.state_dict(), tmp_path / WEIGHTS)
@@ -174,11 +174,11 @@ def test_a_bfloat16_model_is_verified_in_float32(tmp_path, judged, model):
 
 def test_a_part_of_the_weights_is_verified_under_any_names(tmp_path, judged, model):
     save_file(model.head.state_dict(), tmp_path / "head.safetensors")
-    assert (judged().caveat, judged().runtime) == ("", "")
+    assert (judged().doubts, judged().runtime) == ({}, "")
 
 
 @pytest.mark.parametrize("name", ["model.pte", "fast.tflite", "model.c", "model"])
-def test_a_model_in_another_format_gets_a_caveat(tmp_path, judged, model, name):
+def test_a_model_in_another_format_is_in_doubt(tmp_path, judged, model, name):
     write_graph(model, tmp_path / GRAPH, X)
     (tmp_path / name).write_bytes(b"converted")
     verdict = judged()
@@ -199,10 +199,9 @@ def test_unknown_files_alone_are_never_verified(tmp_path, judged):
     for number in range(20):
         np.save(tmp_path / f"layer-{number}.npy", np.zeros(2))
     assert len(judged().doubts) == 20
-    assert len(judged().caveat) == CAVEAT_CHARACTERS_MAX
 
 
 @pytest.mark.parametrize("name", [GRAPH, WEIGHTS])
-def test_a_damaged_file_gets_a_caveat(tmp_path, judged, name):
+def test_a_damaged_file_is_in_doubt(tmp_path, judged, name):
     (tmp_path / name).write_bytes(b"\xff" * 40)
     assert "cannot" in judged().doubts[name]

@@ -101,12 +101,12 @@ def test_a_sound_int8_file_gets_its_figures_and_no_warning(warned, capsys):
     said = capsys.readouterr().err
     stated, released = figures_in(said)
     assert released == pytest.approx(stated, abs=0.01)
-    assert "a release will have a caveat such as: model.onnx is not verified: it is quant" in said
+    assert "model.onnx is not verified (it is quant" in said
 
 
-def test_without_a_sample_the_dry_run_announces_the_caveat(warned, capsys):
+def test_without_a_sample_the_dry_run_announces_the_measurement(warned, capsys):
     assert warned(exporting(int8(X[:64])), node=None) == []
-    assert "a release will have a caveat" in capsys.readouterr().err
+    assert "release create will measure it on held-out data" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("options", [{}, {"is_free": False}], ids=["free", "fixed batch size"])
@@ -364,7 +364,7 @@ def test_a_detector_that_finds_nothing_yet_gets_no_warning_about_its_int8_file(w
     assert not [each for each in warned(type("Mine", (Detects,), members)) if "release" in each]
     said = capsys.readouterr().err
     assert "only a longer try can tell" in said
-    assert said.endswith("model.onnx is not verified: it is quantised\n")
+    assert "model.onnx is not verified (it is quantised), so" in said
 
 
 @pytest.mark.slow

@@ -7,9 +7,7 @@ do not move, and rounding hides a batch in those that a faulty node has made hug
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -33,6 +31,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import TrainCommand
 from hetertrain.core.recipe import RECIPE
 from hetertrain.task import COMPILED
+from hetertrain.task.device import uncompiled
 
 PAUSE_STEPS_MIN, PAUSE_STEPS_MAX, PAUSE_SHARE = 16, 512, 0.25
 """Between two measurements lies this share of a trainer's steps so far, within these bounds."""
@@ -156,14 +155,6 @@ class _Inputs(TorchFunctionMode):
                 return {}
             found[name] = Batches(values[0], values[1], is_raw=all(each.is_raw for each in calls))
         return found
-
-
-@contextmanager
-def uncompiled() -> Iterator[None]:
-    """Run compiled code as it is written, where PyTorch can (from 2.6 on) and may have any."""
-    is_needed = "torch._dynamo" in sys.modules and hasattr(torch.compiler, "set_stance")
-    with torch.compiler.set_stance("force_eager") if is_needed else nullcontext():
-        yield
 
 
 def _is_marked(layer: nn.Module) -> bool:

@@ -25,7 +25,7 @@ from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.core.messages import HEAD_CHARACTERS_MAX, HEADS_MAX, TrainCommand
 from hetertrain.logging import get_logger
 from hetertrain.task import COMPILED
-from hetertrain_vehicle.training.batch_norm.measuring import uncompiled
+from hetertrain.task.device import uncompiled
 from hetertrain_vehicle.training.classes.cross_entropy import Counts, CrossEntropy
 from hetertrain_vehicle.training.classes.heads import head_parameters, scores_positions
 

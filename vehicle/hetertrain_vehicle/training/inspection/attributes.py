@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from hetertrain.lightning.task import LightningTask
+from hetertrain.ota.scoring import is_of_loss
 from hetertrain.task import Task
 from hetertrain.task.attributes import ITEMS_MAX, TORCH_ATTRIBUTES, leaves_of
 from hetertrain.task.device import map_tensors
@@ -24,7 +25,6 @@ COPIED_VALUES_MAX = 1 << 16
 """A larger tensor of a task is data, and only its replacement is noticed."""
 OBJECT_DEPTH = 3
 """Estimators are searched to this depth, because a pipeline or an ensemble holds others."""
-_LOSS_WORDS = ("loss", "criterion", "weight")
 _MACHINERY = (nn.Module, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler)
 
 
@@ -81,11 +81,6 @@ def model_attributes(trained: nn.Module, rebuilt: nn.Module) -> list[Attribute]:
                 is_suspect = bool(_numbers(value)) and not is_of_loss(name, module)
                 found.append(Attribute(name, holder, key, value, built, is_suspect))
     return found
-
-
-def is_of_loss(name: str, module: nn.Module) -> bool:
-    """Tell by its name or its module whether something belongs to a loss."""
-    return any(word in f"{name} {type(module).__name__}".lower() for word in _LOSS_WORDS)
 
 
 def with_stand_in(attribute: Attribute) -> Attribute:

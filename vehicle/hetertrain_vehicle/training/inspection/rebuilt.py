@@ -24,22 +24,7 @@ from hetertrain.export.verification import Call
 from hetertrain.lightning.fit import without_late_setup
 from hetertrain.lightning.task import LightningTask
 from hetertrain.lightning.transfer import UndoneTransfers, has_transfer_hooks
-from hetertrain.ota.task_process import example_of, personal_warning
-from hetertrain.task import Task, build_model, write_tensors
-from hetertrain.task.attributes import AttributeCopy
-from hetertrain.task.device import forked_rng
-from hetertrain.task.failures import cause_of
-from hetertrain.text import first_of
-from hetertrain_vehicle.training.batch_norm.measuring import uncompiled
-from hetertrain_vehicle.training.inspection.attributes import (
-    Attribute,
-    model_attributes,
-    weighs_a_term,
-    with_stand_in,
-    with_values,
-)
-from hetertrain_vehicle.training.inspection.evaluation import disturbed
-from hetertrain_vehicle.training.inspection.scoring import (
+from hetertrain.ota.scoring import (
     WHOLE,
     Handler,
     Score,
@@ -51,6 +36,20 @@ from hetertrain_vehicle.training.inspection.scoring import (
     pooled,
     score,
 )
+from hetertrain.ota.task_process import example_of, personal_warning
+from hetertrain.task import Task, build_model, write_tensors
+from hetertrain.task.attributes import AttributeCopy
+from hetertrain.task.device import forked_rng, uncompiled
+from hetertrain.task.failures import cause_of
+from hetertrain.text import first_of
+from hetertrain_vehicle.training.inspection.attributes import (
+    Attribute,
+    model_attributes,
+    weighs_a_term,
+    with_stand_in,
+    with_values,
+)
+from hetertrain_vehicle.training.inspection.evaluation import disturbed
 from hetertrain_vehicle.training.inspection.steps import NAMES_SHOWN, restored
 from hetertrain_vehicle.training.trainer import Trainer
 
@@ -111,7 +110,7 @@ class Rebuilt:
         vehicles = [self.trainer, *self.others]
         undone = nullcontext() if transfers is None else transfers.applied(self.model)
         with with_values(self._attributes, self._lent), undone:
-            scores = [score(each, self.model, handler) for each in vehicles]
+            scores = [score(each.task, each.node, self.model, handler) for each in vehicles]
         return (
             pooled(scores, [each.ready().examples for each in vehicles])
             if self.others
@@ -144,7 +143,7 @@ class Rebuilt:
             self._lent = []
         with without_late_setup(self.model) as lacks_setup:
             if self.evaluates and (suspects or output):
-                stated, rebuilt = score(trainer, trainer.model), self.score()
+                stated, rebuilt = score(trainer.task, trainer.node, trainer.model), self.score()
             names = differing(stated.metrics, rebuilt.metrics)
             if names and not output and (weights := self._loss_weights(suspects)):
                 self._lent += weights
@@ -171,7 +170,7 @@ class Rebuilt:
     def _score_stand_ins(self) -> Score:
         stand_ins = [with_stand_in(each) for each in self._attributes if each not in self._lent]
         with with_values(self._attributes, self._lent), with_values(stand_ins, ()):
-            return score(self.trainer, self.model)
+            return score(self.trainer.task, self.trainer.node, self.model)
 
     def _loss_weights(self, suspects: Sequence[Attribute]) -> list[Attribute]:
         """Return the attributes that only weigh a term of the loss, whatever its logged name is."""
@@ -226,7 +225,9 @@ class Rebuilt:
         if not (names := differing(live.metrics, rebuilt.metrics)):
             return []
         # A measured latency, for example, never repeats.
-        unsteady = differing(live.metrics, score(trainer, trainer.model).metrics, REPEAT_TOLERANCE)
+        unsteady = differing(
+            live.metrics, score(trainer.task, trainer.node, trainer.model).metrics, REPEAT_TOLERANCE
+        )
         changed = set(names) - set(unsteady)
         if not rebuilt.failure and live.has_outputs_of(rebuilt):
             # The weights of a loss's terms may follow a schedule.
@@ -237,7 +238,7 @@ class Rebuilt:
                 trainer.load(
                     disturbed(trainer.layout, vector, 1, np.random.default_rng(0)), integers
                 )
-                other = score(trainer, trainer.model)
+                other = score(trainer.task, trainer.node, trainer.model)
             changed &= {headline.name, *differing(live.metrics, other.metrics)}
         return [name for name in names if name in changed]
 

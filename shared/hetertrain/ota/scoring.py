@@ -1,4 +1,4 @@
-"""Evaluates any model on a vehicle's data, and watches the parts of it that the task calls."""
+"""Evaluates any model on held-out data, and watches the parts of it that the task calls."""
 
 from __future__ import annotations
 
@@ -18,18 +18,16 @@ from torch.utils import _pytree
 from hetertrain.core.results.evaluation import Headline, Result, choose_headline, summarise
 from hetertrain.core.results.metrics import EXAMPLES
 from hetertrain.export.verification import Call
-from hetertrain.task import Task, evaluate
-from hetertrain.task.device import called_from_processor
+from hetertrain.task import Node, Task, evaluate
+from hetertrain.task.device import called_from_processor, uncompiled
 from hetertrain.task.failures import cause_of
-from hetertrain_vehicle.training.batch_norm.measuring import uncompiled
-from hetertrain_vehicle.training.inspection.attributes import is_of_loss
-from hetertrain_vehicle.training.trainer import Trainer
 
 WHOLE = ""
 """The name of the model itself among its parts."""
 TOLERANCE = 1e-3
 """Two evaluations of the same model agree within this share."""
 OUTPUTS_MAX, OUTPUT_VALUES, FIGURES_SHOWN = 16, 4096, 3
+_LOSS_WORDS = ("loss", "criterion", "weight")
 Handler = Callable[[str, Callable[..., Any], Call], Any]
 """Answers a call, given the name of the part and its own ``forward``."""
 
@@ -54,8 +52,8 @@ class Score:
         )
 
 
-def score(trainer: Trainer, model: nn.Module, handler: Handler | None = None) -> Score:
-    """Evaluate a model with a trainer's task and data. A ``handler`` answers the task's calls."""
+def score(task: Task, node: Node | None, model: nn.Module, handler: Handler | None = None) -> Score:
+    """Evaluate a model on a node's data, or the cloud's. A ``handler`` answers the task's calls."""
     found = Score()
 
     def watch(name: str, forward: Callable[..., Any], call: Call) -> Any:
@@ -71,7 +69,7 @@ def score(trainer: Trainer, model: nn.Module, handler: Handler | None = None) ->
 
     try:
         with uncompiled(), intercepted(parts_of(model), watch), called_from_processor(model):
-            found.metrics, found.examples = evaluate(trainer.task, model, trainer.node)
+            found.metrics, found.examples = evaluate(task, model, node)
     except (Exception, SystemExit) as error:  # the user's code may raise anything
         found.failure = cause_of(error)
     found.metrics.pop(EXAMPLES, None)
@@ -91,13 +89,17 @@ def pooled(scores: Sequence[Score], examples: Sequence[int]) -> Score:
     ]
     failure = next(filter(None, (each.failure for each in scores)), "")
     held_out = sum(each.examples or 0 for each in scores)
-    return replace(
-        scores[0], metrics=summarise(results).metrics, examples=held_out, failure=failure
-    )
+    called = next((each for each in scores if each.calls), scores[0])
+    return replace(called, metrics=summarise(results).metrics, examples=held_out, failure=failure)
 
 
 def _copy(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().clone()
+
+
+def is_of_loss(name: str, module: nn.Module) -> bool:
+    """Tell by its name or its module whether something belongs to a loss."""
+    return any(word in f"{name} {type(module).__name__}".lower() for word in _LOSS_WORDS)
 
 
 def parts_of(model: nn.Module) -> dict[str, nn.Module]:
