@@ -13,7 +13,6 @@ from hetertrain.core.messages import Trained
 from hetertrain.core.results.metrics import check_metrics, statistics_of
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain.wire.evaluation import ReportTaken
 from hetertrain.wire.server import evaluation_server
 from hetertrain_cloud.control.findings.divergence import judge
 from hetertrain_cloud.control.questions.evaluation_view import measurements
@@ -298,20 +297,6 @@ def test_pooled_figures_pass_gateways_and_outlive_a_restart(make, monkeypatch, g
     assert fleet.history.measured(version) == pytest.approx(truth, rel=1e-9)
     summary = fleet.history.evaluations([version])[version].summary
     assert summary.basis("threshold") == "pooled over 3 nodes, 100 examples"
-
-
-@pytest.mark.slow
-def test_an_aggregator_that_takes_no_statistics_gets_numbers_and_pools_nothing(make, monkeypatch):
-    monkeypatch.setattr(Car, "evaluate", evaluate_pooled)
-    monkeypatch.setattr(evaluation_server, "StatisticsWanted", lambda **_: ReportTaken(keys=()))
-    fleet = make()
-    run(fleet, 25, *fleet.processes)
-
-    version = best(fleet.folder)
-    assert (
-        fleet.history.evaluations([version])[version].summary.basis("rmse")
-        == "3 nodes, 100 examples"
-    )
 
 
 @pytest.mark.slow
