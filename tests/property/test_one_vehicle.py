@@ -21,7 +21,6 @@ DECISIONS = (
     training.admits_waiting_cars,
     training.holds_a_car_to_its_budget,
     training.lengthens_the_period,
-    training.drops_momentum,
     training.moves_the_model_up,
     training.moves_the_model_up_in_turns,
     training.raises_the_limits_of_updates,

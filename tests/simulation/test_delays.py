@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from hetertrain.core.aggregator import NewVersion
-from hetertrain.core.messages import NodeState, Receipt
-from hetertrain.wire.node.uplink import Uplink
+from hetertrain.core.messages import Receipt
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_lab.bench.learning.stability_run import LEAST_SQUARES, Case, run_one
 from hetertrain_lab.least_squares import NOISE
@@ -166,28 +164,6 @@ def test_no_version_waits_for_a_far_node() -> None:
     scenario = parse_scenario(plain | {"vehicles": [*plain["vehicles"], distant]})
 
     assert simulate(scenario, 1, is_checked=False).versions >= 10
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("older", "gateways"), [("vehicle-000", 0), ("vehicle-000", 1), ("edge-0", 1)]
-)
-def test_one_node_without_receipts_turns_momentum_off(
-    older: str, gateways: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def digest(strategy: str) -> str:
-        scenario = far(3, gateways, 0.04, seconds=8, strategy=strategy)
-        return simulate(scenario, 1, is_checked=False).model_digest
-
-    assert digest("auto") != digest("fedavg")
-    report = Uplink.report
-
-    def as_earlier_releases(uplink: Uplink, state: NodeState) -> None:
-        report(uplink, replace(state, awaits=None) if state.node == older else state)
-
-    monkeypatch.setattr(Uplink, "report", as_earlier_releases)
-
-    assert digest("auto") == digest("fedavg")
 
 
 @pytest.mark.slow

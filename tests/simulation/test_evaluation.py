@@ -8,22 +8,17 @@ import pytest
 from safetensors.numpy import load_file
 
 from hetertrain import metrics as pooled
-from hetertrain.core.frames import pack
 from hetertrain.core.messages import Trained
 from hetertrain.core.results.metrics import check_metrics, statistics_of
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
 from hetertrain.wire.server import evaluation_server
 from hetertrain_cloud.control.findings.divergence import judge
 from hetertrain_cloud.control.questions.evaluation_view import measurements
 from hetertrain_cloud.control.training.models import best, model_file
 from hetertrain_cloud.evaluation import sampling
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.sim import processes
 from hetertrain_lab.sim.scenario import Scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 from hetertrain_lab.sim.trainers import SyntheticLearner
-from tests.support.builders import make_state
 from tests.support.simulation.evaluation import NEVER, run
 
 SIZE, EXAMPLES = 6000, (900, 90, 10)
@@ -230,21 +225,6 @@ def test_a_job_recovers_from_parameters_that_broke_every_trainer(make, gateways)
     assert all(car.driver.uplink.state.train_failures for car in fleet.vehicles)
     assert fleet.history.newest() > before + 3
     assert not any(row["parameters"] for row in fleet.history.after(0))
-
-
-@pytest.mark.slow
-def test_an_older_agents_reports_count_and_are_marked_as_approximate(make):
-    fleet = make({"evaluation_nodes": 4})
-    run(fleet, 1, *fleet.processes)
-    topic = topics.state("old", processes.JOB, "cloud")
-    for _ in range(250):  # A synchronisation comes every 200 steps.
-        synced = [row["version"] for row in fleet.history.after(0) if row["sync"]]
-        said = {"metrics": {"mse": 1.0}, "measured": synced[-1]} if synced else {}
-        state = replace(make_state("old", **said), job=processes.JOB)
-        fleet.cloud.handle("", mqtt.Received(topic, pack(state)))
-        run(fleet, 1)
-    _, record = max(fleet.history.evaluations(synced[:-1]).items())
-    assert (record.is_complete, record.summary.answered, record.summary.approximate) == (True, 4, 1)
 
 
 @pytest.mark.slow

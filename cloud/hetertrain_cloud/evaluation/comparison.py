@@ -109,13 +109,6 @@ class Comparisons:
         """Remember the score of a model's first evaluation, by which drift is recognised."""
         self._first[model.version] = model.score(headline)
 
-    def withdraw(self, version: int) -> None:
-        """Take back a version's first score, and the comparison that it is part of."""
-        self._first.pop(version, None)
-        if self.newest is not None and self.newest.of(version) is not None:
-            self.newest = None
-            self._store.note(COMPARISON_NOTE, "")
-
     def note(
         self, headline: Headline, best: int, models: list[Measured], at: float, newest: int
     ) -> None:

@@ -149,6 +149,7 @@ EXPLANATIONS: dict[str, Explanation] = {
         "Re-enrol the node if it has a new key. If it persists, somebody is impersonating it: "
         "revoke it.",
     ),
+    # Only stored refusals have this reason.
     "frame_unsigned": Explanation(
         "An unsigned evaluation result does not count, because other nodes sign theirs.",
         "Upgrade the agent.",

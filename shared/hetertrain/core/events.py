@@ -57,7 +57,7 @@ class Attendance:
     is_apart: bool = False
     """All work comes in turns (``pacing.turns``)."""
     has_older: bool = False
-    """Some nodes get no receipts, and so send work twice on slow links."""
+    """Only in stored journals: some nodes got no receipts, so the cut had no momentum."""
     steps: int | None = None
     """The local steps in the median node's newest update. None: 0.4.0 wrote the record."""
 

@@ -95,7 +95,7 @@ class Job:
 
 
 def false_heartbeat(liar):
-    counts = "active", "older", "deferring", "over_budget", "invitation", "rate_collapsed_after"
+    counts = "active", "deferring", "over_budget", "invitation", "rate_collapsed_after"
     return liar.distort(
         make_state(NAME, **USUAL),
         role=liar.pick("vehicle", GATEWAY_ROLE),
@@ -200,10 +200,6 @@ def _merged(liar, delta=0.01, **said):
 
 def lengthens_the_period(liar, is_slow):
     return _merged(liar, step_seconds=5.0 if is_slow else 0.01).machine.period.seconds > 1
-
-
-def drops_momentum(liar, are_older):
-    return _merged(liar, awaits=None if are_older else NO_UPDATE).versions[-1].attendance.has_older
 
 
 def moves_the_model_up(liar, is_up):

@@ -169,7 +169,7 @@ def test_the_table_of_presets_is_the_codes() -> None:
 @pytest.mark.parametrize(
     ("preset", "fleet"),
     [
-        *(("sap", fleet) for fleet in ("together", "with momentum", "older")),
+        *(("sap", fleet) for fleet in ("together", "with momentum")),
         *((preset, "") for preset in ("fedbuff", "fedasync", "asgd")),
     ],
 )
@@ -179,11 +179,11 @@ def test_versions_follow_the_formulas(preset: str, fleet: str) -> None:
     policy = replace(SYNC_PRESETS["sap"], name=preset, sync_seconds=None, cut_fraction=1.0)
     machine = make_aggregator(policy, WEIGHT_PRESETS[preset])
     crowd = seen("crowd", active=10)  # So only the deadline makes a version.
-    machine.handle(replace(crowd, older=int(fleet == "older")), 0.0)
-    formulas, seq = Formulas(*PRESETS[preset][:3], N=0 if fleet in ("", "older") else 10), 0
-    if fleet in ("with momentum", "older"):
+    machine.handle(crowd, 0.0)
+    formulas, seq = Formulas(*PRESETS[preset][:3], N=10 if fleet else 0), 0
+    if fleet == "with momentum":
         machine.optimizer.adopt(StrategyConfig(AUTO))
-        formulas.momentum = Momentum() if formulas.N else None
+        formulas.momentum = Momentum()
     formulas.is_sap = preset == "sap"
     for v in range(90):
         updates = []

@@ -156,7 +156,7 @@ def test_every_reason_is_explained() -> None:
         for reason in literal.findall(path.read_text(encoding="utf-8"))
     }
     assert {"frame_signature", "frame_chunk"} <= frames
-    frames |= {"frame_unsigned", "frame_results"}  # The job's evaluation refuses these.
+    frames |= {"frame_unsigned", "frame_results"}  # Of the job's evaluation, or stored.
     assert {"frame_version", "frame_outdated", "state_copied"} | frames | set(Reason) == set(
         EXPLANATIONS
     )

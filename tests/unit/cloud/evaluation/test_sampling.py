@@ -59,7 +59,7 @@ class Road:
     def plan_for(self, state, server=None):
         server, sent = server or self.driver.cell.evaluation, []
         server.publish = lambda _topic, plan: sent.append(plan)
-        server.on_heartbeat(state, None, self.now)
+        server.on_heartbeat(state, self.now)
         server.forget(state.node)
         return sent[0]
 
@@ -229,12 +229,6 @@ def test_harm_by_a_suspended_car_is_rolled_back(make):
 def test_options_get_the_answers_that_they_need(make, options, needed):
     record = make(300, **options).drive(2).record
     assert record.summary.answered >= record.needed == needed
-
-
-def test_an_older_gateway_asks_its_whole_cell_of_which_only_the_sample_counts(make):
-    road = make(300, gateway=replace(GATEWAY, moments=None)).drive(3)
-    assert type(road.cell.plan) is EvaluationPlan
-    assert road.record.summary.answered <= SAMPLE_NODES < max(map(len, road.asked.values())) / 2
 
 
 def test_a_fleet_that_shrinks_is_asked_as_a_whole_again(make):

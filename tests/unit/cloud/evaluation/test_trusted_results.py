@@ -22,11 +22,10 @@ def job(tmp_path):
     job.driver.close(job.now)
 
 
-def test_a_fleet_of_only_older_agents_is_evaluated(job):
+def test_metrics_in_heartbeats_are_no_results(job):
     job.beat(CARS)
-    assert job.history.measured(1) == {"mae": 0.1}
-    assert job.driver.check_end()
-    assert not job.refused
+    assert not job.history.measured(1)
+    assert not job.driver.check_end()
 
 
 @pytest.mark.parametrize("is_relayed", [False, True])
@@ -40,7 +39,7 @@ def test_unsigned_results_never_outvote_signed_ones(job, is_relayed):
     else:
         job.beat((*GHOSTS, "a"))
     assert not job.driver.check_end()
-    assert job.refused["frame_unsigned"]
+    assert not job.stored(2)
     job.report(CARS)
     assert job.stored(2) == dict.fromkeys(CARS, 2.0)
     assert (job.driver.versions.files.best, job.history.measured(2)) == (1, {"mae": 2.0})
@@ -51,20 +50,6 @@ def test_unsigned_results_do_not_end_a_job_whose_vehicles_have_yet_to_answer(job
     job.beat(GHOSTS)
     assert not job.stored(1)
     assert not job.driver.check_end()
-
-
-def test_signed_results_undo_the_unsigned_ones_that_came_first(job):
-    job.beat(GHOSTS, 3.0)
-    job.next_round()
-    job.beat((*GHOSTS, "a"))
-    assert job.driver.versions.files.best == 2
-    job.beat(CARS, plan="")
-    job.report("a")
-    assert not job.history.measured(2)
-    assert not job.driver.check_end()
-    assert job.driver.evaluation.comparisons.newest is None
-    job.report("bc")
-    assert (job.driver.versions.files.best, job.stored(2)) == (1, dict.fromkeys(CARS, 2.0))
 
 
 def test_an_unsigned_result_suspends_nobody(job):

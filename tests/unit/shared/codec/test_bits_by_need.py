@@ -70,23 +70,11 @@ def talk() -> Conversation:
     return talk
 
 
-@pytest.mark.parametrize(
-    ("other", "evaluates", "is_whole"),
-    [
-        ({"plan": ""}, True, False),
-        ({"plan": None}, False, False),
-        ({"plan": None}, True, True),
-        ({"plan": "", "role": GATEWAY_ROLE, "codec": None}, True, True),
-        ({"plan": "", "role": GATEWAY_ROLE, "older": 1}, True, True),
-        ({"plan": "", "role": GATEWAY_ROLE}, True, False),
-    ],
-)
-def test_a_sync_is_whole_only_if_older_agents_may_evaluate(
-    talk, other, evaluates, is_whole
-) -> None:
+@pytest.mark.parametrize("other", [{"plan": ""}, {"plan": None}, {"role": GATEWAY_ROLE}])
+def test_a_large_models_sync_ends_with_a_difference(talk, other) -> None:
     heard(talk.aggregator, replace(talk.node.state, node="other", **other), talk.now)
-    model = next_model(talk, 1, policy=replace(PATIENT, evaluate_on_nodes=evaluates))
-    assert (model.sync, model.difference is None) == (1, is_whole)
+    model = next_model(talk, 1, policy=replace(PATIENT, evaluate_on_nodes=True))
+    assert (model.sync, model.difference is None) == (1, False)
 
 
 def test_a_rollback_arrives_exactly(talk) -> None:

@@ -47,9 +47,8 @@ def gateway(step_seconds):
         pytest.param([*cars(9, 9, 1), NodeGone("n0")], 10, id="parked"),
         pytest.param([*cars(9, 9, 1), *cars(9, active=0)], 10, id="resting"),
         pytest.param([*cars(9, 9), gateway(2)], 20, id="a gateway counts for its cell"),
-        pytest.param([*cars(9), gateway(0)], 1, id="an older gateway"),
+        pytest.param([*cars(9), gateway(0)], 1, id="a gateway without a step time"),
         pytest.param([gateway(0.01)], 1, id="unknown links"),
-        pytest.param(cars(0.01, awaits=None), 1, id="no receipts"),
         pytest.param(cars(*[0.01] * 70), 0.7, id="many updates a second"),
     ],
 )
