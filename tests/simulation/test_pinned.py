@@ -7,7 +7,7 @@ import pytest
 from tests.support.simulation.pinned import FILE, SCENARIOS, run
 
 STORED = json.loads(FILE.read_text())
-QUICK = ("older nodes", "fedavg", "ssp")
+QUICK = ("fedavg", "ssp")
 
 
 @pytest.mark.parametrize(

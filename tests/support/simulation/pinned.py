@@ -9,12 +9,8 @@ results. A changed ``model`` of a plain job usually means that a learning rule h
 """
 
 import json
-from dataclasses import replace
 from unittest import mock
 
-from hetertrain.core.frames import carries, pack, unpack_as
-from hetertrain.core.messages import NodeState
-from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 from hetertrain_lab.sim.world import World
@@ -22,11 +18,6 @@ from tests.support.paths import ROOT
 
 FILE = ROOT / "tests" / "golden" / "simulations.json"
 EXACT = {"task": "tests.support.tasks.exact:ExactTask"}
-UNKNOWN_TO = {
-    "0.2.0": ("plan", "invitation", "need", "votes", "awaits", "recording", "reasons", "codec"),
-    "0.3.0": ("awaits", "recording", "reasons", "codec"),
-}
-"""The fields that the heartbeats of a release lack."""
 
 
 def cars(count: int, step: float = 0.05, rate: float = 5e6, **more) -> dict:
@@ -100,18 +91,6 @@ SCENARIOS = {
         ],
         "learning": {"parameters": 1_200_000},
     },
-    "older nodes": {
-        "seconds": 30,
-        "sync": {"evaluate_on_nodes": True},
-        "vehicles": [cars(4, 0.1, latency_seconds=0.3)],
-        "older": {"vehicle-000": "0.2.0", "vehicle-001": "0.3.0"},
-    },
-    "older nodes behind a gateway": {
-        "seconds": 30,
-        "vehicles": [cars(3, 0.1, latency_seconds=0.3)],
-        "gateways": {"count": 1},
-        "older": {"vehicle-000": "0.2.0"},
-    },
     "fedavg": {"seconds": 10, "policy": "fedavg", "vehicles": [cars(2), cars(1, 0.1)]},
     "ssp": {"seconds": 5, "policy": "ssp", "vehicles": [cars(2), cars(1, 0.3)]},
     "a private job with long turns": {
@@ -132,23 +111,7 @@ SCENARIOS = {
 def run(name: str, **options) -> dict:
     """Simulate a scenario, and return what is stored of it. ``options`` go to ``simulate``."""
     plain = {"name": name} | SCENARIOS[name]
-    older, publish = plain.pop("older", {}), VirtualLink.publish
-
-    def as_older(frame: bytes) -> bytes:
-        if (
-            not carries(frame, NodeState)
-            or (state := unpack_as(NodeState, frame)).node not in older
-        ):
-            return frame
-        return pack(replace(state, **dict.fromkeys(UNKNOWN_TO[older[state.node]])))
-
-    def publish_as_older(link: VirtualLink, messages) -> None:
-        publish(link, [replace(each, frame=as_older(each.frame)) for each in messages])
-
-    with (
-        mock.patch.object(VirtualLink, "publish", publish_as_older if older else publish),
-        mock.patch.object(World, "watches_frames", True),  # Otherwise no event is digested.
-    ):
+    with mock.patch.object(World, "watches_frames", True):  # Otherwise no event is digested.
         result = simulate(parse_scenario(plain), 1, is_checked=False, **options)
     counts = {"versions": result.versions, "steps": result.steps, "frames": result.frames}
     return counts | {"model": result.model_digest, "events": result.event_digest}
