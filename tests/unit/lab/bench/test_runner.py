@@ -61,6 +61,8 @@ class PlannedError(Exception):
 )
 def test_a_benchmark_runs_the_seeds_that_it_is_given(name, place, tmp_path, monkeypatch):
     def stop(_bench, _function, jobs):
+        if not jobs:  # A part needs data that this machine may lack.
+            return iter(())
         raise PlannedError({job[place] for job in jobs})
 
     monkeypatch.setattr(Bench, "_run", stop)
