@@ -9,6 +9,12 @@ from typing import Any
 RELEASE_REFUSALS = {
     "file_unmeasured": "A model file is not verified, and nothing has measured it.",
     "file_worse": "A model file is clearly worse than its model, on the same held-out data.",
+    "version_untrained": "The best version has an initial model's weights, and was not named.",
+    "version_worse": "The version is clearly worse than the release in use, on held-out data.",
+    "group_worse": "It is clearly worse on the vehicles with some label.",
+    "coverage_poor": "Too many vehicles have failed or declined the job.",
+    "shadow_worse": "The shadow is worse than the active model, in the fleet or in a group.",
+    "shadow_failing": "The shadow crashes or gives no finite results, in the fleet or in a group.",
     "rule_reversed": "A `--watch` or `--worst` rule passes a bad model and fails a good one.",
 }
 """The refusals of a release that can be accepted, with the meaning of each code."""

@@ -270,7 +270,7 @@ class Trial:
         self.settle()
 
     def release(self) -> None:
-        wait_for("an evaluation", lambda: self.get(f"/jobs/{JOB}/versions?is_best=true")["items"])
+        wait_for("a trained best version", lambda: self.get(f"/jobs/{JOB}")["best"])
         made = json.loads(self.operate("release", "create", JOB, "--version=best", "--json"))
 
         def is_in_use() -> bool:

@@ -67,7 +67,7 @@ def _create_release(client: Client, a: argparse.Namespace) -> int:
 
     if getattr(a, "if_better", None) is not None:
         return _release_if_better(client, a)
-    show_release(a, create_release(client, a))
+    show_release(a, create_release(client, a), has_warned=True)
     return 0
 
 
@@ -92,7 +92,7 @@ def _release_if_better(client: Client, a: argparse.Namespace) -> int:
     else:
         how = " as a shadow" * release.origin.is_shadow
         sys.stdout.write(f"Released{how}, because {printable(detail)}.\n")
-        show_release(a, release)
+        show_release(a, release, has_warned=True)
     return 0
 
 
@@ -100,14 +100,14 @@ def _release_if_better(client: Client, a: argparse.Namespace) -> int:
 def _sign_release(client: Client, a: argparse.Namespace) -> None:
     from hetertrain_cloud.operator.publishing import sign_release
 
-    show_release(a, sign_release(client, a))
+    show_release(a, sign_release(client, a), has_warned=True)
 
 
 @reading_answers()
 def _promote_release(client: Client, a: argparse.Namespace) -> None:
     from hetertrain_cloud.operator.publishing import promote_release
 
-    show_release(a, promote_release(client, a))
+    show_release(a, promote_release(client, a), has_warned=True)
 
 
 @reading_answers()

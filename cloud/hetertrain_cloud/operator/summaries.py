@@ -292,8 +292,8 @@ def _outlier_text(outlier: OutlierShown) -> str:
     return f"{outlier.text}. {outlier.advice}"
 
 
-def show_release(a: argparse.Namespace, release: ReleaseStory) -> None:
-    """Print a release, its figures and the next step."""
+def show_release(a: argparse.Namespace, release: ReleaseStory, *, has_warned: bool = False) -> None:
+    """Print a release, its figures and the next step; ``has_warned``: without its warnings."""
     if a.json:
         print_json(as_sent(release))
         return
@@ -314,10 +314,11 @@ def show_release(a: argparse.Namespace, release: ReleaseStory) -> None:
         title += ", unchecked" * (state in OFFERED)
     if release.field.state == "decayed":
         title, steps[state] = f"{title}, degraded", f"release monitor {name}"
-    _print(a, title, _release_lines(release), steps.get(state, f"release vehicles {name}"))
+    lines = _release_lines(release, () if has_warned else release.warnings)
+    _print(a, title, lines, steps.get(state, f"release vehicles {name}"))
 
 
-def _release_lines(release: ReleaseStory) -> Iterator[Line]:
+def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[Line]:
     origin, field = release.origin, release.field
     evaluation, headline = origin.evaluation, origin.headline
     yield "Reason", release.reason
@@ -334,7 +335,7 @@ def _release_lines(release: ReleaseStory) -> Iterator[Line]:
         yield "Promoted", f"{promotion.at} by {promotion.by}"
     yield from _comparison_lines(release.canary, "canary")
     yield "Stalled" if release.is_stalled else "Waiting", release.waiting_for
-    for warning in release.warnings:
+    for warning in warnings:
         yield "Warning", warning
     for refusal in origin.accepted:
         yield "Accepted", release_text.accepted(refusal)

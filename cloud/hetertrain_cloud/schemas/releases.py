@@ -121,6 +121,7 @@ class Origin(Body):
     accepts: list[str] = Field([], exclude=True)  # ``accepted`` has those that have applied.
     doubts: list[str] = Field([], description="why the version may not be the one to release")
     accepted: list[Accepted] = Field([], description="the refusals that it went ahead despite")
+    deferred: list[dict[str, str]] = Field([], exclude=True)  # The promotion's refusal has it.
     downloads: list[DownloadShown] = Field([], description="empty: it is not exported yet")
     exporters: list[str] = Field([], exclude=True)  # The export's attempts, kept beside the rest.
     improvement: str = Field("", description="why `if_better` let it be released; else empty")

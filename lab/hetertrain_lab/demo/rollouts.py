@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 
 from hetertrain.errors import HetertrainError
@@ -29,6 +29,8 @@ GOOD_SCORE, VERSIONS_MAX = 0.7, 30
 """A release waits for a new best version with this R² or accuracy. A fleet that lacks some classes
 never gets there, so after so many more versions its newest kept version will do."""
 CANARY_SHARE = 0.3
+ON_PURPOSE = ("version_worse", "group_worse")
+"""The cloud would refuse the untrained model, which the demo releases to show a rollback."""
 WAIT_SECONDS_MAX = 900.0
 
 
@@ -56,7 +58,7 @@ class Rollouts:
         good = yield from self._release(version, f"{first} for 10s", 1.0)
         yield f"{good}: version {version} goes to all vehicles"
         yield from self._await_end(good, Phase.COMPLETE)
-        bad = yield from self._release(0, f"{later} for 10s", CANARY_SHARE)
+        bad = yield from self._release(0, f"{later} for 10s", CANARY_SHARE, accept=ON_PURPOSE)
         yield f"{bad}: the untrained version 0 goes to {CANARY_SHARE:.0%} of them, and should fail"
         yield from self._await_end(bad, Phase.TAKEN_BACK)
         version = yield from self._await_version(after=version)
@@ -82,10 +84,12 @@ class Rollouts:
         kept = self.client.send(routes.list_versions(self.job, is_kept=True, limit=1)).items
         return kept[0].version if kept else after
 
-    def _release(self, version: int, watch: str, share: float) -> Generator[str, None, str]:
+    def _release(
+        self, version: int, watch: str, share: float, accept: Sequence[str] = ()
+    ) -> Generator[str, None, str]:
         """Create a release, sign it once it is exported, and return its name."""
         wanted = {"job": self.job, "version": version, "watch": watch, "share": share}
-        name = self.client.send(routes.create_release(body=wanted)).name
+        name = self.client.send(routes.create_release(body=wanted | {"accept": [*accept]})).name
         release = yield from self._await(name, Phase.EXPORTING, Phase.UNSIGNED)
         signed = sign_release(release.manifest.encode(), *self.signer)
         signature = {

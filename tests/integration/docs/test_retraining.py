@@ -150,7 +150,7 @@ def replace_through_a_shadow(terminal, commands, logs, cut_power):
     ask_until(lambda: re.search(r"As a shadow +mae .*\n.* 2 vehicles", terminal.run(show)), "pairs")
     wait_until(lambda: all(map(printed, logs)), "the restarted application")
     assert {printed(log)[-1][0] for log in logs} == before
-    terminal.run(promote)
+    terminal.run(f"{promote} --accept shadow_worse")  # Eight bits may cost a few per cent.
     ask_until(lambda: "complete" in terminal.run(show).partition("\n")[0], "the rollout")
     assert [(link.with_name("current") / "model.onnx").stat().st_ino for link in links] == files
     wait_until(

@@ -91,11 +91,16 @@ class Promotion(Document):
     share: float
 
 
-class Accepted(Document):
-    """A refusal that applied, and who has accepted it."""
+class Finding(Document):
+    """What is known against a release, with the code of its refusal."""
 
     code: str
     text: str
+
+
+class Accepted(Finding):
+    """A refusal that applied, and who has accepted it."""
+
     by: str
     at: str
 
@@ -135,6 +140,8 @@ class Origin(Document):
     doubts: list[str] = []
     improvement: str = ""
     accepted: list[Accepted] = []
+    deferred: list[Finding] = []
+    """What is known against a shadow's version. It refuses only the promotion."""
 
     accepts: list[str] = []
     """The codes of the refusals that its creator accepts, should they apply after the export."""

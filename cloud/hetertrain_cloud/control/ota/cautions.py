@@ -17,8 +17,6 @@ from hetertrain.ota.release import DISAGREEMENT, Manifest, WatchRule
 from hetertrain.ota.rollout import measured_vehicles
 from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
-from hetertrain.text import first_of
-from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Job, Participation, Release, ReleaseVerdict
 from hetertrain_cloud.control.nodes.job_news import ON_PURPOSE
@@ -31,7 +29,7 @@ from hetertrain_cloud.control.ota.releases import (
 )
 from hetertrain_cloud.control.ota.verdicts import has_code, read
 
-REASONS_SHOWN, GROUPS_SHOWN = 3, 10
+REASONS_SHOWN = 3
 
 
 def warnings(transaction: Transaction, release: Release) -> list[str]:
@@ -60,15 +58,6 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
                 "pinned, release with --share 100%"
             )
     return found
-
-
-def of_groups(origin: Origin, worse: Sequence[tuple[str, float, float]]) -> list[str]:
-    """Name the groups that are ``worse`` than with the released model, given both values."""
-    if not (worse and origin.headline and origin.current):
-        return []
-    named = [f"{label} ({new:.4g} instead of {old:.4g})" for label, new, old in worse]
-    metric, other = origin.headline.name, origin.current.release
-    return [f"its {metric} is worse than that of {other} where {first_of(named, GROUPS_SHOWN)}"]
 
 
 def _of_rule(transaction: Transaction, release: Release, nodes: set[str]) -> list[str]:

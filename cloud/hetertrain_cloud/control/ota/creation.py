@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import asdict
 
-from hetertrain_cloud.control.coverage.result import caution, coverage_of
+from hetertrain_cloud.control.coverage.result import coverage_of
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.origin import Origin
+from hetertrain_cloud.control.db.origin import Finding, Origin
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.nodes.fleet import Fleet
@@ -15,16 +15,15 @@ from hetertrain_cloud.control.ota.acceptance import settle
 from hetertrain_cloud.control.ota.evidence import check_carried, evidence_for
 from hetertrain_cloud.control.ota.improvement import (
     check_better,
-    check_coverage,
     check_none_under_way,
 )
-from hetertrain_cloud.control.ota.refusals import of_rules
+from hetertrain_cloud.control.ota.refusals import of_rules, of_version
 from hetertrain_cloud.control.ota.released_versions import model_of, releases_of, taken_back
 from hetertrain_cloud.control.ota.succession import succession_of
 from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.doubts import figure_doubts, release_doubts
+from hetertrain_cloud.control.training.doubts import figure_doubts
 from hetertrain_cloud.control.training.groups import check_worst
 from hetertrain_cloud.control.training.headline import direction_remedy, why_no_best
 from hetertrain_cloud.control.training.jobs import promote
@@ -59,16 +58,20 @@ def create(
     coverage, _ = coverage_of(stores, job, version)
     if wanted.if_better is not None:
         origin = origin.changed(improvement=check_better(stores, job, wanted, version, evidence))
-        check_coverage(job, version, coverage)
     needed = job.specification.get("release_metrics", ())
     if not wanted.without_metrics:
         check_carried(evidence, version, needed)
     current, parent, of_line = succession_of(stores, job, wanted, version)
     headline = history.headline()
-    refusals = of_rules(headline, watch=wanted.watch or "", worst=wanted.worst)
     # A reversed rule fails a good model, which would hide the mistake.
-    if wanted.worst is not None and all(each.code in wanted.accept for each in refusals):
+    if wanted.worst is not None and all(
+        each.code in wanted.accept for each in of_rules(headline, worst=wanted.worst)
+    ):
         check_worst(evidence.groups, wanted.worst, current.groups if current else None)
+    against, unknown = of_version(stores, job, wanted, version, digest, coverage)
+    if wanted.shadow:  # A shadow does no harm until it is promoted.
+        origin = origin.changed(deferred=[Finding(code=r.code, text=r.finding) for r in against])
+        against = []
     span = fleet.census(stores.now()).recording_span(job)
     if metadata_of(model_file(models, version, is_promoted=True))["digest"] != digest:
         raise conflict("version_changed", f"version {version} was evaluated just now: try again")
@@ -82,10 +85,9 @@ def create(
         caveat=evidence.caveat,
         coverage=coverage and coverage.model_dump(),
         doubts=[
-            *caution(coverage),
+            *unknown,
             *warnings,
             *of_line,
-            *release_doubts(history, wanted.job, version, best=history.best()),
             *figure_doubts(history, wanted.job, evidence.metrics, evidence.record, needed),
         ],
         without_metrics=wanted.without_metrics,
@@ -99,7 +101,9 @@ def create(
     with stores.change(actor) as change:
         promote(change, wanted.job, version)
         release = rules.create(change, wanted, version, origin)
-        settle(change, release, refusals, wanted.accept)
+        # The rule may be inherited, so only the release has it.
+        of_terms = of_rules(headline, watch=release.watch, worst=wanted.worst)
+        settle(change, release, [*of_terms, *against], wanted.accept)
         return release
 
 

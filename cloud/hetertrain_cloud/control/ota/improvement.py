@@ -15,7 +15,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.results.comparison import Gain, gain_between, gain_over
-from hetertrain.core.results.evaluation import DOMINANCE_NODES_MIN, Headline, Result
+from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain.ota.lifecycle import UNDER_WAY, Phase
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.db.tables import Job, Node, Release
@@ -25,7 +25,6 @@ from hetertrain_cloud.control.ota.lineage import line_of
 from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.schemas.coverage import Coverage
 from hetertrain_cloud.store.code_record import code_at, is_untrained
 from hetertrain_cloud.store.comparison_record import STALE_SECONDS, Compared, read_comparison
 from hetertrain_cloud.text.comparison_text import percent, verdict_text
@@ -120,23 +119,6 @@ def check_better(
             raise conflict("not_better", f"{text}, and must be {needed}")
         found.append(text)
     return "; ".join(found)
-
-
-def check_coverage(job: Job, version: int, coverage: Coverage | None) -> None:
-    """Refuse a version that is known to be better only on the vehicles that did not drop out.
-
-    Raises:
-        ProblemError: 409, ``coverage_poor``.
-    """
-    if coverage is None or not coverage.is_biased:
-        return
-    # As in the comparison itself, enough sound vehicles outvote one broken sensor.
-    if coverage.failed + coverage.declined > 1 or coverage.covered < DOMINANCE_NODES_MIN:
-        raise conflict(
-            "coverage_poor",
-            f"version {version} covers only {coverage.text}. Fix or exclude these vehicles (see "
-            f"hetertrain job status {job.name}), or release it without --if-better",
-        )
 
 
 def _against_other_job(

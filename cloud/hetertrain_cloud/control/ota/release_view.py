@@ -73,14 +73,13 @@ def story(
     frame, origin = release.frame or release.shadow_frame, release.origin
     signed = None if frame is None else unpack_as(SignedRelease, frame)
     current = origin.current.groups if origin.current else {}
-    worse = list(worse_groups(origin.groups, current, origin.headline))
+    worse = worse_groups(origin.groups, current, origin.headline)
     with stores.database.read() as transaction:
         is_open = release.state == Phase.ROLLING_OUT
         step = rules.next_step(transaction, release, stores.now()) if is_open else None
         fallback, is_bare = fallback_text(transaction, release)
         warnings = [
             *origin.doubts,
-            *cautions.of_groups(origin, worse),
             *cautions.warnings(transaction, release),
         ]
         if release.state in (Phase.SHADOW, Phase.ROLLING_OUT):

@@ -16,6 +16,7 @@ from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import measurements, shadows
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.acceptance import settle
+from hetertrain_cloud.control.ota.refusals import of_promotion
 from hetertrain_cloud.schemas.acceptance import AcceptedCodes
 from hetertrain_cloud.schemas.fields import Body, Name
 
@@ -62,11 +63,9 @@ def promote(change: Change, name: str, given: NewPromotion, *, needs_approval: b
     signed, status = _signed(release, given), shadows.status_of(change.transaction, release)
     if release.state == Phase.SHADOW:
         is_compared = status is not None and status.verdict != "waiting"
+        of_file = measurements.of_promotion(release.origin, is_compared=is_compared)
         settle(
-            change,
-            release,
-            measurements.of_promotion(release.origin, is_compared=is_compared),
-            given.accept,
+            change, release, [*of_promotion(name, release.origin, status), *of_file], given.accept
         )
     rules.promote(
         change,

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 
 from hetertrain.acceptance import Refusal
 from hetertrain.core.results.evaluation import Figure, Headline
+from hetertrain.core.results.names import direction_of
 from hetertrain.core.rules.comparison import ORDERS, Comparison
 from hetertrain_cloud.control.db.problems import some_names
 from hetertrain_cloud.store.code_record import code_at, is_untrained
@@ -54,16 +55,18 @@ def far_behind(history: JobHistory, version: int, best: int | None = None) -> It
 
 
 def reversed_rule(option: str, rule: str | None, headline: Headline | None) -> Refusal | None:
-    """Say so if an option's rule asks for bad values of the headline metric."""
-    if not rule or headline is None:
+    """Say so if an option's rule asks for bad values of the headline, or of a known metric."""
+    if not rule:
         return None
-    compared, is_higher_better = Comparison.parse(rule), headline.direction == "max"
-    is_ordered = compared.name == headline.name and compared.sign in ORDERS
+    compared = Comparison.parse(rule)
+    name = compared.name
+    direction = headline.direction if headline and headline.name == name else direction_of(name)
+    is_ordered, is_higher_better = direction and compared.sign in ORDERS, direction == "max"
     if is_ordered and compared.sign.startswith(">") != is_higher_better:
         word, sign = ("higher", ">=") if is_higher_better else ("lower", "<=")
         finding = (
             f"the {option} rule '{rule}' accepts a bad model and rejects a good one, because "
-            f"{word} {headline.name} is better"
+            f"{word} {name} is better"
         )
         return Refusal("rule_reversed", finding, f"Compare with {sign}")
     return None

@@ -159,9 +159,9 @@ def test_the_command_signs_no_rule_that_the_cloud_has_invented(
     release(f"--watch '{OWN}'", {"mae": 0.2})
     monkeypatch.setattr(defaults, "_chosen_for", lambda *_: defaults.Choices(watch, reports))
     monkeypatch.setattr(defaults, "_still_applies", lambda *_: True)
-    assert (
-        "not signed: the cloud has chosen the rule" in run("release create fleet --version 7").err
-    )
+    # An honest cloud would itself refuse the reversed rule.
+    ran = run("release create fleet --version 7 --accept rule_reversed")
+    assert "not signed: the cloud has chosen the rule" in ran.err
     assert client.get(f"{PATH}/fleet-2").json()["publisher"] is None
 
 

@@ -149,7 +149,7 @@ def test_a_model_of_a_deleted_job_is_not_replaced_without_a_comparison(rounds):
     again = Rounds(rounds.bench)
     again.play(3, {3: [9.0] * 4})
     assert attempt(again) == "not_comparable"
-    again.release()
+    again.release(accept=["version_worse"])
     assert attempt(again) == "already_released"
 
 

@@ -423,6 +423,7 @@ def test_release_sign_warns_before_it_signs(bench, client, tmp_path, monkeypatch
 
     def put(_path, _body):
         said.append(capsys.readouterr().err)
+        return {"warnings": []}
 
     api = SimpleNamespace(get=lambda path: client.get(f"/api/v1{path}").json(), put=put)
     publishing.sign_release(stub_client(api), SimpleNamespace(name=name, publisher="anna"))

@@ -11,8 +11,10 @@ from hetertrain.ota.messages import Shadows
 from hetertrain.ota.packages import digest_of
 from hetertrain.ota.release import UNCHECKED
 from hetertrain.ota.shadow import Paired
+from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.upkeep.release_files import export_next
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
+from tests.support.cloud.comparisons import Rounds
 from tests.support.cloud.control import code, enrol, say
 from tests.support.cloud.releases import PATH, client, create, run, sign, signature, weights_only
 
@@ -89,7 +91,6 @@ def test_a_shadow_is_compared_by_label_and_kept_until_each_cars_stage(fleet, run
     assert "1.100, worse" in run("release vehicles fleet-2").out
 
     warnings = run("release promote fleet-2 --share 10%").err
-    assert "where region=south, mae ratio 1.100" in warnings
     assert "it is better overall, but worse on 2 vehicles" in warnings
     assert "worse on van-0 (1.100), van-1 (1.100)" in warnings
     assert fleet.show(2)["shadow"]["harmed"] == [], "no name is stored"
@@ -114,6 +115,61 @@ def test_the_commands_and_the_card_show_a_canarys_comparison(fleet, run, tmp_pat
     monkeypatch.chdir(tmp_path)
     run("release card fleet-2")
     assert "| As a canary | mae ratio 0.900" in (tmp_path / "fleet-2.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("value", "refusal", "finding"),
+    [
+        (2.0, "shadow_worse", "worse: its mae ratio is 2.000 (95 % interval 1.9"),
+        (float("nan"), "shadow_failing", "failing: it crashes or gives no finite result in 10 of"),
+    ],
+)
+def test_a_bad_shadow_is_promoted_only_if_that_is_accepted(
+    fleet, run, tmp_path, value, refusal, finding
+):
+    run(f"release create fleet --shadow {RULE}")
+    fleet.compare(CARS, value)
+    ran = run("release promote fleet-2")
+    assert (ran.code, fleet.show(2)["state"]) == (11, "shadow")
+    assert f"{refusal}: the shadow fleet-2 is {finding}" in ran.err
+    assert f"Accepted     {refusal}, by" in run(f"release promote fleet-2 --accept {refusal}").out
+    card = json.loads(run(f"release card fleet-2 --json --directory {tmp_path / 'out'}").out)
+    assert [each["code"] for each in card["records"]["accepted"]] == [refusal]
+    assert "car-" not in json.dumps(card["records"]["accepted"])
+
+
+@pytest.mark.parametrize(
+    ("value", "active", "is_refused"),
+    [(2.0, 1.0, True), (1.1, 1.0, False), (2000.0, 1000.0, False)],
+    ids=["twice the error", "a little worse", "broken sensors"],
+)
+def test_a_shadow_is_refused_for_a_group_only_if_that_is_clear(
+    fleet, run, value, active, is_refused
+):
+    enrol(fleet.bench, fleet.client, ["van-0", "van-1"], labels={"region": "south"})
+    run(f"release create fleet --shadow {RULE}")
+    fleet.compare(CARS, 0.9)
+    own = Paired(value, active, 0.01 * active, 600.0, 600)
+    fleet.say(2, ["van-0", "van-1"], "shadow", recent=own.to_bytes())
+    ran = run("release promote fleet-2")
+    assert ran.code == 11 * is_refused
+    assert ("shadow_worse: the shadow fleet-2 is worse where region=south" in ran.err) == is_refused
+
+
+@pytest.mark.parametrize(("value", "is_refused"), [(None, True), (1.0, False)])
+def test_a_worse_version_may_be_a_shadow_and_is_promoted_once_vehicles_find_it_good(
+    fleet, run, value, is_refused
+):
+    Rounds(fleet.bench).play(3, {9: [2.0] * 10, 3: [1.0] * 10})
+    with fleet.bench.plane.database.begin() as transaction:
+        first = transaction.get_one(Release, "fleet-1")
+        digest = fleet.bench.plane.stores.history("fleet").evaluations([3])[3].digest
+        first.origin = first.origin.changed(digest=digest)
+    assert run(f"release create fleet --version 9 --shadow {RULE}").code == 0
+    if value:
+        fleet.compare(CARS, value)
+    ran = run("release promote fleet-2")
+    assert (ran.code, "--accept version_worse" in ran.err) == (11 * is_refused, is_refused)
 
 
 def test_a_shadow_that_is_taken_back_leaves_the_active_release_alone(fleet, run):

@@ -88,7 +88,8 @@ def test_vehicles_get_it_as_the_next_release_with_a_delta_and_a_way_back(jobs):
 
     second.play(9, {9: [0.1] * 4, 7: [0.5] * 4})
     assert jobs.release("next")["name"] == "fleet-3", "the job keeps the name"
-    assert "which the job next has trained" in jobs.run("release create fleet").err
+    worse = "--accept version_worse"
+    assert "which the job next has trained" in jobs.run(f"release create fleet {worse}").err
 
 
 def test_if_better_compares_with_the_other_jobs_figure_only_on_the_same_data(jobs):
@@ -201,7 +202,6 @@ def test_a_group_that_gets_worse_is_named_and_can_block_the_release(jobs):
     assert refusal.startswith("mae is 2.06 where region=south, and 2 with the released model")
     made = jobs.client.post(PATH, json=worst | {"worst": "mae <= 1.05 * current by region"}).json()
     assert made["worse_groups"] == ["region=south"]
-    assert "than that of fleet-1 where region=south (2.06 instead of 2)" in made["warnings"][0]
 
 
 @pytest.mark.parametrize(("answer", "is_deleted"), [("n\n", False), ("y\n", True), (None, True)])

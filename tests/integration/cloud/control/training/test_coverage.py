@@ -209,14 +209,16 @@ def test_a_release_carries_its_coverage_and_keeps_the_alerts_until_it_is_replace
     fleet.hear(TRAINS, FAILS, DECLINES)
     fleet.set(state="completed")
     assert code(fleet.client.post(PATH, json={"job": "fleet", "if_better": 0})) == "coverage_poor"
-    assert POOR in fleet.client.post(PATH, json={"job": "fleet"}).json()["warnings"][0]
+    assert code(fleet.client.post(PATH, json={"job": "fleet"})) == "coverage_poor"
+    made = fleet.client.post(PATH, json={"job": "fleet", "accept": ["coverage_poor"]}).json()
+    assert POOR in made["origin"]["accepted"][0]["text"]
     with fleet.bench.plane.database.read() as transaction:
         job = transaction.get(Job, "fleet")
     assert facts_of(fleet.bench.plane.stores, job, "fleet-1")["about"]["coverage"]["text"] == POOR
     fleet.rounds.set_state("fleet-1", "complete")
     fleet.bench.clock.move(days=8)
     assert len(alerts(fleet.bench)) == 2
-    fleet.rounds.release()
+    fleet.rounds.release(accept=["coverage_poor"])
     with fleet.bench.plane.change("test") as change:
         change.find(Release, "fleet-2").job = "successor"
     assert not alerts(fleet.bench)
