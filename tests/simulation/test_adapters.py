@@ -8,7 +8,7 @@ import pytest
 
 from hetertrain.core.tiers import TIERS
 from hetertrain.task import Node, load_task
-from hetertrain_lab.sim.dealing import deal_rows
+from hetertrain_lab.sim.dealing import deal_table
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 from tests.support.paths import ROOT
@@ -21,7 +21,7 @@ WHOLE_MODEL_BYTES = 4 * 22_700_000
 
 
 def test_adapters_of_a_language_model_learn_over_half_a_megabit(tmp_path: Path) -> None:
-    deal_rows(EXAMPLE / "commands.csv", "driver", 2, tmp_path)
+    deal_table(EXAMPLE / "commands.csv", "driver", 2, tmp_path)
     rate = float(TIERS["t1"].rate_bits_per_second)
     scenario = parse_scenario(
         {

@@ -38,7 +38,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.evaluation import Candidate, EvaluationPlan
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.private import report_frame
+from hetertrain.wire.private import report_head
 from hetertrain.wire.reports import LogLines, LogRequest
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain.wire.signing import signed
@@ -73,7 +73,8 @@ def send(world: World, node: str, frame: bytes, cell: str = "cloud", role="vehic
 
 def wrapped(node: str, seq: int, report: Report | bytes, signer: str = "") -> bytes:
     content = report if isinstance(report, bytes) else report.encode()
-    return report_frame(node, seq, 0, content, JOB, sign_as(signer or node))
+    head = signed(report_head(node, seq, 0, content), JOB, "", sign_as(signer or node))
+    return pack(replace(head, payload=content))
 
 
 def journal_of(world: World):

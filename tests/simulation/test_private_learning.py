@@ -21,7 +21,7 @@ from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab import driving
 from hetertrain_lab.bench.learning import private_costs, reconstruction
 from hetertrain_lab.reports.privacy_report import PrivacyReport
-from hetertrain_lab.trial.run import run_trial
+from hetertrain_lab.trial.run import conduct
 from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_vehicle.training import trainer_loop
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
@@ -200,7 +200,7 @@ def trial(tmp_path, num_vehicles=25, **changes):
     settings = TrialSettings(
         task=f"{__name__}:Line", num_vehicles=num_vehicles, directory=tmp_path, is_quiet=True
     )
-    return run_trial(replace(settings, **changes))
+    return conduct(replace(settings, **changes)).details
 
 
 @pytest.mark.slow

@@ -24,6 +24,7 @@ from hetertrain_lab.sim.scenario import Learning, parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 from hetertrain_lab.sim.trainers import Lesson
 from hetertrain_lab.trial import run as trial
+from tests.support.simulation.shown_trial import run_trial
 from tests.support.simulation.trials import no_forecast
 
 CARS = {"anna": (-5, 4), "bert": (5, 4), "carl": (0, 2)}
@@ -130,7 +131,7 @@ def run(table: Path, monkeypatch: pytest.MonkeyPatch):
             by="car",
             directory=table.parent / "out",
         )
-        return json.loads(json.dumps(trial.run_trial(settings), allow_nan=False))
+        return json.loads(json.dumps(run_trial(settings), allow_nan=False))
 
     return run
 

@@ -15,6 +15,7 @@ from hetertrain_lab.demo.references import References
 from hetertrain_lab.sim.arrival import series_in
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.trial import run as trial
+from tests.support.simulation.shown_trial import run_trial
 from tests.support.simulation.trials import no_forecast
 
 pytestmark = pytest.mark.forks_tasks
@@ -103,7 +104,7 @@ def run(task, fleet, tmp_path, monkeypatch):
         if "privacy" not in given:
             given["step_seconds"] = 0.16
         settings = trial.TrialSettings(task=task, **given)
-        return json.loads(json.dumps(trial.run_trial(settings)))
+        return json.loads(json.dumps(run_trial(settings)))
 
     return run
 

@@ -145,7 +145,7 @@ def _progress(arguments: argparse.Namespace) -> Progress:
 
 
 def _report(arguments: argparse.Namespace, verb: str, summary: Summary, note: str) -> str:
-    from hetertrain_cloud.control.db.problems import many
+    from hetertrain.text import many
 
     if arguments.json:
         return summary.model_dump_json(indent=2) + "\n"

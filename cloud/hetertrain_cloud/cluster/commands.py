@@ -32,8 +32,8 @@ def add_migrate_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_migrate(arguments: argparse.Namespace) -> int:
     """Copy a stopped installation to PostgreSQL and S3."""
+    from hetertrain.text import many
     from hetertrain_cloud.cluster.migrate import migrate
-    from hetertrain_cloud.control.db.problems import many
     from hetertrain_cloud.control.shared.opening import open_objects
 
     def progress(what: str) -> None:

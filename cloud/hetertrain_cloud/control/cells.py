@@ -32,6 +32,7 @@ from hetertrain.identity.check_in import (
     GatewayFigures,
 )
 from hetertrain.identity.security import read_request
+from hetertrain.text import many
 from hetertrain.wire import topics
 from hetertrain.wire.cells import (
     CELLS_MAX,
@@ -41,7 +42,7 @@ from hetertrain.wire.cells import (
     gateway_name,
 )
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
+from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Cell, Claim, Job, ListOfCells, Node, number_after
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.nodes.live import LiveFleet

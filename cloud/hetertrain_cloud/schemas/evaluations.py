@@ -69,7 +69,7 @@ class CauseShown(Body):
     """A likely cause of a divergence."""
 
     code: str = Field(
-        description="stable, for programs: node_stands_out, parameters_changed, older_nodes, "
+        description="stable, for programs: node_stands_out, parameters_changed, "
         "nodes_quarantined, rate_too_high or faulty_data",
         examples=["rate_too_high"],
     )

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 NO_PAIRS = (
-    "no vehicle has compared it yet: each needs an agent of 0.6 or later, an active release, and "
+    "no vehicle has compared it yet: each needs an active release, and "
     "an application that runs the shadow and reports the rule's metric, as hetertrain.runner does"
 )
 NO_DISAGREEMENTS = (

@@ -59,11 +59,6 @@ class Dealt:
         )
 
 
-def deal_rows(table: Path, by: str, num_vehicles: int, directory: Path) -> int:
-    """Deal as ``deal_table`` does; return the number of simulated vehicles."""
-    return len(deal_table(table, by, num_vehicles, directory).vehicles)
-
-
 def deal_table(table: Path, by: str, num_vehicles: int, directory: Path) -> Dealt:
     """Write each vehicle's rows into a folder of its own, as a file with the table's name. Where
     column ``by`` has more than ``num_vehicles`` values, a vehicle gets the rows of several.

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -22,7 +22,6 @@ from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain.errors import SettingsError
 from hetertrain.task import (
-    Batch,
     Node,
     Task,
 )
@@ -33,7 +32,6 @@ from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.parked_trainer import ParkedTrainer
 from hetertrain_lab.sim.scenario import Learning, is_attacker
 from hetertrain_lab.sim.step_log import StepLog
-from hetertrain_vehicle.training.batches import repeated
 from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.schedules import Progress
 from hetertrain_vehicle.training.trainer import Trainer
@@ -451,17 +449,3 @@ class SimulatedTrainer:
         learner.moment.rules = self.recipe.second_moment
         learner.batch_norms.rules = self.recipe.batch_norm
         return train_order(learner, command, vector, anchor, skips=False)
-
-
-def pooled_batches(task: Task, nodes: Sequence[Node], seed: int) -> Iterator[Batch]:
-    """Yield batches of several nodes without end, each as often as it has examples.
-
-    Each batch comes from one node. ``pooling.pool_data`` mixes the nodes within a batch.
-    """
-    rng = random.Random(seed)  # noqa: S311  # replayed, not secret
-    nodes = [replace(node, parameters=task.parameters) for node in nodes]
-    data = [task.train_batches(node) for node in nodes]
-    batches = [repeated(each, iter(each)) for each in data]
-    examples = [task.examples(node) for node in nodes]
-    while True:
-        yield next(rng.choices(batches, examples)[0])

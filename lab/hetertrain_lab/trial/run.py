@@ -83,18 +83,6 @@ OPEN_FILES = 10_240
 """Each simulated vehicle keeps files open. macOS starts with 256, and may refuse more than this."""
 
 
-def run_trial(settings: TrialSettings) -> dict[str, object]:
-    """Run a trial, print its results unless it is quiet, and return them as ``--json`` has them.
-
-    Raises:
-        SettingsError, TaskError, TrainError: the data or the task cannot be used.
-    """
-    result = conduct(settings)
-    if not settings.is_quiet:
-        result.show()
-    return result.details
-
-
 def conduct(asked: TrialSettings) -> TrialResult:
     """Train the fleet and its baselines, and write the report and the best model.
 

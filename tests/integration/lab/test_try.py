@@ -13,7 +13,7 @@ import pytest
 
 from hetertrain.errors import SettingsError, TaskError
 from hetertrain.task import find_task
-from hetertrain_lab.sim.dealing import deal_rows
+from hetertrain_lab.sim.dealing import deal_table
 from tests.support.waiting import WAIT_SECONDS
 
 TASK = """
@@ -98,13 +98,13 @@ def test_a_file_and_a_table_are_enough_to_see_what_a_fleet_brings(
 def test_each_row_goes_to_one_vehicle_and_all_of_a_vehicle_stay_together(
     table: Path, tmp_path: Path
 ) -> None:
-    assert deal_rows(table, "car", 4, tmp_path / "data") == 4
+    assert len(deal_table(table, "car", 4, tmp_path / "data").vehicles) == 4
     parts = [pd.read_parquet(file) for file in sorted((tmp_path / "data").rglob("*.parquet"))]
     cars = [set(part["car"]) for part in parts]
     assert sum(map(len, parts)) == 1000
     assert sum(map(len, cars)) == len(set.union(*cars)) == 10
     with pytest.raises(SettingsError, match="car, x, y"):
-        deal_rows(table, "vehicle", 4, tmp_path / "data")
+        deal_table(table, "vehicle", 4, tmp_path / "data")
 
 
 @pytest.mark.parametrize(

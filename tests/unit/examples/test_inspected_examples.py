@@ -3,7 +3,7 @@
 import runpy
 
 from hetertrain.task import Node, load_task
-from hetertrain_lab.sim.dealing import deal_rows
+from hetertrain_lab.sim.dealing import deal_table
 from tests.support.paths import ROOT
 from tests.support.tasks.inspected import warnings_of
 
@@ -15,6 +15,6 @@ def test_the_depot_example_trains_without_a_warning():
 
 
 def test_the_range_example_trains_without_a_warning(tmp_path):
-    deal_rows(EXAMPLES / "range/trips.csv", "vehicle", 2, tmp_path)
+    deal_table(EXAMPLES / "range/trips.csv", "vehicle", 2, tmp_path)
     node = Node(id="car", data_directory=tmp_path / "vehicle-000")
     assert warnings_of(load_task(str(EXAMPLES / "range/range.py")), node) == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from itertools import islice
 from typing import Any
 
@@ -17,7 +18,7 @@ from hetertrain.task import Node, layout_of, load_task, measure, read_tensors, w
 from hetertrain_lab import digits, driving
 from hetertrain_lab.digits import DigitsTask
 from hetertrain_lab.driving import DrivingTask
-from hetertrain_lab.sim.trainers import pooled_batches
+from hetertrain_vehicle.training.batches import repeated
 from tests.support.builders import make_status
 
 NUM_NODES = 12
@@ -179,7 +180,9 @@ def test_training_on_all_trips_explains_every_class() -> None:
     task, nodes = DrivingTask(), [node(index) for index in range(NUM_NODES)]
     model = task.model(None)
     optimizer = task.optimizer(model)
-    for batch in islice(pooled_batches(task, nodes, seed=0), 500):
+    streams = [repeated(each, iter(each)) for each in map(task.train_batches, nodes)]
+    chosen = random.Random(0).choices(streams, [task.examples(each) for each in nodes], k=500)
+    for batch in map(next, chosen):
         optimizer.zero_grad()
         task.loss(model, batch).backward()
         optimizer.step()

@@ -19,7 +19,7 @@ from hetertrain.ota import sandbox, seccomp
 from hetertrain.systems import MACOS, WINDOWS
 from hetertrain_cloud.operator.commands import COMMANDS
 from hetertrain_cloud.schemas.jobs import JobShown
-from hetertrain_lab.trial.run import run_trial
+from hetertrain_lab.trial.run import conduct
 from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_vehicle.ota.assignment import against_packages
 from hetertrain_vehicle.settings import VehicleSettings
@@ -107,7 +107,7 @@ def test_try_raises_the_limit_of_open_files_that_macos_starts_with(monkeypatch, 
     monkeypatch.setattr(resource, "getrlimit", limits.get)
     monkeypatch.setattr(resource, "setrlimit", limits.__setitem__)
     with pytest.raises(SettingsError):  # The folder has no vehicles, so nothing is trained.
-        run_trial(TrialSettings(task="task.py", data=tmp_path, directory=tmp_path.parent / "out"))
+        conduct(TrialSettings(task="task.py", data=tmp_path, directory=tmp_path.parent / "out"))
     assert limits[resource.RLIMIT_NOFILE] == (10_240, resource.RLIM_INFINITY)
 
 

@@ -12,11 +12,12 @@ from statistics import median
 from hetertrain.core.aggregation.newest_work import STATE_COPIED
 from hetertrain.core.recipe import RECIPE
 from hetertrain.errors import StoreError
+from hetertrain.text import many
 from hetertrain_cloud.control import depots
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, raised
 from hetertrain_cloud.control.alerts.coverage import check as check_coverage
 from hetertrain_cloud.control.alerts.nodes import PARKED
-from hetertrain_cloud.control.db.problems import many, some_names, time_text
+from hetertrain_cloud.control.db.problems import some_names, time_text
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.findings.divergence import diverging
 from hetertrain_cloud.control.findings.drift import standings_of

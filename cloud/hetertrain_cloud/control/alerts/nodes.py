@@ -12,9 +12,10 @@ from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.reasons import Code
 from hetertrain.core.recipe import RECIPE
 from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
+from hetertrain.text import many
 from hetertrain_cloud.control import cells
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
-from hetertrain_cloud.control.db.problems import many, some_names
+from hetertrain_cloud.control.db.problems import some_names
 from hetertrain_cloud.control.db.tables import Cell, Node
 from hetertrain_cloud.control.nodes.enrolment import vehicles_sharing_keys
 from hetertrain_cloud.control.nodes.events import OFFLINE

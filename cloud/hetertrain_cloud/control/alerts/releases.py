@@ -15,8 +15,8 @@ from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.phrases import reworded
 from hetertrain.ota.record import FAULTS
 from hetertrain.ota.standing import ReasonCode, Standing
+from hetertrain.text import many
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, first_sentence, raised
-from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts
 from hetertrain_cloud.control.ota.fallback import Heard, aftermath, heard_from, stranded

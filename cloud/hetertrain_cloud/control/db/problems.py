@@ -12,7 +12,6 @@ from datetime import UTC, datetime
 from hetertrain.errors import HetertrainError
 from hetertrain.labels import label
 from hetertrain.text import first_of
-from hetertrain.text import many as many
 
 NAMES_SHOWN = 5
 

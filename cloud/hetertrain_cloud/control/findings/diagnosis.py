@@ -23,7 +23,7 @@ from hetertrain.core.rules.recording import AWAITED, Status
 from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
 from hetertrain.labels import label
 from hetertrain.ota.phrases import reworded
-from hetertrain.text import first_of
+from hetertrain.text import duration, first_of
 from hetertrain.url_paths import url_path
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.problems import time_text
@@ -287,7 +287,7 @@ def _online(case: Case) -> str | Fault:
     if (depot := case.depot) is not None and not depot.is_connected:
         text = (
             f"What the node does is unknown, because its depot {depot.name} has been offline for "
-            f"{_time((case.now - depot.contact_at).total_seconds())}"
+            f"{duration((case.now - depot.contact_at).total_seconds())}"
         )
         advice = "nothing to do: vehicles train at an offline depot, which reports that later"
         if orders := depot_text.not_confirmed(depot_text.pressing(depot)):
@@ -297,7 +297,7 @@ def _online(case: Case) -> str | Fault:
         last = case.node.seen_at
         text = "The node was never online: it was not started, or does not reach the broker"
         return Fault(f"The node has been offline since {time_text(last)}" if last else text, advice)
-    said, ago = seen.state, _time(case.live.clock() - seen.at)
+    said, ago = seen.state, duration(case.live.clock() - seen.at)
     if case.is_online:
         return f"last report {ago} ago" + (f", through gateway {seen.via}" if seen.via else "")
     if seen.via and (said.is_online or not case.live.is_online(seen.via)):
@@ -489,13 +489,6 @@ CHECKS: dict[str, tuple[str, Callable[[Case], str | Fault]]] = {
 """What must hold, and how to check it. Each check may rely on those before it; a text that it
 returns says what was found, and that all is well.
 """
-
-
-def _time(seconds: float) -> str:
-    for unit, size in (("days", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.0f} s"
 
 
 def _held(said: NodeState, job: Job, kind: str) -> Fault:

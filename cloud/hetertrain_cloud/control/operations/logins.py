@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from hetertrain.logging import get_logger
+from hetertrain.text import many
 from hetertrain_cloud.control import users
-from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
+from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Session, User
 from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.plane import ControlPlane

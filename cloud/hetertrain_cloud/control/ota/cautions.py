@@ -17,7 +17,7 @@ from hetertrain.ota.release import DISAGREEMENT, Manifest, WatchRule
 from hetertrain.ota.rollout import measured_vehicles
 from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
-from hetertrain_cloud.control.db.problems import many
+from hetertrain.text import many
 from hetertrain_cloud.control.db.tables import Job, Participation, Release, ReleaseVerdict
 from hetertrain_cloud.control.nodes.job_news import ON_PURPOSE
 from hetertrain_cloud.control.ota.disagreements import MISFIT, is_misfit

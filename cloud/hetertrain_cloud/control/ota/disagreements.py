@@ -15,7 +15,8 @@ from hetertrain.ota.rollout_state import Fleet, Rollout
 from hetertrain.ota.shadow import Paired
 from hetertrain.ota.stage_tally import WORSE_SHARE_MAX
 from hetertrain.ota.standing import ReasonCode, Standing
-from hetertrain_cloud.control.db.problems import ProblemError, many
+from hetertrain.text import many
+from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.ota.field import by_label
 from hetertrain_cloud.control.training.spread import histogram
 from hetertrain_cloud.schemas.shadows import (

@@ -13,7 +13,7 @@ from sqlalchemy.orm import load_only
 from hetertrain.core.messages import NodeState
 from hetertrain.ota.lifecycle import ENDED, Phase
 from hetertrain.ota.standing import PRESENT, Standing
-from hetertrain_cloud.control.db.problems import many
+from hetertrain.text import many
 from hetertrain_cloud.control.db.tables import AuditEntry, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota.confirmation import unconfirmed_vehicles
 from hetertrain_cloud.control.ota.releases import IS_VEHICLE, active_vehicles, digest_of, rollout_of

@@ -232,7 +232,7 @@ def _stored(
         examples=figure.examples if figure else 0,
         at=comparison.at if comparison and compared else float(row["at"]) if row else 0.0,
         has_drifted=bool(comparison and comparison.drifted_at),
-        # An older agent, whose request is None, evaluates only its own copy of a version.
+        # A stored result without a request is of the node's own copy of a version.
         results={
             r.node: r for r in results if r.node not in record.left_out and r.request is not None
         },

@@ -18,9 +18,8 @@ from hetertrain.privacy.estimates import estimate, estimate_metric
 from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.privacy.plan import Terms, read_plan
 from hetertrain.privacy.reports import REASONS, Report
-from hetertrain.text import printable
+from hetertrain.text import many, printable
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.question_tables import Addressee, Question
 from hetertrain_cloud.control.questions import rules
 from hetertrain_cloud.control.stores import Stores

@@ -33,8 +33,9 @@ from hetertrain.privacy.statistics import (
     for_vehicles,
     why_unanswerable,
 )
+from hetertrain.text import many
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
+from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.question_tables import Addressee, Question
 from hetertrain_cloud.control.db.tables import AuditHead, Node
 from hetertrain_cloud.control.stores import Stores

@@ -31,10 +31,11 @@ from hetertrain.core.rules.recording import AWAITED, RecordPlans
 from hetertrain.core.strategies import FEDAVG
 from hetertrain.ota.phrases import reworded
 from hetertrain.ota.task_declaration import Declaration
+from hetertrain.text import many
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.declaration import record_of
-from hetertrain_cloud.control.db.problems import ProblemError, conflict, many
+from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import AuditEntry, Job, Node, number_after
 from hetertrain_cloud.control.nodes.fleet import Census, Counts
 from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet

@@ -42,10 +42,10 @@ from hetertrain.link.upstream import Upstream
 from hetertrain.logging import silent_logger
 from hetertrain.service import ConnectionSettings, end_with_parent, first_state
 from hetertrain.transport import mqtt
+from hetertrain.transport.mosquitto import raise_open_files_limit
 from hetertrain.transport.multiplexer import Multiplexer, Session
 from hetertrain.wire import topics
 from hetertrain.wire.node.uplink import Heard, Uplink
-from hetertrain_cloud.server.mosquitto import raise_open_files_limit
 
 TIER = TIERS["t2"]
 """The agent's default."""

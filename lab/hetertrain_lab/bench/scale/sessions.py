@@ -17,7 +17,7 @@ from statistics import median
 
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.errors import SettingsError
-from hetertrain_cloud.server.mosquitto import raise_open_files_limit
+from hetertrain.transport.mosquitto import raise_open_files_limit
 from hetertrain_lab.bench.harness import Bench, Results, Target
 from hetertrain_lab.bench.scale.session_cloud import JOB, Cloud, managed_cloud
 from hetertrain_lab.bench.scale.session_fleet import Fleets, fleets

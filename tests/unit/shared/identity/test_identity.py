@@ -12,12 +12,11 @@ from hetertrain.core.aggregation.gate import Seen
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import NodeGone
 from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Begin, Flushed, Missing, NodeState
+from hetertrain.core.messages import CELL_NODES_MAX, Begin, Flushed, Missing, NodeState
 from hetertrain.errors import FrameError, SettingsError
 from hetertrain.service import first_number, first_state
 from hetertrain.wire import topics
 from hetertrain.wire.events import FrameRefused
-from hetertrain.wire.reports import CELL_NODES_MAX
 from hetertrain.wire.server.downlink import Downlink, DownlinkEvent
 from hetertrain.wire.signing import RESERVED_NAMES, signed
 from tests.support.builders import make_state

@@ -14,7 +14,7 @@ from hetertrain_cloud.control.broker.first_files import DYNSEC_FILE, write_broke
 from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.operator.commands import _download
 from hetertrain_lab.page import is_page, write_page
-from hetertrain_lab.sim.dealing import deal_rows
+from hetertrain_lab.sim.dealing import deal_table
 from tests.support.paths import ROOT
 
 ROWS = "car,x\na,1\nb,2\nc,3\n"
@@ -34,23 +34,23 @@ def names(folder: Path) -> list[str]:
 def test_dealing_twice_into_the_users_data_folder_keeps_their_files(tmp_path: Path) -> None:
     table = put(tmp_path / "rows.csv", ROWS)
     put(tmp_path / "notes.txt")
-    deal_rows(table, "car", 3, tmp_path)
-    deal_rows(table, "car", 2, tmp_path)
+    deal_table(table, "car", 3, tmp_path)
+    deal_table(table, "car", 2, tmp_path)
     assert names(tmp_path) == ["notes.txt", "rows.csv", "vehicle-000", "vehicle-001"]
     assert table.read_text() == ROWS
 
 
 def test_a_table_in_a_dealt_folder_is_refused(tmp_path: Path) -> None:
-    deal_rows(put(tmp_path / "rows.csv", ROWS), "car", 2, tmp_path)
+    deal_table(put(tmp_path / "rows.csv", ROWS), "car", 2, tmp_path)
     with pytest.raises(SettingsError, match="this run replaces"):
-        deal_rows(tmp_path / "vehicle-000" / "rows.csv", "car", 2, tmp_path)
+        deal_table(tmp_path / "vehicle-000" / "rows.csv", "car", 2, tmp_path)
 
 
 def test_output_without_a_record_is_set_aside_once(tmp_path: Path) -> None:
     table, data = put(tmp_path / "rows.csv", ROWS), tmp_path / "data"
     put(data / "vehicle-000" / "rows.csv")
-    deal_rows(table, "car", 2, data)
-    deal_rows(table, "car", 2, data)
+    deal_table(table, "car", 2, data)
+    deal_table(table, "car", 2, data)
     assert names(data) == ["previous-1", "vehicle-000", "vehicle-001"]
     assert (data / "previous-1" / "vehicle-000" / "rows.csv").read_text() == "mine"
 
