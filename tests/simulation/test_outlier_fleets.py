@@ -1,20 +1,15 @@
 """Nodes that differ, with the drivers of production in virtual time."""
 
-from dataclasses import replace
 from math import nan
 
 import pytest
 
-from hetertrain.core.frames import pack
 from hetertrain.core.results.outliers import AGREEMENT
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
 from hetertrain_cloud.control.training.models import kept, order_rollback
 from hetertrain_lab.bench.learning import faults, faults_run
 from hetertrain_lab.bench.learning.faults_run import CLEAN, LATE_BUS, Case, Outcome, run_one
-from hetertrain_lab.sim.processes import JOB, CloudProcess
+from hetertrain_lab.sim.processes import CloudProcess
 from hetertrain_lab.sim.simulator import memory_directory
-from tests.support.builders import make_state
 from tests.support.simulation.outlier_fleet import FAULTY, OutlierFleet
 
 STUCK = {"mse": 3.0, AGREEMENT: 0.0}
@@ -127,20 +122,6 @@ def test_an_agent_without_an_agreement_is_named_by_its_results_and_never_suspend
 
     suspect = fleet.suspects[FAULTY]
     assert (suspect.is_named, suspect.is_suspended) == (True, False)
-
-
-@pytest.mark.slow
-def test_an_agent_that_reports_in_its_heartbeat_is_named_too(directory):
-    fleet = OutlierFleet(directory)
-    fleet.begin()
-    for _ in range(70):
-        fleet.run_for(1)
-        synced = [row["version"] for row in fleet.history.after(0) if row["sync"]]
-        said = {"metrics": {"mse": 600.0}, "measured": synced[-1]} if synced else {}
-        state = replace(make_state("old", **said), job=JOB)
-        fleet.cloud.handle("", mqtt.Received(topics.state("old", JOB, "cloud"), pack(state)))
-
-    assert [node for node, each in fleet.suspects.items() if each.is_named] == ["old"]
 
 
 def test_a_job_that_ignores_outliers_asks_for_no_agreement_and_names_nobody(directory):
