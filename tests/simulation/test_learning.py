@@ -124,6 +124,7 @@ class Fleet:
         ready = self.cloud.handle(update, self.clock.now)
         self.apply(ready)
         self.outcomes.add(ready.verdict.outcome)
+        self.vehicles[update.node].take(ready.receipt)
         self.vehicles[update.node].take(ready.verdict)
 
     def apply(self, ready: Ready) -> None:
