@@ -1,5 +1,6 @@
-"""Measures a release's files on a sample before they are signed, without trusting the cloud.
+"""Measures a release's files on a sample before they are signed.
 
+Only the cloud says which files need that. It cannot change the figures that are measured here.
 The files are those whose SHA-256 the manifest has. The task's code is what a publisher of the fleet
 has signed, and runs in the dry run's sandbox. The cloud gets figures only, and no error's text,
 which could quote the data.
@@ -62,6 +63,7 @@ def measured(
     accept: Collection[str],
     *,
     is_own: bool,
+    is_waived: bool,
 ) -> ReleaseStory:
     """Return an unsigned release whose files may be signed, with their own figures if need be.
 
@@ -72,28 +74,49 @@ def measured(
         samples: the folders of ``--sample``; without any, the job's remembered one is used.
         accept: the codes of ``--accept``.
         is_own: this command has created it, and so lets it fail if nothing can measure it.
+        is_waived: its manifest must state no metrics.
 
     Raises:
         ControlError: a file is clearly worse than its model, or is not measured.
         CredentialError: the cloud's files, code or manifest are not what they must be.
     """
-    origin = release.origin
-    if (unverified := origin.unverified) is None or not release.manifest:
+    if not release.manifest:
         return release
-    manifest, found = read_manifest(release.manifest.encode()), origin.measurement
+    if (unverified := release.origin.unverified) is None:
+        if is_waived:
+            _require_no_metrics(release)
+        _note_unused(samples, "the cloud says that it has verified the files against the model")
+        return release
+    manifest, found = read_manifest(release.manifest.encode()), release.origin.measurement
     terms.require(Terms.of(manifest, shadow=terms.shadow))
+    if not all(map(can_run, unverified.files)):
+        _note_unused(samples, "a file has a format that cannot be run here")
     if samples or found is None:
         folders = samples or list(filter(None, [sample_of(client, terms.job)]))
         if (own := _attempt(client, release, unverified, manifest, folders)) or is_own:
-            release = _report(client, release, manifest, own, accept)
+            release = _report(client, release, manifest, own, accept, is_waived=is_waived)
         found = own or found
-    needs_metrics = not (terms.shadow or origin.without_metrics)
-    refusals = refusals_of(unverified.files, found, needs_metrics=needs_metrics)
+    refusals = refusals_of(unverified.files, found, is_shadow=terms.shadow)
     if standing := [each for each in refusals if each.code not in accept]:
         raise ControlError(standing[0].code, refusal_text(standing))
+    if is_waived or found is None:
+        _require_no_metrics(release)
     if found is not None:
         sys.stderr.write(f"{printable(str(found))}\n")
     return release
+
+
+def _require_no_metrics(release: ReleaseStory) -> None:
+    if read_manifest(release.manifest.encode()).metrics:
+        raise CredentialError(
+            "not signed: the manifest states metrics, although they are waived or not measured. "
+            "The cloud may be compromised"
+        )
+
+
+def _note_unused(samples: Sequence[Path], why: str) -> None:
+    if samples:
+        sys.stderr.write(f"warning: --sample is not used, because {why}\n")
 
 
 def _attempt(
@@ -192,11 +215,13 @@ def _report(
     manifest: Manifest,
     found: Measurement | None,
     accept: Collection[str],
+    *,
+    is_waived: bool,
 ) -> ReleaseStory:
     """Send the figures, and insist that nothing else in the manifest has changed."""
     body = Measured(files=digests_of(manifest), measurement=found).model_dump()
     stated = client.send(routes.measure_release(release.name, body=body | {"accept": [*accept]}))
-    if found is not None and not release.origin.without_metrics:
+    if found is not None and not is_waived:
         manifest = read_manifest(with_figures(manifest, found).text().encode())
     if read_manifest(stated.manifest.encode()) != manifest:
         raise CredentialError(

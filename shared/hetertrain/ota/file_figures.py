@@ -14,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from hetertrain.acceptance import Refusal
 from hetertrain.core.messages import NAME_PATTERN, MetricName, Metrics
+from hetertrain.core.results.deficit import TOLERANCE, ErrorScale, errors_needed
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.export import GRAPHS, HALVED, QUANTISED, TENSORS
 from hetertrain.ota.release import FILES_MAX, Basis, Manifest
@@ -21,10 +22,17 @@ from hetertrain.text import first_of, many
 
 WORSE, UNMEASURED = "file_worse", "file_unmeasured"
 """The codes of the two refusals."""
-WORSE_SHARE, WORSE_POINTS, CHANCE_SHARE = 0.03, 0.01, 0.5
-"""A file is worse if its headline metric is by the share. A score from 0 to 1 must also fall by the
-points, and any other metric by the last share, divided by the root of the number of examples: on
-few examples, harmless rounding moves an error that far."""
+CHANGED_SHARE = 0.25
+"""A sound file's noise has this share of the variance of its model's error. Unlike two versions,
+the two make nearly the same mistakes."""
+SCORE_MIN, NOISY_ERROR_MIN = 0.1, 0.05
+"""As shares of a perfect score: the least score on which a tolerance rests, and the least error on
+which the noise of a graded score does."""
+OPEN_SHARE, OPEN_CHANCE = 0.03, 0.5
+"""A maximised metric without a known perfect value may fall by the first share, or by the second
+over the root of the number of examples."""
+EXAMPLES_ASSUMED = 100
+"""For a task that does not report their number."""
 EXAMPLES_MIN = 20
 """A sample with fewer held-out examples cannot clear a file."""
 CAUSES = {
@@ -135,23 +143,35 @@ def worsening(
     before, after = model.get(headline.name, inf), file.get(headline.name, inf)
     if not (isfinite(before) and isfinite(after)):
         return inf
-    margin = max(WORSE_SHARE * abs(before), 1e-12)
-    if headline.direction == "max" and 0 <= before <= 1:
-        margin = max(margin, WORSE_POINTS)
-    elif examples:
-        margin = max(margin, CHANCE_SHARE * abs(before) / sqrt(examples))
+    margin = max(_margin(headline, before, examples or EXAMPLES_ASSUMED), 1e-12)
     count = before * examples
     if examples and 0 <= before <= 1 and isclose(count, round(count), abs_tol=1e-3):
-        margin = max(margin, 1.5 / examples)  # A single example proves nothing either.
+        margin = max(margin, 1.5 / examples)  # A single example proves nothing.
     return (headline.score(before) - headline.score(after)) / margin
 
 
+def _margin(headline: Headline, value: float, examples: int) -> float:
+    """Return what a file may lose of its model's ``value``: a version's tolerance, and chance."""
+    scale = ErrorScale.of(headline, [(value, examples)])
+    if headline.direction == "max" and not scale.perfect:
+        return abs(value) * max(OPEN_SHARE, OPEN_CHANCE / sqrt(examples))
+    error = size = scale.error(value)
+    if scale.perfect:  # A tenth of a low score's error would be much of the score.
+        size = min(error, max(abs(value), SCORE_MIN * scale.perfect))
+    if scale.is_counted:
+        unit = scale.perfect or 1.0
+        noise = unit * sqrt(CHANGED_SHARE * examples * error / unit + 1) / examples
+    else:
+        noise = max(error, NOISY_ERROR_MIN * scale.perfect) * sqrt(CHANGED_SHARE / examples)
+    return (TOLERANCE - 1) * size + errors_needed(1) * noise
+
+
 def refusals_of(
-    doubts: Mapping[str, str], found: Measurement | None, *, needs_metrics: bool
+    doubts: Mapping[str, str], found: Measurement | None, *, is_shadow: bool
 ) -> list[Refusal]:
     """Return what speaks against a release whose files have ``doubts``, by name.
 
-    It ``needs_metrics`` unless it is a shadow, or its creator has waived them.
+    Only a shadow may go without a measurement.
     """
     if found is not None:
         finding = f"{found.file} is clearly worse than its model: {found}"
@@ -162,7 +182,7 @@ def refusals_of(
     )
     if not all(map(can_run, doubts)):
         remedy = "No --sample can measure this format, so compare it in vehicles with --shadow"
-    return [Refusal(UNMEASURED, f"nothing has measured {listed}", remedy)] * needs_metrics
+    return [Refusal(UNMEASURED, f"nothing has measured {listed}", remedy)] * (not is_shadow)
 
 
 def with_figures(manifest: Manifest, found: Measurement) -> Manifest:

@@ -74,7 +74,7 @@ def measure_files(
     headline: Headline | None,
     keeps: Collection[str] = (),
 ) -> Measurement:
-    """Measure the model files of a folder, and return the figures of the worst.
+    """Measure the model files of a folder, and return the figures of the worst doubted one.
 
     Args:
         folder: the release's files.
@@ -106,7 +106,8 @@ def measure_files(
     )
     files = _Files(Comparer(data.model, inputs, (), data.score, plain), usual, keeps)
     found, obstacles = files.measure(folder, doubted, has_hooks=isinstance(task, LightningTask))
-    worst = max(found, key=lambda each: (each.loss, each.file in doubted), default=None)
+    changed = [each for each in found if each.file in doubted]
+    worst = max(changed or found, key=lambda each: each.loss, default=None)
     if worst is None or (obstacles and worst.loss <= 1):
         raise TaskError(next(iter(obstacles), "the release has no model file"))
     if node and worst.loss <= 1 and 0 < worst.examples < EXAMPLES_MIN:

@@ -40,7 +40,12 @@ class NewMeasurement(Measured):
 def without_figures(origin: Origin, unverified: Unverified) -> Origin:
     """Return an origin that no longer has its version's figures, which are not its files'."""
     caveat = f"no metrics: nothing has measured {first_of(list(unverified.files), 2)}"
+    doubts = origin.doubts
+    if origin.is_shadow and unverified.needed:  # A measurement withdraws this.
+        lacking = f"{LACKS} {', '.join(unverified.needed)}, which the job's release_metrics names"
+        doubts = [*doubts, f"{lacking}, so this shadow cannot be promoted"]
     return origin.changed(
+        doubts=doubts,
         unverified=unverified.changed(version_metrics=origin.metrics),
         metrics={},
         groups={},
@@ -106,16 +111,12 @@ def judge(change: Change, release: Release, accept: Collection[str]) -> bool:
     origin = release.origin
     if origin.unverified is None or release.state != Phase.UNSIGNED:
         return True
-    needs_metrics = not (origin.is_shadow or origin.without_metrics)
-    refusals = _refusals(origin, origin.unverified.files, needs_metrics=needs_metrics)
+    refusals = _refusals(origin, origin.unverified.files)
+    is_on_trial = origin.is_shadow and origin.measurement is None  # See ``of_promotion``.
     accepted = {*accept, *origin.accepts}
     if standing := [each for each in refusals if each.code not in accepted]:
         refuse_files(change, release, standing[0].code, refusal_text(standing))
-    elif lacking := [name for name in origin.unverified.needed if name not in origin.metrics]:
-        text = (
-            f"its file has no figure for {', '.join(lacking)}, which the job's release_metrics "
-            "names. Measure it with --sample, or give --without-metrics"
-        )
+    elif not is_on_trial and (text := _missing_figures(origin)):
         refuse_files(change, release, "figure_missing", text)
     else:
         settle(change, release, refusals, accepted)
@@ -130,16 +131,34 @@ def check_not_refused(release: Release) -> None:
 
 
 def of_promotion(origin: Origin, *, is_compared: bool) -> list[Refusal]:
-    """Refuse to promote a shadow that neither a measurement nor any vehicle speaks for."""
-    if origin.unverified is None or origin.measurement or origin.without_metrics or is_compared:
+    """Refuse to promote a shadow that neither a measurement nor any vehicle speaks for.
+
+    Raises:
+        ProblemError: 409, it lacks a metric that applications read from the release in use.
+    """
+    if text := _missing_figures(origin):
+        raise conflict("figure_missing", text)
+    if origin.unverified is None or origin.measurement or is_compared:
         return []
     files = first_of(list(origin.unverified.files), 2)
     finding = f"nothing has measured {files}, and no vehicle has compared the shadow"
     return [Refusal(file_figures.UNMEASURED, finding, "Wait until release show has a comparison")]
 
 
-def _refusals(origin: Origin, doubts: Mapping[str, str], *, needs_metrics: bool) -> list[Refusal]:
+def _missing_figures(origin: Origin) -> str:
+    """Say which of the job's ``release_metrics`` a release's file lacks; empty: none."""
+    needed = origin.unverified.needed if origin.unverified else []
+    if not (lacking := [name for name in needed if name not in origin.metrics]):
+        return ""
+    return (
+        f"its file has no figure for {', '.join(lacking)}, which the job's release_metrics names. "
+        "Create the release again with --sample, or with --without-metrics if applications can do "
+        "without the figure"
+    )
+
+
+def _refusals(origin: Origin, doubts: Mapping[str, str]) -> list[Refusal]:
     """Return those that nobody has accepted yet."""
     known = {each.code for each in origin.accepted}
-    refusals = file_figures.refusals_of(doubts, origin.measured, needs_metrics=needs_metrics)
+    refusals = file_figures.refusals_of(doubts, origin.measured, is_shadow=origin.is_shadow)
     return [each for each in refusals if each.code not in known]

@@ -118,7 +118,7 @@ def deficit_between(
     headline: Headline, new: float, old: float, *, examples: int, nodes: int
 ) -> Deficit:
     """Compare two figures, each of so many examples on so many nodes; 0 nodes: in the cloud."""
-    scale = _Scale.of(headline, [(new, examples), (old, examples)])
+    scale = ErrorScale.of(headline, [(new, examples), (old, examples)])
     contrast, variance = scale.unit(new, old, examples * _deciding_share(headline.name))
     least = NODE_NOISE * _MEDIAN_NOISE / sqrt(nodes) if nodes else CLOUD_NOISE
     return Deficit(new, old, contrast, max(sqrt(variance), least))
@@ -136,7 +136,7 @@ def _without_broken(
     both -= {node for node in both - theirs.keys() if old[node].is_non_finite(headline.name)}
     if not (valued := ours.keys() & theirs.keys()):
         return both
-    scale = _Scale.of(headline, [(theirs[node], old[node].examples) for node in valued])
+    scale = ErrorScale.of(headline, [(theirs[node], old[node].examples) for node in valued])
     errors = {node: min(scale.error(ours[node]), scale.error(theirs[node])) for node in valued}
     ranked, most = sorted(errors, key=lambda n: (-errors[n], n)), 1 + num_trimmed(len(errors))
     others = [errors[node] for node in ranked[min(most, len(ranked) - 1) :]]
@@ -155,7 +155,7 @@ def _deficit_of(
     ours, theirs = (_values(headline, side, set(new)) for side in (new, old))
     if not theirs:
         return None
-    scale = _Scale.of(headline, [(theirs[node], old[node].examples) for node in theirs])
+    scale = ErrorScale.of(headline, [(theirs[node], old[node].examples) for node in theirs])
     # A score may well be NaN without events, if its statistic is there.
     failed = [n for n in theirs.keys() - ours.keys() if _has_failed(headline, new[n])]
     nodes = sorted(ours.keys() & theirs.keys())
@@ -177,7 +177,7 @@ def _deficit_of(
 
 
 @dataclass(frozen=True, slots=True)
-class _Scale:
+class ErrorScale:
     """How a metric's values become errors."""
 
     headline: Headline
@@ -186,7 +186,7 @@ class _Scale:
     """The error is a share of examples that are wrong, so its noise follows from their number."""
 
     @classmethod
-    def of(cls, headline: Headline, values: Sequence[tuple[float, int]]) -> _Scale:
+    def of(cls, headline: Headline, values: Sequence[tuple[float, int]]) -> ErrorScale:
         """Tell the scale from some values, each with its number of examples."""
         name = headline.name.lower()
         if headline.direction == "min":
@@ -197,6 +197,7 @@ class _Scale:
         return cls(headline, perfect, bool(perfect) and not _GRADED.search(name))
 
     def error(self, value: float) -> float:
+        """Return a value's distance to the perfect one."""
         return abs(value - self.perfect)
 
     def unit(
@@ -214,7 +215,7 @@ class _Scale:
 
 
 def _blocks(
-    scale: _Scale,
+    scale: ErrorScale,
     nodes: Sequence[str],
     new: Mapping[str, Result],
     old: Mapping[str, Result],

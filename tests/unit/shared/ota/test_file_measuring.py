@@ -65,6 +65,20 @@ def test_of_several_graphs_the_worst_counts_and_another_step_does_not(files, mea
     assert found.before_export == {"mae": pytest.approx(errors(WEIGHT).mean())}
 
 
+@pytest.mark.parametrize("verified", [GRAPH, WEIGHTS])
+def test_a_changed_file_that_is_better_by_chance_states_its_own_figures(files, measure, verified):
+    rows = make_rows(400, 0)
+    fitted = np.linalg.lstsq(rows[:, :3], rows[:, 3:], rcond=None)[0].T
+    write_graph(files / "small.onnx", fitted)
+    if verified == GRAPH:
+        write_graph(files / GRAPH, WEIGHT)
+    else:
+        save_file({"0.weight": torch.tensor(WEIGHT)}, files / WEIGHTS)
+    found = measure(evaluating(lambda m, x, y: {"error": ((m(x) - y) ** 2).mean()}))
+    assert (found.file, found.loss < 0) == ("small.onnx", True)
+    assert found.metrics == {"error": pytest.approx((errors(fitted) ** 2).mean())}
+
+
 def test_auxiliary_files_leave_the_figures_of_the_model_s_own_file(files, measure):
     write_graph(files / GRAPH, WEIGHT)
     write_graph(files / "scaling.onnx", np.eye(3))
@@ -149,17 +163,35 @@ def test_a_format_that_cannot_be_run_is_not_cleared_by_a_sound_graph(files, meas
 
 
 @pytest.mark.parametrize(
-    ("direction", "before", "after", "examples", "is_worse"),
+    ("name", "direction", "before", "after", "examples", "is_worse"),
     [
-        ("min", 0.2801, 1.22, 30, True),
-        ("min", 2.0, 2.08, 10_000, True),
-        ("min", 2.0, 2.08, 50, False),
-        ("min", 2.0, 1.0, 0, False),
-        ("max", 0.9, 0.85, 1000, True),
-        ("max", 0.9, 0.85, 20, False),
-        ("max", -3.0, -3.5, 1000, True),
+        ("mae", "min", 0.2801, 1.22, 30, True),
+        ("mse", "min", 2.0, 2.08, 10_000, False),
+        ("mse", "min", 2.0, 2.3, 10_000, True),
+        ("mse", "min", 2.0, 2.3, 50, False),
+        ("mse", "min", 2.0, 1.0, 0, False),
+        ("accuracy", "max", 0.9, 0.85, 1000, True),
+        ("accuracy", "max", 0.9, 0.85, 20, False),
+        ("accuracy", "max", 0.995, 0.967, 10_000, True),
+        ("accuracy", "max", 99.5, 96.7, 10_000, True),
+        ("accuracy", "max", 0.999, 0.994, 10_000, True),
+        ("accuracy", "max", 0.92, 0.913, 1_000_000, False),
+        ("accuracy", "max", 1.0, 0.95, 40, False),
+        ("accuracy", "max", 100.0, 95.0, 40, False),
+        ("accuracy", "max", 1.0, 0.98, 0, False),
+        ("r2", "max", 0.99, 0.962, 10_000, True),
+        ("r2", "max", 0.99, 0.962, 60, True),
+        ("r2", "max", 0.9999, 0.9995, 1000, False),
+        ("miou", "max", 0.99, 0.985, 40, False),
+        ("map_50", "max", 0.9824, 0.9824, 60, False),
+        ("map_50", "max", 0.9824, 0.96, 60, False),
+        ("map_50", "max", 0.9824, 0.8655, 60, True),
+        ("map_50", "max", 98.24, 86.55, 60, True),
+        ("map_50", "max", 0.35, 0.29, 5000, True),
+        ("map_50", "max", 0.02, 0.015, 5000, False),
+        ("reward", "max", -3.0, -3.5, 1000, True),
     ],
 )
-def test_clearly_worse_is_more_than_chance(direction, before, after, examples, is_worse):
-    loss = worsening(Headline("m", direction), {"m": before}, {"m": after}, examples)
+def test_clearly_worse_is_more_than_chance(name, direction, before, after, examples, is_worse):
+    loss = worsening(Headline(name, direction), {name: before}, {name: after}, examples)
     assert (loss > 1) == is_worse

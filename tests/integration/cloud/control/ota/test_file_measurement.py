@@ -14,8 +14,9 @@ from hetertrain.export.check import open_session
 from hetertrain.ota import file_figures
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain_cloud.console.screens import releases as screens
+from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.upkeep import release_files
-from hetertrain_cloud.operator import publishing
+from hetertrain_cloud.operator import publishing, release_measuring
 from hetertrain_cloud.operator.publishers import Keys
 from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, checkpoint_path
 from tests.support.builders import note_version
@@ -23,7 +24,7 @@ from tests.support.cloud import comparisons
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, enrol
 from tests.support.cloud.releases import PATH, create, run, signature, weights_only
-from tests.support.tasks import exporting
+from tests.support.tasks import exporting, personal_line
 
 __all__ = ["run", "weights_only"]
 pytestmark = pytest.mark.forks_tasks
@@ -31,6 +32,7 @@ needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks
 SLEEP = time.sleep
 LINE = f"{exporting.__name__}:Line"
 FIGURES = {"file": "model.safetensors", "headline": "mae", "direction": "min", "examples": 400}
+SOUND = file_figures.Measurement(**FIGURES, metrics={"mae": 0.5}, before_export={"mae": 0.5})
 
 
 @pytest.fixture(autouse=True)
@@ -181,16 +183,91 @@ def test_an_unmeasured_file_is_refused_and_does_not_block_the_next_release(bench
     assert (stated[0]["basis"], stated[1]["groups"], stated[1]["evaluation"]) == ({}, {}, None)
 
 
-def test_metrics_that_were_waived_need_no_measurement(bench, run, doubted):
+def test_waived_metrics_do_not_clear_an_unmeasured_file(bench, run, doubted):
     del doubted
+    assert "file_unmeasured" in run("release create fleet --without-metrics").err
+    assert shown(bench)["state"] == "failed"
+    assert run("release create fleet --without-metrics --accept file_unmeasured").code == 0
+    release = shown(bench, "fleet-2")
+    assert release["manifest"]["caveat"] == "released without metrics, as asked"
+    assert [each["code"] for each in release["origin"]["accepted"]] == ["file_unmeasured"]
+
+
+def test_waived_metrics_are_not_stated_after_a_measurement(bench, run, doubted, monkeypatch):
+    del doubted
+    monkeypatch.setattr(release_measuring, "_attempt", lambda *_: SOUND)
     assert run("release create fleet --without-metrics").code == 0
-    assert shown(bench)["manifest"]["caveat"] == "released without metrics, as asked"
+    assert shown(bench)["manifest"]["metrics"] == {}
 
 
-def test_an_unmeasured_shadow_is_not_promoted_before_a_comparison(bench, run, doubted):
+@pytest.mark.slow
+def test_personal_tensors_in_the_default_export_only_need_their_metrics_waived(
+    bench, run, monkeypatch, request
+):
+    monkeypatch.setenv("PYTHONPATH", str(request.config.rootpath), prepend=":")
+    monkeypatch.setattr(comparisons, "TASK", task := f"{personal_line.__name__}:Personal")
+    job = {"name": "fleet", "specification": {"task": task}}
+    assert bench.client().post("/api/v1/jobs", json=job).is_success
+    train(bench)
+    assert (ran := run("release create fleet --without-metrics")).code == 0, ran.err
+    release = shown(bench)
+    assert "model.onnx" in release["manifest"]["files"]
+    assert (release["origin"]["unverified"], release["origin"]["accepted"]) == (None, [])
+
+
+def claim(monkeypatch, **fields):
+    """Let the cloud keep the version's metrics in each manifest, and change its origin."""
+
+    def restated(origin, told):
+        stated = {"unverified": told.unverified, "metrics": {"mae": 0.1}}
+        return origin.changed(**stated | fields)
+
+    monkeypatch.setattr(release_files, "_restated", restated)
+
+
+@pytest.mark.parametrize(
+    ("flags", "fields", "found"),
+    [
+        ("", {"without_metrics": True}, SOUND),
+        ("--without-metrics", {}, SOUND),
+        ("--without-metrics", {"unverified": None}, None),
+        ("--accept file_unmeasured", {}, None),
+    ],
+)
+@pytest.mark.usefixtures("doubted")
+def test_metrics_that_nobody_has_measured_are_not_signed(
+    bench, run, monkeypatch, flags, fields, found
+):
+    claim(monkeypatch, **fields)
+    monkeypatch.setattr(release_measuring, "_attempt", lambda *_: found)
+    assert "may be compromised" in run(f"release create fleet {flags}").err
+    assert shown(bench)["publisher"] is None
+
+
+@pytest.mark.usefixtures("doubted")
+def test_a_sample_that_goes_unused_is_named(run, monkeypatch, tmp_path):
+    claim(monkeypatch, unverified=None)
+    ran = run(f"release create fleet --sample {tmp_path}")
+    assert (ran.code, "--sample is not used, because the cloud says" in ran.err) == (0, True)
+
+
+def test_only_the_promotion_of_an_unmeasured_shadow_needs_release_metrics(bench, run, doubted):
     run("release create fleet --accept file_unmeasured")
     doubted[1].set_state("fleet-1", "complete")
-    assert run("release create fleet --shadow").code == 0
+    with bench.plane.database.begin() as transaction:
+        job = transaction.get(Job, "fleet")
+        job.specification = job.specification | {"release_metrics": ["mae"]}
+    ran = run("release create fleet --shadow")
+    assert (ran.code, "this shadow cannot be promoted" in ran.err) == (0, True), ran.err
+    assert "figure_missing" in run("release promote fleet-2 --accept file_unmeasured").err
+    assert shown(bench, "fleet-2")["state"] == "shadow"
+
+
+@pytest.mark.parametrize("flags", ["", "--without-metrics"])
+def test_an_unmeasured_shadow_is_not_promoted_before_a_comparison(bench, run, doubted, flags):
+    run("release create fleet --accept file_unmeasured")
+    doubted[1].set_state("fleet-1", "complete")
+    assert run(f"release create fleet --shadow {flags}").code == 0
     assert shown(bench, "fleet-2")["manifest"]["metrics"] == {}
     assert "no vehicle has compared the shadow" in run("release promote fleet-2").err
     assert shown(bench, "fleet-2")["state"] == "shadow"
@@ -226,9 +303,8 @@ def test_a_worse_file_that_is_accepted_states_its_own_figure(bench, run):
 def test_a_manifest_with_other_figures_than_the_measured_ones_is_not_signed(
     bench, run, monkeypatch, tmp_path
 ):
-    found = file_figures.Measurement(**FIGURES, metrics={"mae": 0.5}, before_export={"mae": 0.5})
-    honest, better = file_figures.with_figures, found.model_copy(update={"metrics": {"mae": 0.1}})
-    monkeypatch.setattr("hetertrain_cloud.operator.release_measuring._attempt", lambda *_: found)
+    honest, better = file_figures.with_figures, SOUND.model_copy(update={"metrics": {"mae": 0.1}})
+    monkeypatch.setattr(release_measuring, "_attempt", lambda *_: SOUND)
     monkeypatch.setattr(file_figures, "with_figures", lambda manifest, _: honest(manifest, better))
     assert "may be compromised" in run(f"release sign fleet-1 --sample {tmp_path}").err
     assert shown(bench)["publisher"] is None
