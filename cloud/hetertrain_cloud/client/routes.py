@@ -121,6 +121,7 @@ roll_back = Route("POST", "/jobs/{job}/versions/{version}/rollback", lambda: sch
 
 list_releases = Route("GET", "/releases", lambda: Page[schemas.releases.ReleaseShown])
 list_models_in_use = Route("GET", "/fleet/models", lambda: schemas.releases.ModelsInUse)
+preview_release = Route("POST", "/release-previews", lambda: schemas.releases.ReleasePreview)
 create_release = Route("POST", "/releases", lambda: schemas.releases.ReleaseStory)
 show_release = Route("GET", "/releases/{name}", lambda: schemas.releases.ReleaseStory)
 list_vehicles = Route(

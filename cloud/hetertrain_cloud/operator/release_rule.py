@@ -34,8 +34,10 @@ def agreed_rule(
     if watch is not None or not release.watch:
         return chosen_watch(watch or ""), reports or REPORTS
     rule, needed = str(release.watch), reports or int(release.reports_min)
+    headline = release.origin.headline
+    declared = {headline.name: headline.direction} if headline else None
     with suppress(ValueError):
-        if is_default_rule(rule, REPORTS if reports else needed):
+        if is_default_rule(rule, REPORTS if reports else needed, declared):
             return rule, needed
     keys, (model, _, number) = Keys.here(), release.name.rpartition("-")
     if any(

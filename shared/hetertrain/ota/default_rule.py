@@ -7,6 +7,7 @@ so the cloud holds the fleet's pairs to a tenth more. The error of a score is it
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from hetertrain.core.results.names import Direction, direction_of
@@ -29,13 +30,15 @@ def default_rule(metric: str, direction: Direction, error_share: float = 1.0) ->
     return f"{metric} >= {round(1 - allowance, _DIGITS):g} * current for {TIME}"
 
 
-def is_default_rule(watch: str, reports: int) -> bool:
-    """Tell whether ``default_rule`` can have written a rule, in a direction that fits its name."""
+def is_default_rule(watch: str, reports: int, declared: Mapping[str, str] | None = None) -> bool:
+    """Tell whether ``default_rule`` can have written a rule, in the direction that is ``declared``
+    for its metric, or else in one that fits the metric's name.
+    """
     rule = WatchRule.parse(watch)
     direction: Direction = "min" if rule.worse > 0 else "max"
     return (
         watch == default_rule(rule.metric, direction, (1 - rule.factor) / ALLOWANCE)
-        and direction_of(rule.metric) in (None, direction)
+        and (declared or {}).get(rule.metric, direction_of(rule.metric)) in (None, direction)
         and rule.metric != DISAGREEMENT
         and REPORTS_MIN <= reports <= REPORTS
     )

@@ -11,6 +11,7 @@ from math import ceil, log
 
 from hetertrain.core.results.influence import CROWD_NODES
 from hetertrain.ota.canary import OUTVOTING_VEHICLES, judge_stage
+from hetertrain.ota.disagreement import FAULTY_VEHICLES
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.phrases import reworded
 from hetertrain.ota.probation import EARLY_ERRORS, EARLY_NOISE_MIN
@@ -59,6 +60,10 @@ class Stage:
         failed, records = self.failed, self.records
         if self.recalling and len(failed) > WORSE_SHARE_MAX * max(self.num_judged, self.quorum):
             return self._blame(self.recalling, self.num_judged, "refused it after a restore")
+        # Where only a part of a small fleet reports, two broken sensors are over a fifth of it.
+        can_outvote = self.num_able >= 2 * FAULTY_VEHICLES
+        if self.rollout.has_default_rule and can_outvote and len(failed) <= FAULTY_VEHICLES:
+            return ""
         num_tried = max(sum(each.has_tried for each in records.values()), self.num_judged)
         # Any vehicle can see NaN or a silence, but an unchecked one cannot see a missed limit.
         missed = [node for node in failed if ReasonCode.CHECKED in records[node].codes]

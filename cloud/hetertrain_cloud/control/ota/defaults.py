@@ -22,7 +22,7 @@ from hetertrain.core.results.names import Direction, direction_of, has_no_mean, 
 from hetertrain.ota.default_rule import REPORTS, REPORTS_MIN, default_rule
 from hetertrain.ota.detections import COSTS, COUNTS, Detections
 from hetertrain.ota.field_error import FRESH_SECONDS
-from hetertrain.ota.lifecycle import OFFERED
+from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import DISAGREEMENT, WATCH_CHARACTERS_MAX, WatchRule
 from hetertrain.ota.rollout_state import Fleet
@@ -61,6 +61,8 @@ class Reported(NamedTuple):
     metrics: Mapping[str, float]
     num: int
     seconds: float
+    is_sound: bool = True
+    """False if its only means are those of a release that was rolled back."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,7 +157,8 @@ def _derive(situation: Situation) -> tuple[str, int, int]:
         return "", REPORTS, 0
     metric, direction = _metric(names, situation.headline)
     own = [each for each in situation.reported if metric in _values(each)]
-    watch = default_rule(metric, direction, _error_share(metric, own))
+    sound = [each for each in own if each.is_sound]
+    watch = default_rule(metric, direction, _error_share(metric, sound or own))
     usual = median(each.num * STAGE_SECONDS / max(each.seconds, STAGE_SECONDS) for each in own)
     return watch, min(max(int(usual), REPORTS_MIN), REPORTS), len(own)
 
@@ -213,14 +216,21 @@ def situation_of(transaction: Transaction, new: Release, fleet: Fleet, now: date
     line = [each for each in line_of(transaction, new.model) if each.name != new.name]
     offered = {each.name: each for each in line if each.state in OFFERED}
     audience = {node for node, labels in fleet.items() if new.labels.items() <= labels.items()}
-    rows = verdicts.read(transaction, ReleaseVerdict.release.in_(offered))
-    records = [(offered[name], node, each) for name, node, each in rows if node in audience]
+    # A rolled-back release shows what applications report, unless none is left to compare with.
+    back = {r.name: r for r in line if offered and r.state == Phase.TAKEN_BACK and r.frame}
+    earlier = offered | back
+    records = [
+        (earlier[name], node, each)
+        for name, node, each in verdicts.read(transaction, ReleaseVerdict.release.in_(earlier))
+        if node in audience and (name in offered or each.metrics)
+    ]
     records.sort(key=lambda row: (row[0].number, row[1]))
     disclosing = {node for _, node, each in records if each.state != Standing.UNDISCLOSED}
     # A release that was just installed has no reports yet, so an earlier one's stand in.
     newest = {node: (release, each) for release, node, each in records if each.metrics}
+    sound = {node: (r, each) for r, node, each in records if each.metrics and r.name in offered}
     seen = {row.name: row.seen_at for row in transaction.execute(select(Node.name, Node.seen_at))}
-    reported = (_reported(*found, seen[node], now) for node, found in newest.items())
+    reported = (_combined(each, sound.get(node), seen[node], now) for node, each in newest.items())
     covering = (r for r in in_use(line, new.labels) if r.labels.items() <= new.labels.items())
     situation = Situation(
         inherited=Choices(),
@@ -232,6 +242,25 @@ def situation_of(transaction: Transaction, new: Release, fleet: Fleet, now: date
     if (predecessor := next(covering, None)) is None:
         return situation
     return replace(situation, inherited=_chosen_for(predecessor, new.labels.items()))
+
+
+def _combined(
+    newest: tuple[Release, Record],
+    sound: tuple[Release, Record] | None,
+    seen_at: datetime | None,
+    now: datetime,
+) -> Reported | None:
+    """Return what a vehicle reports, by its newest release and its newest one that still stands.
+
+    Either shows which metrics arrive, but the means of the sound one come first, however old.
+    """
+    found = [each for pair in (newest, sound) if pair and (each := _reported(*pair, seen_at, now))]
+    if not found:
+        return None
+    means = {**newest[1].metrics, **(sound[1].metrics if sound else {})}
+    metrics = {name: means[name] for each in found for name in each.metrics}
+    longest = max(found, key=lambda each: each.num)
+    return longest._replace(metrics=metrics, is_sound=sound is not None)
 
 
 def _reported(

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from hetertrain_cloud.control.ota import releases
 from tests.support.cloud.control import JOB, enrol
 from tests.support.cloud.releases import PATH, create, keep_versions, run, weights_only
 
@@ -54,3 +55,21 @@ def test_eligible_only_refuses_a_wider_audience(client, run, wider):
     assert ran.code
     assert "contradicts" in ran.err
     assert client.get(PATH).json()["items"] == []
+
+
+@pytest.mark.parametrize(
+    ("flags", "labels", "missing"),
+    [
+        ("", {}, "type=van"),
+        ("--to label:region=north", NORTH, "type=van"),
+        ("--to label:type=car", VANS, "type=car"),
+        ("--to all --to label:region=north", {}, "region=north"),
+    ],
+)
+def test_a_release_for_other_vehicles_than_those_asked_for_is_not_signed(
+    client, run, monkeypatch, flags, labels, missing
+):
+    monkeypatch.setattr(releases, "labels_for", lambda *_: labels)
+    ran = run(f"release create fleet {flags}")
+    assert f"not signed: the cloud has not limited fleet-1 to vehicles with {missing}" in ran.err
+    assert client.get(f"{PATH}/fleet-1").json()["publisher"] is None

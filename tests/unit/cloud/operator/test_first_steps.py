@@ -169,7 +169,7 @@ def test_a_release_shows_that_it_waits_for_the_job_and_for_the_export(monkeypatc
     Keys.here().add("admin")
     arguments = cli._parse(["release", "create", "j", "--wait-seconds=9"], cli.installed_commands())
     release = {"name": "j-1", "version": 1, "state": "exporting", "origin": {}, "warnings": []}
-    release["watch"] = ""
+    release |= {"watch": "", "eligible_labels": {}}  # It also answers the preview.
     answers = [job("completed"), release | {"state": "failed", "reason": "no memory"}]
     client = MagicMock(**{"get.side_effect": answers, "post.return_value": release})
     with pytest.raises(TaskError, match="no memory"):

@@ -63,3 +63,9 @@ def test_twice_the_error_is_rolled_back_before_most_cars_run_it(setting):
 def test_an_equally_good_model_completes(setting):
     (found,) = outcomes(setting, 1.0, {30: 2})
     assert (found["rolled_back"], found["undecided"]) == (0, 0)
+
+
+@pytest.mark.parametrize(("factor", "rolled_back"), [(1.0, 0), (2.0, 1)])
+def test_two_broken_sensors_among_six_reporting_cars_decide_nothing(factor, rolled_back):
+    (found,) = outcomes("two broken, new depot", factor, {12: 3})
+    assert (found["rolled_back"], found["undecided"]) == (rolled_back, 0)

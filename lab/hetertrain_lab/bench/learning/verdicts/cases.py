@@ -42,6 +42,8 @@ class Case:
     """The application reports one minute's error in so many."""
     offline_days: int = 0
     """Half of the cars are behind a depot that is online for a day after so many days."""
+    has_new_depot: bool = False
+    """The depot's cars have never reported to the cloud, and the harmed cars are not among them."""
     has_defaults: bool = False
     """The cloud has chosen the rule and the stages, and the old release has no rule."""
 

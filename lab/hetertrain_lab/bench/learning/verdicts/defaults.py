@@ -18,7 +18,7 @@ from hetertrain_lab.bench.learning.verdicts.schedules import DAY
 from hetertrain_lab.bench.learning.verdicts.sources import Values
 
 DAILY_MINUTES, SAMPLED_CARS = 40, 15
-BROKEN_CARS = {"one broken sensor": 1, "two broken sensors": 2}
+BROKEN_CARS = {"one broken sensor": 1, "two broken sensors": 2, "two broken, new depot": 2}
 _PLAIN = Case("", 1.0, has_defaults=True)
 SETTINGS = {
     "pairs": _PLAIN,
@@ -30,6 +30,7 @@ SETTINGS = {
     "no pairs, cold": replace(_PLAIN, agent=Agent.UNPAIRED, weather=cases.COLD),
     "a report a day": replace(_PLAIN, report_minutes=DAILY_MINUTES),
     "offline depot": replace(_PLAIN, offline_days=13),
+    "two broken, new depot": replace(_PLAIN, offline_days=13, has_new_depot=True),
     "rare events": replace(_PLAIN, metric=metrics.F1),
 }
 
@@ -41,9 +42,8 @@ def with_defaults(rng: np.random.Generator, routes: Values, case: Case, size: in
         car, _, minutes = use_old_release(rng, route, case, case.agent)
         record, seconds = car.records[OLD], 60 * DAY * minutes / DAILY_MINUTES
         reported.append(Reported(record.metrics, record.reports, seconds))
-    situation = Situation(
-        inherited=Choices(), reported=(reported * size)[:size], num_disclosing=size
-    )
+    num = (size + 1) // 2 if case.has_new_depot else size
+    situation = Situation(inherited=Choices(), reported=(reported * num)[:num], num_disclosing=num)
     chosen = choose(Choices(), situation)
     metric = case.metric._replace(watch=chosen.watch)
     return replace(case, metric=metric, reports=chosen.reports, shares=tuple(chosen.shares))

@@ -40,16 +40,22 @@ class Pool(NamedTuple):
 
 
 class Depot(NamedTuple):
-    """The depot of every second car. It is online for a day after each ``offline_days``."""
+    """The depot of half of the cars. It is online for a day after each ``offline_days``."""
 
     offline_days: int
     phase: float
+    is_new: bool = False
+
+    def is_outside(self, num_cars: int) -> NDArray[np.bool_]:
+        """Tell for each car whether it reaches the cloud without the depot."""
+        cars = np.arange(num_cars)
+        return np.asarray(cars < num_cars / 2 if self.is_new else cars % 2 == 0)
 
     def connected(self, num_cars: int, now: float) -> NDArray[np.bool_]:
         """Tell for each car whether offers and news pass between it and the cloud."""
         period = self.offline_days + 1
         is_online = (now / DAY + self.phase * period) % period < 1
-        return np.asarray((np.arange(num_cars) % 2 == 0) | is_online)
+        return np.asarray(self.is_outside(num_cars) | is_online)
 
 
 def draw_pool(rng: np.random.Generator, routes: Values, case: Case, size: int) -> Pool:
@@ -76,7 +82,7 @@ def release(rng: np.random.Generator, pool: Pool, case: Case, size: int) -> Resu
     fleet: Fleet = {str(index): {} for index in range(size)}
     rollout = fill_stage(replace(rollout_of(case), name=rng.bytes(4).hex()), fleet)
     schedules = draw_schedules(rng, size, case.trips)
-    depot = Depot(case.offline_days, rng.random() if case.offline_days else 0.0)
+    depot = Depot(case.offline_days, rng.random() if case.offline_days else 0.0, case.has_new_depot)
     rollout, records, minutes = _roll_out(rollout, fleet, cars, schedules, depot)
     used = best_evidence(comparisons(case.metric.rule, records))
     final = {node: cars[int(node)].records[-1] for node in fleet}
@@ -103,6 +109,8 @@ def _roll_out(
     now, stage, records = 0.0, (-1, -1), dict[str, Record]()
     driven_before, ends = np.full(len(cars), np.inf), [len(car.records) for car in cars]
     heard, reached = np.zeros(len(cars), int), np.zeros(len(cars), bool)
+    is_known = depot.is_outside(len(cars)) | (not depot.is_new)
+    measured = {node for node in fleet if is_known[int(node)]}
     while rollout.state == Phase.ROLLING_OUT and now < DAYS_MAX * DAY:
         if is_new_stage := stage != (rollout.stage, rollout.place_max):
             reached = np.array(list(map(rollout.reaches, fleet)))
@@ -116,7 +124,7 @@ def _roll_out(
         for car in news:
             records[str(car)] = replace(cars[car].records[begun[car] - 1], heard_at=60 * now)
         if news or is_new_stage:
-            rollout = step(rollout, fleet, records, 60 * now, measured=fleet).rollout
+            rollout = step(rollout, fleet, records, 60 * now, measured=measured).rollout
     return rollout, records, now
 
 

@@ -1,15 +1,18 @@
 """A release without options is watched and staged, and the command signs no invented rule."""
 
 import json
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 
+from hetertrain.core.results.evaluation import Headline
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.record import Record
 from hetertrain.ota.shadow import Paired
-from hetertrain_cloud.control.db.tables import Node, Release
+from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import defaults, verdicts
+from hetertrain_cloud.control.questions.job_results import JobResults
 from tests.support.cloud.control import enrol
 from tests.support.cloud.releases import PATH, client, create, run, weights_only
 from tests.support.cloud.rollouts import Cloud
@@ -118,6 +121,50 @@ def test_an_application_that_has_fallen_silent_differs_from_a_parked_one(
     assert release()["watch"] == watch
 
 
+def roll_back(run, name):
+    assert run(f"release rollback {name} worse").code == 0
+
+
+@pytest.mark.parametrize(("flags", "watch"), [("", DEFAULT), (f"--watch '{OWN}'", OWN)])
+@pytest.mark.parametrize("has_returned", [False, True])
+def test_the_release_after_a_late_rollback_is_watched_and_staged(
+    bench, client, release, run, flags, watch, has_returned
+):
+    grow(bench, client, 20)
+    now, metrics = bench.plane.now(), {"mae": 0.2, "speed": 50.0}
+    then = now.timestamp() - LONG_AGO
+    window = {"recent": Window(1, 0.3, 0.0, 1.0).to_bytes(), "recent_at": then}
+    heard_at = now.timestamp() if has_returned else then
+    release(flags, metrics)
+    release("", metrics)
+    with bench.plane.database.begin() as transaction:
+        rows = list(verdicts.read(transaction, ReleaseVerdict.release == "fleet-1"))
+        aged = {(name, n): replace(each, heard_at=heard_at, **window) for name, n, each in rows}
+        verdicts.write(transaction, aged)
+        transaction.query(Node).update({"seen_at": now})
+    roll_back(run, "fleet-2")
+    assert terms(release()) == (watch, 20, [0.5, 1.0], 1)
+
+
+@pytest.mark.parametrize(("sound", "factor"), [({"accuracy": 0.9}, 0.95556), ({}, 0.73333)])
+def test_a_rolled_back_score_sets_the_limit_only_without_a_sound_one(
+    bench, release, run, sound, factor
+):
+    release("", sound, heard_at=bench.plane.now().timestamp() - LONG_AGO)
+    release("", {"accuracy": 0.6})
+    with bench.plane.database.begin() as transaction:
+        transaction.query(Node).update({"seen_at": bench.plane.now()})
+    roll_back(run, "fleet-2")
+    assert release()["watch"] == f"accuracy >= {factor} * current for 3h"
+
+
+def test_the_command_signs_a_default_rule_in_the_jobs_declared_direction(release, monkeypatch):
+    monkeypatch.setattr(JobResults, "headline", lambda _: Headline("loss", "max"))
+    release(metrics={"loss": -0.2})
+    made = release()
+    assert (made["watch"], made["publisher"]) == ("loss >= 0.6 * current for 3h", "anna")
+
+
 def test_pinned_vehicles_keep_their_rule_and_get_no_stage(bench, client, release):
     grow(bench, client, 20)
     release(f"--watch '{OWN}'", state="undisclosed", is_good=None)
@@ -165,16 +212,16 @@ def test_the_command_signs_no_rule_that_the_cloud_has_invented(
     assert client.get(f"{PATH}/fleet-2").json()["publisher"] is None
 
 
-def with_defaults(bench, reporting):
-    """Return a cloud of 30 cars, some of which report, and its second release's first cars."""
-    cloud = Cloud(bench, 30)
+def with_defaults(bench, reporting, size=30):
+    """Return a cloud, some of whose cars report, and its second release's first cars."""
+    cloud = Cloud(bench, size)
     cloud.release("")
-    cloud.say(1, *range(30), is_good=True)
+    cloud.say(1, *range(size), is_good=True)
     cloud.say(1, *range(reporting), is_good=True, reports=90, metrics={"mae": 0.2})
     cloud.show(1)
     bench.clock.at += timedelta(minutes=1)
     frame = cloud.release(None)
-    return cloud, [car for car in range(30) if frame in cloud.frames(car)]
+    return cloud, [car for car in range(size) if frame in cloud.frames(car)]
 
 
 def compare(cloud, cars, ratio):
@@ -189,6 +236,15 @@ def test_a_few_reporting_vehicles_decide_and_their_pairs_meet_the_narrow_limit(b
     cloud, offered = with_defaults(bench, reporting=4)
     cloud.say(2, *offered[4:20])
     assert compare(cloud, range(4), ratio)["state"] == state
+
+
+@pytest.mark.parametrize(("num_failing", "state"), [(2, "complete"), (3, "taken_back")])
+def test_two_failures_among_six_reporting_vehicles_roll_nothing_back(bench, num_failing, state):
+    cloud, _ = with_defaults(bench, reporting=6, size=12)
+    cloud.say(2, *range(num_failing), is_good=False, why="its reports are not finite")
+    cloud.say(2, *range(num_failing, 6))
+    cloud.show(2)
+    assert compare(cloud, range(num_failing, 6), 1.0)["state"] == state
 
 
 def test_a_default_stage_waits_three_days_for_vehicles_without_news(bench):
