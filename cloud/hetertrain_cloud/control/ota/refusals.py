@@ -108,15 +108,17 @@ def _of_coverage(
 ) -> list[Refusal]:
     """Refuse a version whose results are only those of the vehicles that did not drop out.
 
-    Enough sound vehicles outvote two broken sensors, or one if it ``is_strict``.
+    Enough sound vehicles outvote two broken sensors. A vehicle that declines to train says nothing
+    against the model, and nobody can make its owner agree. If it ``is_strict``, such a vehicle
+    counts too, and only one may be lost.
     """
     if coverage is None or not coverage.is_biased:
         return []
-    lost = coverage.failed + coverage.declined
+    failed = coverage.failed
     if is_strict:
-        is_poor = lost > 1 or coverage.covered < DOMINANCE_NODES_MIN
+        is_poor = failed + coverage.declined > 1 or coverage.covered < DOMINANCE_NODES_MIN
     else:
-        is_poor = lost > BROKEN_MAX or lost > coverage.covered
+        is_poor = failed > coverage.covered or failed > max(BROKEN_MAX, coverage.eligible / 10)
     finding = f"version {version} covers only {coverage.text}"
     remedy = f"Fix or exclude these vehicles: see hetertrain job status {job.name}"
     return [Refusal("coverage_poor", finding, remedy)] * is_poor

@@ -205,20 +205,32 @@ def test_alerts_outlive_the_job_and_a_restart_until_the_vehicles_are_excluded(fl
     assert fleet.job()["coverage"]["text"] == "1 of 3 eligible vehicles; 1 declined, 1 excluded"
 
 
+def test_a_release_is_refused_if_most_vehicles_have_failed(fleet):
+    fleet.hear(TRAINS, FAILS, FAILS)
+    assert code(fleet.client.post(PATH, json={"job": "fleet"})) == "coverage_poor"
+    made = fleet.client.post(PATH, json={"job": "fleet", "accept": ["coverage_poor"]}).json()
+    assert "1 of 3 eligible vehicles; 2 failed" in made["origin"]["accepted"][0]["text"]
+
+
+def test_a_release_is_not_refused_because_most_vehicles_decline_to_train(fleet):
+    fleet.hear(TRAINS, DECLINES, DECLINES)
+    made = fleet.client.post(PATH, json={"job": "fleet"}).json()
+    assert any("1 of 3 eligible vehicles; 2 declined" in each for each in made["warnings"])
+
+
 def test_a_release_carries_its_coverage_and_keeps_the_alerts_until_it_is_replaced(fleet, printed):
     fleet.hear(TRAINS, FAILS, DECLINES)
     fleet.set(state="completed")
     assert code(fleet.client.post(PATH, json={"job": "fleet", "if_better": 0})) == "coverage_poor"
-    assert code(fleet.client.post(PATH, json={"job": "fleet"})) == "coverage_poor"
-    made = fleet.client.post(PATH, json={"job": "fleet", "accept": ["coverage_poor"]}).json()
-    assert POOR in made["origin"]["accepted"][0]["text"]
+    made = fleet.client.post(PATH, json={"job": "fleet"}).json()
+    assert any(POOR in each for each in made["warnings"])
     with fleet.bench.plane.database.read() as transaction:
         job = transaction.get(Job, "fleet")
     assert facts_of(fleet.bench.plane.stores, job, "fleet-1")["about"]["coverage"]["text"] == POOR
     fleet.rounds.set_state("fleet-1", "complete")
     fleet.bench.clock.move(days=8)
     assert len(alerts(fleet.bench)) == 2
-    fleet.rounds.release(accept=["coverage_poor"])
+    fleet.rounds.release()
     with fleet.bench.plane.change("test") as change:
         change.find(Release, "fleet-2").job = "successor"
     assert not alerts(fleet.bench)
