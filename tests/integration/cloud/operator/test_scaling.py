@@ -29,6 +29,8 @@ from torch import nn
 from hetertrain import Task
 
 {documented}
+    headline_direction = "max"
+
     def inputs(self):
         return torch.zeros(2, 1)
 

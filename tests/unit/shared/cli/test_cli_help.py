@@ -143,7 +143,8 @@ def test_choices_are_listed(run) -> None:
     assert "--policy {sap,fedavg,fedbuff,fedasync,ssgd,asgd,ssp}" in text
     assert "--headline-direction {min,max}" in text
     assert "--forward {exact," in run("edge --help").out
-    assert set(re.findall(r"\w+:(?:read|write)", run("token create --help").out)) == ROLES["admin"]
+    rights = re.findall(r"\w+:(?:read|write|rollback)", run("token create --help").out)
+    assert set(rights) == ROLES["admin"]
 
 
 def test_limit_acts_where_it_is_shown_and_is_refused_elsewhere(run, monkeypatch) -> None:

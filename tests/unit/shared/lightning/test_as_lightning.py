@@ -187,6 +187,7 @@ def test_weights_and_metrics_equal_those_of_lightning(name):
 def test_the_dry_run_warns_of_a_release_only_if_a_hook_scales_the_inputs(name, tmp_path, capsys):
     case = CASES[name] | {"options": {"max_epochs": 3} | CASES[name].get("options", {})}
     members = {"headline_metric": None, "inputs": lambda _: torch.zeros(2, 3)}
+    members["headline_direction"] = "min"
     warnings = dry_run(type("Any", (type(task_of(**case)),), members), tmp_path)
     assert len(warnings) == (name == "data module")
     assert all("Rows.on_after_batch_transfer changes the model's inputs" in w for w in warnings)
