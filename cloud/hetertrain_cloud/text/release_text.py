@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from hetertrain.ota.default_rule import for_pairs
@@ -88,8 +89,9 @@ def rule(release: ReleaseStory) -> str:
     least = f"{many(release.reports_min, 'report')} per vehicle, from half of a stage's vehicles"
     text = f"{release.watch} (needs {least} and at least {release.vehicles_min})"
     if release.origin.has_default_rule:
-        factor = for_pairs(WatchRule.parse(release.watch)).factor
-        text += f"; as a default rule, it holds the fleet's pairs to {factor:g} * current"
+        with suppress(ValueError):  # A newer cloud may write rules in another form.
+            factor = for_pairs(WatchRule.parse(release.watch)).factor
+            text += f"; as a default rule, it holds the fleet's pairs to {factor:g} * current"
     elif release.canary and not release.canary.is_disagreement:
         text += "; the fleet's comparison decides, so a vehicle can pass despite a small miss"
     return text
