@@ -5,15 +5,11 @@ trainer process of a vehicle and in the evaluator of the cloud. Nothing here imp
 an agent that only relays vectors stays small.
 """
 
-from hetertrain.errors import LayoutError, TaskError
 from hetertrain.task.evaluating import evaluate, measure
 from hetertrain.task.interface import MODEL_SEED, Batch, Node, Step, Task
 from hetertrain.task.loading import find_task, load_task, make_task
 from hetertrain.task.tensors import (
     COMPILED,
-    COUNTERS_MAX,
-    EXTRA_STATE,
-    FLOAT_BYTES,
     build_model,
     check_node_model,
     check_tensors,
@@ -35,18 +31,13 @@ from hetertrain.task.weights import (
 
 __all__ = [
     "COMPILED",
-    "COUNTERS_MAX",
-    "EXTRA_STATE",
-    "FLOAT_BYTES",
     "FROZEN_KEY",
     "MODEL_SEED",
     "PARAMETERS_KEY",
     "Batch",
-    "LayoutError",
     "Node",
     "Step",
     "Task",
-    "TaskError",
     "build_model",
     "check_node_model",
     "check_tensors",

@@ -11,7 +11,6 @@ from hetertrain_vehicle.training.inspection.evaluation import inspect_evaluation
 from hetertrain_vehicle.training.inspection.files import inspect_files
 from hetertrain_vehicle.training.inspection.frozen import inspect_frozen
 from hetertrain_vehicle.training.inspection.rebuilt import Rebuilt
-from hetertrain_vehicle.training.inspection.release import inspect_release
 from hetertrain_vehicle.training.inspection.split import SplitCheck
 from hetertrain_vehicle.training.inspection.state import inspect_state, list_state
 from hetertrain_vehicle.training.inspection.steps import inspect_optimizer, inspect_steps
@@ -25,7 +24,6 @@ __all__ = [
     "inspect_files",
     "inspect_frozen",
     "inspect_optimizer",
-    "inspect_release",
     "inspect_state",
     "inspect_steps",
     "list_state",
