@@ -31,6 +31,8 @@ which the noise of a graded score does."""
 OPEN_SHARE, OPEN_CHANCE = 0.03, 0.5
 """A maximised metric without a known perfect value may fall by the first share, or by the second
 over the root of the number of examples."""
+GRADED_SHARE, GRADED_POINTS = 0.03, 0.01
+"""A score that is no share of the examples may never fall by more than the larger of these."""
 EXAMPLES_ASSUMED = 100
 """For a task that does not report their number."""
 EXAMPLES_MIN = 20
@@ -147,6 +149,9 @@ def worsening(
     count = before * examples
     if examples and 0 <= before <= 1 and isclose(count, round(count), abs_tol=1e-3):
         margin = max(margin, 1.5 / examples)  # A single example proves nothing.
+    elif headline.direction == "max" and 0 <= before <= 1:
+        # A score such as an mAP counts no examples, so their number overstates its noise.
+        margin = min(margin, max(GRADED_SHARE * before, GRADED_POINTS))
     return (headline.score(before) - headline.score(after)) / margin
 
 
