@@ -291,6 +291,8 @@ class Supervisor:
             self._end(name)  # The next one goes on from the journal, and tells the nodes.
             self._options[name] = options
         process = self._process(name)
+        if process is not None and not job.trains and process.poll() is None:
+            return  # Were it to finish between the checks below, its exit would count as a failure.
         if process is not None and job.is_changing_code and self._has_new_code(job, process):
             self._assign_code(job)
             return
