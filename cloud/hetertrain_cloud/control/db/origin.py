@@ -99,7 +99,7 @@ class Finding(Document):
 
 
 class Accepted(Finding):
-    """A refusal that applied, and who has accepted it."""
+    """A refusal that applied to a release, with the user who accepted it."""
 
     by: str
     at: str

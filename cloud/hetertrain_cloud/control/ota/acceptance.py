@@ -1,4 +1,4 @@
-"""Refuses a step of a release for what is known against it, or records who has accepted that."""
+"""Refuses a step of a release that has a known fault, or records the user who accepted it."""
 
 from __future__ import annotations
 
