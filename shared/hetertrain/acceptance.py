@@ -1,10 +1,14 @@
-"""Refusals that a user can accept by name, with ``--accept CODE``."""
+"""Findings about a task, its data or a release.
+
+A proven finding is an error, and stops the command unless ``--accept CODE`` names it. A suspicion
+is a warning, and stops nothing.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 RELEASE_REFUSALS = {
     "file_unmeasured": "A model file is not verified, and nothing has measured it.",
@@ -21,21 +25,26 @@ RELEASE_REFUSALS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
-    """Something that is known to be wrong, and that stops a command unless it is accepted."""
+class Finding:
+    """Something that is wrong, or that may be."""
 
     code: str
-    finding: str
-    """What is known, with figures. It can be signed, so it names no vehicle."""
-    remedy: str
-    """A sentence without its full stop."""
+    """The kind of the finding, which ``--accept`` takes for an error."""
+    text: str
+    """What was found, with figures. A release's can be signed, so it names no vehicle."""
+    remedy: str = ""
+    """A sentence without its full stop. It is empty if the text includes the remedy."""
+    severity: Literal["error", "warning"] = "error"
+    """An error is proven, and a warning is a suspicion."""
+
+    def __str__(self) -> str:
+        return f"{self.text}. {self.remedy}" if self.remedy else self.text
 
 
-def refusal_text(refusals: Sequence[Refusal]) -> str:
+def refusal_text(refusals: Sequence[Finding]) -> str:
     """Write the findings, their remedies, and how to accept them. The error has the first code."""
     first, *others = refusals
-    lines = [f"{first.finding}. {first.remedy}."]
-    lines += [f"{each.code}: {each.finding}. {each.remedy}." for each in others]
+    lines = [f"{first}.", *(f"{each.code}: {each}." for each in others)]
     flags = " ".join(dict.fromkeys(f"--accept {each.code}" for each in refusals))
     return "\n".join([*lines, f"To go ahead regardless, add {flags}"])
 

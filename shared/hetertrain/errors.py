@@ -89,6 +89,16 @@ class TableError(SettingsError):
     """A table is unreadable or ambiguous; the message names the file, and the line or column."""
 
     code = "table_invalid"
+    is_ambiguous = False
+    """Whether the file is sound, and an argument must say how to read it."""
+
+    def ambiguous(self) -> Self:
+        """Declare that the message names the argument that settles the file, and return this error.
+
+        If a reader of a folder skips the file for this error, the dry run and ``try`` fail.
+        """
+        self.is_ambiguous = True
+        return self
 
 
 class ColumnError(TableError, KeyError):

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
+from hetertrain.acceptance import Finding
 from hetertrain.text import printable
 
 WARNINGS_SHOWN = 5
@@ -32,6 +33,8 @@ class Skipped:
     """Sentences about what can harm training unnoticed, such as a doubtful unit of time."""
     frames: int = 0
     """The number of camera frames that are damaged, deleted or without a time."""
+    is_ambiguous: bool = False
+    """Whether the file was skipped although it is sound, until an argument says how to read it."""
 
     def __bool__(self) -> bool:
         return bool(self.rows or self.cells or self.frames or self.reason or self.warnings)
@@ -77,6 +80,17 @@ def without_repeats(files: Sequence[Skipped]) -> Iterator[Skipped]:
         firsts = [(text, counts.pop(text)) for text in each.warnings if text in counts]
         texts = tuple(text + f" This concerns {n:,} files." * (n > 1) for text, n in firsts)
         yield replace(each, warnings=texts) if each.warnings else each
+
+
+def findings(files: Sequence[Skipped]) -> list[Finding]:
+    """Judge the readers' reports. An ambiguous file is an error, because every vehicle would skip
+    all files of its kind. Damage and doubts are warnings.
+    """
+    ambiguous = summary([each for each in files if each.is_ambiguous])
+    others = summary([each for each in files if not each.is_ambiguous])
+    return [Finding("data_ambiguous", text) for text in ambiguous] + [
+        Finding("data_skipped", text, severity="warning") for text in others
+    ]
 
 
 def summary(files: Sequence[Skipped], shown: int = 5) -> list[str]:

@@ -113,7 +113,8 @@ def read_trips(
         except OSError as error:
             facts, rows = _failure(f"it cannot be read ({error.strerror})")
         num_rows, num_cells, reason, *warnings = facts["skipped"]
-        skipped.append(Skipped(str(path), num_rows, num_cells, reason, tuple(warnings)))
+        said = Skipped(str(path), num_rows, num_cells, reason, tuple(warnings))
+        skipped.append(replace(said, is_ambiguous=facts.get("is_ambiguous", False)))
         if facts.get("lacks_signal"):
             wrong_signals.append(f"{path}: {skipped[-1].reason}")
         if facts["stretches"]:
@@ -213,7 +214,8 @@ class _Request:
             while cause := cause and cause.__cause__:
                 if isinstance(cause, OSError) and cause.errno:
                     raise cause from None
-            return _failure(str(error).removeprefix(str(path)).lstrip(":, "))
+            reason = str(error).removeprefix(str(path)).lstrip(":, ")
+            return _failure(reason, is_ambiguous=error.is_ambiguous)
 
     def samples(self, path: Path) -> Decoded:
         """Return a file's converted samples, for ``LogSamples``."""
@@ -326,8 +328,8 @@ def _add_parts(parts: list[Part], more: list[Part], siblings: list[int]) -> list
     return indices
 
 
-def _failure(reason: str, *, lacks_signal: bool = False) -> Decoded:
-    facts = {"stretches": [], "skipped": (0, 0, reason), "lacks_signal": lacks_signal}
+def _failure(reason: str, **causes: bool) -> Decoded:
+    facts = {"stretches": [], "skipped": (0, 0, reason), **causes}
     return facts, np.empty(0, np.float32)
 
 

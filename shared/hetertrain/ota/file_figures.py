@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from hetertrain.acceptance import Refusal
+from hetertrain.acceptance import Finding
 from hetertrain.core.messages import NAME_PATTERN, MetricName, Metrics
 from hetertrain.core.results.deficit import TOLERANCE, ErrorScale, errors_needed
 from hetertrain.core.results.evaluation import Headline
@@ -173,21 +173,21 @@ def _margin(headline: Headline, value: float, examples: int) -> float:
 
 def refusals_of(
     doubts: Mapping[str, str], found: Measurement | None, *, is_shadow: bool
-) -> list[Refusal]:
+) -> list[Finding]:
     """Return what speaks against a release whose files have ``doubts``, by name.
 
     Only a shadow may go without a measurement.
     """
     if found is not None:
         finding = f"{found.file} is clearly worse than its model: {found}"
-        return [Refusal(WORSE, finding, CAUSES[found.rounding])] * (found.loss > 1)
+        return [Finding(WORSE, finding, CAUSES[found.rounding])] * (found.loss > 1)
     listed = first_of([f"{name} ({why})" for name, why in doubts.items()], 2)
     remedy = (
         "Give a folder of one vehicle's data as --sample, or compare it in vehicles with --shadow"
     )
     if not all(map(can_run, doubts)):
         remedy = "No --sample can measure this format, so compare it in vehicles with --shadow"
-    return [Refusal(UNMEASURED, f"nothing has measured {listed}", remedy)] * (not is_shadow)
+    return [Finding(UNMEASURED, f"nothing has measured {listed}", remedy)] * (not is_shadow)
 
 
 def with_figures(manifest: Manifest, found: Measurement) -> Manifest:

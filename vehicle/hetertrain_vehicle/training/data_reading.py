@@ -50,7 +50,7 @@ def reading_data(folder: Path, bytes_max: int) -> Iterator[None]:
             is_full = record.exists() and record.stat().st_size > RECORD_BYTES_MAX / 2
             with record.open("w" if is_full else "a", encoding="utf-8") as file:
                 for each in known.values() if is_full else [skipped]:
-                    *head, warnings, frames = astuple(each)
+                    *head, warnings, frames, _ = astuple(each)
                     file.write(json.dumps([*head, *[frames] * bool(frames), *warnings]) + "\n")
 
     with cache_files.using(folder, bytes_max), listening(note):

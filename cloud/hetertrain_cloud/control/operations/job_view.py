@@ -319,7 +319,7 @@ def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> lis
     found = []
     rule = job.specification.get("stop_when")
     if wrong := reversed_rule("stop_when", rule, headline):
-        found.append(f"{wrong.finding}. {wrong.remedy}")
+        found.append(f"{wrong.text}. {wrong.remedy}")
     if newest is None:
         return found
     summary = newest.summary

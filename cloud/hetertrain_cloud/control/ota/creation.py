@@ -70,7 +70,7 @@ def create(
         check_worst(evidence.groups, wanted.worst, current.groups if current else None)
     against, unknown = of_version(stores, job, wanted, version, digest, coverage)
     if wanted.shadow:  # A shadow does no harm until it is promoted.
-        origin = origin.changed(deferred=[Finding(code=r.code, text=r.finding) for r in against])
+        origin = origin.changed(deferred=[Finding(code=r.code, text=r.text) for r in against])
         against = []
     span = fleet.census(stores.now()).recording_span(job)
     if metadata_of(model_file(models, version, is_promoted=True))["digest"] != digest:

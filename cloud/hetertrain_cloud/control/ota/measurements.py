@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 
 from pydantic import Field
 
-from hetertrain.acceptance import Refusal, refusal_text
+from hetertrain.acceptance import Finding, refusal_text
 from hetertrain.labels import label
 from hetertrain.ota import file_figures
 from hetertrain.ota.file_figures import Measured, Measurement
@@ -130,7 +130,7 @@ def check_not_refused(release: Release) -> None:
         raise FileRefusedError(409, unverified.refusal, release.reason)
 
 
-def of_promotion(origin: Origin, *, is_compared: bool) -> list[Refusal]:
+def of_promotion(origin: Origin, *, is_compared: bool) -> list[Finding]:
     """Refuse to promote a shadow that neither a measurement nor any vehicle speaks for.
 
     Raises:
@@ -142,7 +142,7 @@ def of_promotion(origin: Origin, *, is_compared: bool) -> list[Refusal]:
         return []
     files = first_of(list(origin.unverified.files), 2)
     finding = f"nothing has measured {files}, and no vehicle has compared the shadow"
-    return [Refusal(file_figures.UNMEASURED, finding, "Wait until release show has a comparison")]
+    return [Finding(file_figures.UNMEASURED, finding, "Wait until release show has a comparison")]
 
 
 def _missing_figures(origin: Origin) -> str:
@@ -157,7 +157,7 @@ def _missing_figures(origin: Origin) -> str:
     )
 
 
-def _refusals(origin: Origin, doubts: Mapping[str, str]) -> list[Refusal]:
+def _refusals(origin: Origin, doubts: Mapping[str, str]) -> list[Finding]:
     """Return those that nobody has accepted yet."""
     known = {each.code for each in origin.accepted}
     refusals = file_figures.refusals_of(doubts, origin.measured, is_shadow=origin.is_shadow)

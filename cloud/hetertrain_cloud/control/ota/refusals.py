@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from hetertrain.acceptance import Refusal
+from hetertrain.acceptance import Finding
 from hetertrain.core.results.deficit import (
     BROKEN_FACTOR,
     GROUP_TOLERANCE,
@@ -47,7 +47,7 @@ _DATA: dict[Data, str] = {
 _ERRORS_PER_INTERVAL = 1.96
 
 
-def of_rules(headline: Headline | None, *, watch: str = "", worst: str | None) -> list[Refusal]:
+def of_rules(headline: Headline | None, *, watch: str = "", worst: str | None) -> list[Finding]:
     """Refuse the rules that ask for bad values."""
     found = reversed_rule("--watch", watch, headline), reversed_rule("--worst", worst, headline)
     return [each for each in found if each]
@@ -60,7 +60,7 @@ def of_version(
     version: int,
     digest: str,
     coverage: Coverage | None,
-) -> tuple[list[Refusal], list[str]]:
+) -> tuple[list[Finding], list[str]]:
     """Return what is known against a version, and the doubts about it that nothing can settle."""
     history, parent = JobResults(stores, job), parent_of(job)
     # A shadow of a release's own weights tries out another export of them.
@@ -84,7 +84,7 @@ def of_version(
     return [*found, *poor], [*([] if poor else caution(coverage)), *doubts]
 
 
-def _of_best(history: JobHistory, job: str, version: int) -> list[Refusal]:
+def _of_best(history: JobHistory, job: str, version: int) -> list[Finding]:
     """Refuse a best version that has an initial model's weights."""
     if not is_untrained(history, version):
         return []
@@ -100,12 +100,12 @@ def _of_best(history: JobHistory, job: str, version: int) -> list[Refusal]:
         f"Let the job train, and see hetertrain job status {job}. If this is a pretrained model "
         f"that you want to release, name it with --version {version}"
     )
-    return [Refusal("version_untrained", finding, remedy)]
+    return [Finding("version_untrained", finding, remedy)]
 
 
 def _of_coverage(
     job: Job, version: int, coverage: Coverage | None, *, is_strict: bool
-) -> list[Refusal]:
+) -> list[Finding]:
     """Refuse a version whose results are only those of the vehicles that did not drop out.
 
     Enough sound vehicles outvote two broken sensors. A vehicle that declines to train says nothing
@@ -121,10 +121,10 @@ def _of_coverage(
         is_poor = failed > coverage.covered or failed > max(BROKEN_MAX, coverage.eligible / 10)
     finding = f"version {version} covers only {coverage.text}"
     remedy = f"Fix or exclude these vehicles: see hetertrain job status {job.name}"
-    return [Refusal("coverage_poor", finding, remedy)] * is_poor
+    return [Finding("coverage_poor", finding, remedy)] * is_poor
 
 
-def _of_contests(metric: str, version: int, compared: Sequence[Contest]) -> Iterator[Refusal]:
+def _of_contests(metric: str, version: int, compared: Sequence[Contest]) -> Iterator[Finding]:
     """Refuse a version that is clearly worse than a release in use, or else in some groups."""
     for each in compared:
         other = f"{each.release.name} (version {each.release.version})"
@@ -134,13 +134,13 @@ def _of_contests(metric: str, version: int, compared: Sequence[Contest]) -> Iter
         if found.is_worse(TOLERANCES[each.data]):
             remedy = "Release a better version, or compare the two in vehicles with --shadow"
             finding = f"{worse} {data}: its {metric} is {_figures(found.fleet)}"
-            yield Refusal("version_worse", finding, remedy)
+            yield Finding("version_worse", finding, remedy)
         elif groups := found.worse_groups(TOLERANCES[each.data]):
             where = many(len(groups), "group")
             named = [f"{_figures(own)} where {label}" for label, own in groups.items()]
             finding = f"{worse} in {where}, {data}: its {metric} is {first_of(named, GROUPS_SHOWN)}"
             remedy = "Let these vehicles train, or release it only to others with --to"
-            yield Refusal("group_worse", finding, remedy)
+            yield Finding("group_worse", finding, remedy)
 
 
 def _figures(found: Deficit) -> str:
@@ -149,7 +149,7 @@ def _figures(found: Deficit) -> str:
     return f"{value} against {number(found.old)}{where}"
 
 
-def of_promotion(name: str, origin: Origin, shadow: ShadowStatus | None) -> list[Refusal]:
+def of_promotion(name: str, origin: Origin, shadow: ShadowStatus | None) -> list[Finding]:
     """Refuse a shadow that is worse or failing, also in a group.
 
     What was known against its version counts too, unless the vehicles have found it good.
@@ -157,15 +157,15 @@ def of_promotion(name: str, origin: Origin, shadow: ShadowStatus | None) -> list
     found = list(_of_shadow(name, shadow)) if shadow else []
     if shadow is None or not _is_vindicated(shadow):
         wait = "Let the shadow run until vehicles show that it is no worse, or roll it back"
-        found += [Refusal(each.code, each.text, wait) for each in origin.deferred]
+        found += [Finding(each.code, each.text, wait) for each in origin.deferred]
     return found
 
 
-def _of_shadow(name: str, shadow: ShadowStatus) -> Iterator[Refusal]:
+def _of_shadow(name: str, shadow: ShadowStatus) -> Iterator[Finding]:
     remedy = f"End it with hetertrain release rollback {name} REASON"
     if shadow.verdict in ("worse", "failing"):
         code = "shadow_worse" if shadow.verdict == "worse" else "shadow_failing"
-        yield Refusal(
+        yield Finding(
             code, f"the shadow {name} is {shadow.verdict}: {_result(shadow, shadow)}", remedy
         )
         return
@@ -176,7 +176,7 @@ def _of_shadow(name: str, shadow: ShadowStatus) -> Iterator[Refusal]:
     ):
         if named := [f"{n} ({_result(shadow, shadow.groups[n])})" for n in labels]:
             finding = f"the shadow {name} is {verdict} where {first_of(named, GROUPS_SHOWN)}"
-            yield Refusal(code, finding, remedy)
+            yield Finding(code, finding, remedy)
 
 
 def _result(shadow: ShadowStatus, found: DifferenceShown) -> str:

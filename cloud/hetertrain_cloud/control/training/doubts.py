@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from hetertrain.acceptance import Refusal
+from hetertrain.acceptance import Finding
 from hetertrain.core.results.evaluation import Figure, Headline
 from hetertrain.core.results.names import direction_of
 from hetertrain.core.rules.comparison import ORDERS, Comparison
@@ -54,7 +54,7 @@ def far_behind(history: JobHistory, version: int, best: int | None = None) -> It
         yield f"version {version} {what} far behind the newest, {newest}: {why}"
 
 
-def reversed_rule(option: str, rule: str | None, headline: Headline | None) -> Refusal | None:
+def reversed_rule(option: str, rule: str | None, headline: Headline | None) -> Finding | None:
     """Say so if an option's rule asks for bad values of the headline, or of a known metric."""
     if not rule:
         return None
@@ -68,7 +68,7 @@ def reversed_rule(option: str, rule: str | None, headline: Headline | None) -> R
             f"the {option} rule '{rule}' accepts a bad model and rejects a good one, because "
             f"{word} {name} is better"
         )
-        return Refusal("rule_reversed", finding, f"Compare with {sign}")
+        return Finding("rule_reversed", finding, f"Compare with {sign}")
     return None
 
 
