@@ -12,7 +12,14 @@ from pydantic import create_model
 from tests.compat.surface import Tree, arguments, breaks, parameters, shape, surface
 
 SNAPSHOT = Path(__file__).with_name("surface.json")
-ACCEPTED: list[str] = ["removed: hetertrain config show argument 0 =cell"]
+ACCEPTED: list[str] = [
+    *(
+        f"removed: [vehicle] of vehicle{command} {name} :null"
+        for command in ("", " doctor", " erase", " inspect", " reset")
+        for name in ("allow_without_noise", "job_rule_signals", "trusted_tasks")
+    ),
+    "removed: hetertrain config show argument 0 =cell",
+]
 """The intended breaks. Each has an upgrade step in the changelog."""
 
 

@@ -10,7 +10,6 @@ import pytest
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Assignment, Begin, JobOrder
 from hetertrain.core.private import PrivateState
-from hetertrain.identity.enrolment import SAFE_DEFAULTS
 from hetertrain.key_holder.interface import open_batch
 from hetertrain.live.table import SignalsHeard
 from hetertrain.privacy.evaluation import Evaluation
@@ -147,7 +146,8 @@ def test_what_an_earlier_task_has_left_in_scratch_does_not_show(tmp_path):
 def test_a_turn_takes_its_time_and_has_the_delta_if_that_is_ready(
     tmp_path, data, settings, value, seconds
 ):
-    run, signed = Run(tmp_path, data, **settings), plan(None, instance=tmp_path.name)
+    run = Run(tmp_path, data, allow_without_noise=True, **settings)
+    signed = plan(None, instance=tmp_path.name)
     run.invite(10, signed)
     run.live(100)
 
@@ -167,14 +167,14 @@ def test_a_turn_takes_its_time_and_has_the_delta_if_that_is_ready(
         (f"{SPEED} < 0.37", {}, f"its owner does not list {SPEED}"),
         (f"{CHARGING} == true or {CHARGE} > 20", {}, f"its owner does not list {CHARGE}"),
         (f"{CHARGE} > 20", {"job_rule_signals": ("*.StateOfCharge.*",)}, ""),
-        (f"{CHARGE} > 20", {"job_rule_signals": None}, ""),
-        (f"{LATITUDE} > 20", {"job_rule_signals": None}, f"its owner does not list {LATITUDE}"),
+        (f"{CHARGE} > 20", {}, f"its owner does not list {CHARGE} in job_rule_signals"),
+        (f"{LATITUDE} > 20", {}, f"its owner does not list {LATITUDE}"),
         (f"{LATITUDE} > 20", {"key_holder_fingerprint": None}, ""),
     ],
 )
 def test_a_job_rule_uses_only_what_is_ordinary_or_listed(tmp_path, rule, owner, waits_for):
     data = Data(signals=((SPEED, 0.0), (CHARGING, True), (CHARGE, 50.0), (LATITUDE, 50.0)))
-    run = Run(tmp_path, data, **{"job_rule_signals": ()} | owner)
+    run = Run(tmp_path, data, **owner)
     run.send(1, JobOrder(number=1, state="running", train_when=(rule,)), topics.order(JOB))
     run.invite(10, plan())
     run.live(60)
@@ -183,14 +183,15 @@ def test_a_job_rule_uses_only_what_is_ordinary_or_listed(tmp_path, rule, owner, 
     assert run.sent(PrivateState)[-2].waiting_for.startswith(waits_for)
 
 
-def test_a_newly_enrolled_vehicle_with_a_pin_refuses_a_plan_without_noise(tmp_path):
-    run = Run(tmp_path, Data(), **SAFE_DEFAULTS)
+def test_a_vehicle_with_only_a_pin_refuses_a_plan_without_noise(tmp_path):
+    run = Run(tmp_path, Data())
     run.invite(10, plan(None))
     run.live(60)
 
     state = run.sent(PrivateState)[-2]
     assert not run.sent(Begin)
     assert "allows ε = 8 a year" in state.waiting_for
+    assert state.waiting_for.endswith("its owner can set allow_without_noise")
     assert (state.epsilon_spent, state.epsilon_left) == (0, 8)
 
 

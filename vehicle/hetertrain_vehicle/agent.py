@@ -245,8 +245,6 @@ class Agent:
         if self._renewer is not None:
             self._renewer.start()
         self._log.info("agent_started", tier=settings.tier, is_private=self.is_private)
-        for risk, advice in settings.unsafe_defaults():
-            self._log.warning("unsafe_default", detail=risk, advice=advice)
 
     def _uplink(self, kind: type[U], state: NodeState, **more: Any) -> U:
         settings = self._settings

@@ -88,7 +88,6 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
         Check(("gpu",), lambda: [_check_gpu(settings, sandbox, seconds)], 2 * limit, SLOW),
         *_statistics_checks(settings),
         *_unit_checks(settings),
-        *_default_checks(settings),
     ]
 
 
@@ -149,14 +148,6 @@ def _unit_checks(settings: VehicleSettings) -> list[Check]:
     return [
         Check(("systemd gpu",), lambda: [obstacles.check_unit_devices(UNIT)], SPARE_SECONDS, SLOW)
     ]
-
-
-def _default_checks(settings: VehicleSettings) -> list[Check]:
-    """Return a row for the unset settings that leave the vehicle open to its cloud, if any do."""
-    if not (unsafe := settings.unsafe_defaults()):
-        return []
-    found, advice = ("; ".join(texts) for texts in zip(*unsafe, strict=True))
-    return [Check(("defaults",), lambda: [warning(found, advice)], SPARE_SECONDS, SLOW)]
 
 
 def _check_task(settings: VehicleSettings, choice: Choice | None, seconds: float) -> Finding:

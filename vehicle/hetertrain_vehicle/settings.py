@@ -76,11 +76,10 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         description="formats of released models to download, as file endings without the dot: "
         "onnx, safetensors, pte; unset: all",
     )
-    trusted_tasks: tuple[str, ...] | None = Field(
-        None,
+    trusted_tasks: tuple[str, ...] = Field(
+        ("hetertrain_lab.driving:DrivingTask",),  # No parameter of it is a path.
         description="installed tasks that a job may run outside the sandbox, as module:Class with "
-        "* and ?; all others run inside it. Unset: all, with a warning. Enrolment sets it to the "
-        "built-in driving task",
+        "* and ?; all others run inside it",
     )
     fleet_key: str | None = Field(
         None,
@@ -201,11 +200,10 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     follow_job_rules: bool = Field(
         True, description="apply the job's rules in addition to the owner's"
     )
-    job_rule_signals: tuple[str, ...] | None = Field(
-        None,
+    job_rule_signals: tuple[str, ...] = Field(
+        (),
         description="with key_holder_fingerprint: signals that a job's rules may use, and so "
-        "reveal, beyond parked, charging, network and time, as patterns with * and ?; unset: all "
-        "but the location. Enrolment sets it to none",
+        "reveal, beyond parked, charging, network and time, as patterns with * and ?",
     )
     megabytes_per_month: dict[str, float] = Field(
         {},
@@ -293,11 +291,10 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         description="privacy budget over the jobs and statistics of the last 365 days; needs "
         "key_holder_fingerprint",
     )
-    allow_without_noise: bool | None = Field(
-        None,
+    allow_without_noise: bool = Field(
+        False,
         description="what a pin without a budget does. true: accept any plan, even without noise; "
-        f"false, which enrolment sets: allow ε = {EPSILON_PER_YEAR:g} a year; unset: true, with a "
-        "warning",
+        f"false: allow ε = {EPSILON_PER_YEAR:g} a year",
     )
     privacy_delta: float = Field(
         DELTA, ge=DELTA_MIN, le=DELTA_MAX, description="the δ at which ε is limited and shown"
@@ -334,10 +331,6 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         return self.key_holder_fingerprint is not None
 
     @property
-    def _has_budget(self) -> bool:
-        return (self.max_epsilon, self.max_epsilon_per_year) != (None, None)
-
-    @property
     def allowed_for_models(self) -> tuple[str, ...]:
         """The patterns of the signals that released models may run on. A model's errors can reveal
         a signal, so a pinned vehicle that shares them does not inherit ``record_signals``.
@@ -359,8 +352,8 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         """
         if (wanted := self._named_by) is None:
             return False
-        trusted = ("*",) if self.trusted_tasks is None else self.trusted_tasks
-        return bool(wanted.package) or not any(fnmatchcase(wanted.task, each) for each in trusted)
+        is_trusted = any(fnmatchcase(wanted.task, each) for each in self.trusted_tasks)
+        return bool(wanted.package) or not is_trusted
 
     def check_system(self) -> None:
         """Raise a ``PlatformError`` for a setting that cannot take effect on this system."""
@@ -369,22 +362,6 @@ class VehicleSettings(SignalSettings, BrokerSettings):
                 require_linux(f"the setting {name}")
         for link in sorted(self.megabytes_per_month.keys() - {ANY, "other"}):
             require_linux(f"megabytes_per_month for the link type {link}")
-
-    def unsafe_defaults(self) -> list[tuple[str, str]]:
-        """Return what unset settings leave open that enrolment would close, and the remedy."""
-        found = []
-        takes_named_tasks = self._named_by is not None or not (self.job or self.task)
-        if takes_named_tasks and self.trusted_tasks is None:
-            risk = "a job can have any installed module imported outside the sandbox"
-            found.append((risk, "set trusted_tasks to the installed tasks, or to []"))
-        if self.is_pinned and not self._has_budget and self.allow_without_noise is None:
-            risk = "the pin has no budget, so the cloud can ask for reports without noise"
-            found.append((risk, "set max_epsilon, max_epsilon_per_year or allow_without_noise"))
-        has_job_rules = self.follow_job_rules and self.signals is not None
-        if self.is_pinned and has_job_rules and self.job_rule_signals is None:
-            risk = "a job's rules can reveal any signal but the location"
-            found.append((risk, "set job_rule_signals, to [] for ordinary rules only"))
-        return found
 
     @property
     def shares_verdicts(self) -> bool:
@@ -404,12 +381,14 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         from hetertrain.storage.ledger import LedgerFolder
         from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 
-        has_default = self.is_pinned and not self._has_budget and self.allow_without_noise is False
+        has_budget = (self.max_epsilon, self.max_epsilon_per_year) != (None, None)
+        has_default = self.is_pinned and not has_budget and not self.allow_without_noise
         rules = PrivacyRules(
             fingerprint=self.key_holder_fingerprint and self.key_holder_fingerprint.lower(),
             max_epsilon=self.max_epsilon,
             delta=self.privacy_delta,
             max_epsilon_per_year=EPSILON_PER_YEAR if has_default else self.max_epsilon_per_year,
+            is_default=has_default,
         )
         folder = self.privacy_directory or self.directory / "privacy"
         store = LedgerFolder(folder, self.privacy_witness_file, is_read_only=is_read_only)

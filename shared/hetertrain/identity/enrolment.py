@@ -66,13 +66,6 @@ CERTIFICATE_FILE = "node.crt"
 AUTHORITY_FILE = "authority.crt"
 SETTINGS_FILE = "hetertrain.toml"
 CLAIM_PREFIX = "htc"
-SAFE_DEFAULTS: dict[str, object] = {
-    "allow_without_noise": False,
-    "job_rule_signals": [],
-    "trusted_tasks": ["hetertrain_lab.driving:DrivingTask"],  # No parameter of it is a path.
-}
-"""Settings of a vehicle that is enrolled for the first time. They are not the settings' own
-defaults, because those would stop vehicles that are already at work."""
 APPROVAL_POLL_SECONDS = 5.0
 RENEWAL_SHARE = 1 / 3
 """A certificate is renewed when so much of its life is left."""
@@ -269,9 +262,6 @@ def write_enrolment(
         common["job"] = chosen
     _set_connection(common, directory, url, broker)
     own = document.setdefault(enrolment.role, {})
-    is_new_vehicle = "node" not in own and is_vehicle
-    given_before = {*common, *own}
-    own.update({k: v for k, v in SAFE_DEFAULTS.items() if is_new_vehicle and k not in given_before})
     earlier = None
     if is_vehicle and own.get("node", enrolment.node) != enrolment.node:
         earlier = _data_directory({**common, **own})

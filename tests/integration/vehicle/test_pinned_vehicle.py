@@ -107,4 +107,3 @@ def test_vehicles_report_and_say_the_same_whatever_their_data_do_to_the_trainer(
 
     assert seen["sound"] == seen["slow"] == seen["endless"] == seen["wider"]
     assert "trainer_late" in (tmp_path / "endless.log").read_text()
-    assert "unsafe_default" in (tmp_path / "sound.log").read_text()

@@ -357,7 +357,7 @@ def job_refusal(settings: VehicleSettings, wanted: WantedJob) -> str:
     if not is_path and find_spec(module := name.partition(".")[0]) is None:
         return f"task_unsupported: {module} is missing"
     if settings.assigned(wanted).needs_sandbox and (reason := against_sandbox(settings)):
-        return f"its task is not in trusted_tasks, and {reason}"
+        return f"its owner must add its task to trusted_tasks, because {reason}"
     return ""
 
 

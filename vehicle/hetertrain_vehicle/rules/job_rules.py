@@ -9,21 +9,15 @@ from fnmatch import fnmatchcase
 
 from hetertrain.core.rules.eligibility import Rule
 
-LOCATION = "vehicle.currentlocation"
 
-
-def forbidden_signal(rule: Rule, allowed: Sequence[str] | None) -> str:
+def forbidden_signal(rule: Rule, allowed: Sequence[str]) -> str:
     """Return the first signal that a job's rule may not use as it does; empty: there is none.
 
-    ``allowed``: the owner's patterns of signals that jobs may use beyond ordinary conditions;
-    None: all but the location.
+    ``allowed``: the owner's patterns of signals that jobs may use beyond ordinary conditions.
     """
     for condition in rule.conditions:
         name = condition.signal
-        if allowed is None:
-            is_allowed = not name.casefold().startswith(LOCATION)
-        else:
-            is_allowed = any(fnmatchcase(name, pattern) for pattern in allowed)
+        is_allowed = any(fnmatchcase(name, pattern) for pattern in allowed)
         if not (is_allowed or condition.is_ordinary):
             return name
     return ""

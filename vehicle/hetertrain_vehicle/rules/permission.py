@@ -85,7 +85,7 @@ class Permissions:
         ledger: Ledger,
         link_type: Callable[[], str] = network_type,
         install_when: tuple[str, ...] = (),
-        job_signals: Sequence[str] | None = ("*",),
+        job_signals: Sequence[str] = ("*",),
     ) -> None:
         """Begin with the owner's rules; ``link_type`` looks at the link itself. ``job_signals``:
         what a job's rules may use, as for ``forbidden_signal``.

@@ -42,6 +42,8 @@ class PrivacyRules:
     max_epsilon: float | None = None
     delta: float = DELTA
     max_epsilon_per_year: float | None = None
+    is_default: bool = False
+    """Whether the owner has set no budget, and so needs to hear which setting would help."""
     """Over the plans whose last report is less than 365 days old."""
 
 
@@ -268,7 +270,9 @@ class PrivacyBudget:
             epsilon = epsilon_of(compose([*others, terms.mu(number)]), rules.delta)
             if epsilon > limit:
                 allows = f"its owner allows ε = {limit:g}{period} at δ = {rules.delta:g}"
-                return opted_out(f"{allows}; this report would bring it to {epsilon:.4g}")
+                setting = "allow_without_noise" if math.isinf(epsilon) else "max_epsilon_per_year"
+                remedy = f"; its owner can set {setting}" if rules.is_default else ""
+                return opted_out(f"{allows}; this report would bring it to {epsilon:.4g}{remedy}")
         return ""
 
     def _pending(self, accounts: dict[str, Account], plan: Plan) -> Report | None:

@@ -11,16 +11,11 @@ import numpy as np
 import pytest
 
 from hetertrain import config
-from hetertrain.doctor.run import Status, examine, exit_code
-from hetertrain.identity.enrolment import write_enrolment
 from hetertrain.logging import silent_logger
 from hetertrain.storage.ledger import MemoryLedger
-from hetertrain_vehicle.checks import vehicle_checks
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings
-from tests.support.nodes.enrolment import URL, verified
-from tests.support.nodes.settings_files import vehicle
 from tests.support.privacy.key_holder import SCOPE, holder, terms
 
 KEYS, DAY = holder(), 86_400.0
@@ -99,25 +94,23 @@ def test_a_process_that_charges_the_budget_is_given_all_its_settings():
     )
 
 
-def test_a_first_enrolment_writes_safe_defaults_and_a_later_one_changes_none(tmp_path):
-    path = write_enrolment(tmp_path, URL, verified(), None).settings
-    pinned = vehicle(path).model_copy(update=PIN | {"signals": "file:signals.json"})
-    assert (pinned.job_rule_signals, pinned.allow_without_noise) == ((), False)
-    assert not any("pin" in risk or "rules" in risk for risk, _ in pinned.unsafe_defaults())
-
-    lines = [each for each in path.read_text().splitlines() if "without_noise" not in each]
-    path.write_text("\n".join(lines))
-    write_enrolment(tmp_path, URL, verified(), None)
-    assert vehicle(path).allow_without_noise is None
-
-
-def test_a_pin_of_an_earlier_set_up_works_as_before_and_the_doctor_warns(tmp_path):
-    settings = VehicleSettings(node="a", state_directory=tmp_path, signals="file:s.json", **PIN)
-    assert settings.privacy_budget().refusal(KEYS.make_plan(terms(epsilon=None)), SCOPE) == ""
-    findings = examine([each for each in vehicle_checks(settings) if "defaults" in each.layers])
-    assert (findings["defaults"].status, exit_code(findings)) == (Status.WARNING, 0)
-    assert "without noise" in findings["defaults"].found
-    assert "job_rule_signals" in findings["defaults"].advice
+@pytest.mark.parametrize(
+    ("epsilon", "owner", "remedy"),
+    [
+        (None, {}, "allow_without_noise"),
+        (50, {}, "max_epsilon_per_year"),
+        (4, {}, ""),
+        (None, {"allow_without_noise": True}, ""),
+        (50, {"max_epsilon_per_year": 60}, ""),
+    ],
+)
+def test_a_pin_alone_brings_a_budget_whose_refusal_names_the_remedy(
+    tmp_path, epsilon, owner, remedy
+):
+    budget = VehicleSettings(node="a", state_directory=tmp_path, **PIN, **owner).privacy_budget()
+    plan = KEYS.make_plan(terms(epsilon=epsilon, reports=1, instance=f"{epsilon} {owner}"))
+    refusal = budget.refusal(plan, SCOPE)
+    assert refusal.rpartition("its owner can set ")[2] == remedy
 
 
 def test_a_budget_and_plans_without_noise_exclude_each_other():

@@ -64,10 +64,10 @@ def test_the_owner_decides_what_runs_outside_the_sandbox(tmp_path, settings, pac
 def test_without_a_sandbox_only_a_trusted_task_is_taken(tmp_path, trace, monkeypatch):
     monkeypatch.setattr(sandbox, "_landlock_abi", lambda: 0)
 
-    made = named(tmp_path, "tool:Task", trusted_tasks=(TASK,), allow_weak_sandbox=False)
+    made = named(tmp_path, "tool:Task", allow_weak_sandbox=False)
 
     assert taken(made) == "next"
-    assert "trusted_tasks" in made.refused["odd"]
+    assert "add its task to trusted_tasks" in made.refused["odd"]
     assert not trace.exists()
 
 
@@ -75,14 +75,12 @@ def test_no_job_names_a_module_of_python_itself(tmp_path):
     assert taken(named(tmp_path, "this:Task")) == "next"
 
 
-def test_a_new_enrolment_trusts_the_driving_task_alone_and_an_old_one_warns(tmp_path):
+def test_only_the_driving_task_is_trusted_with_or_without_an_enrolment(tmp_path, trace):
     file = write_enrolment(tmp_path, URL, verified(), None).settings
-    new = load(VehicleSettings, {}, file).settings
-    old = named(tmp_path, TASK).settings()
 
-    assert (new.trusted_tasks, new.unsafe_defaults()) == ((TASK,), [])
-    assert "trusted_tasks" in old.unsafe_defaults()[0][1]
-    assert not named(tmp_path, TASK, task=TASK).settings().unsafe_defaults()
+    assert load(VehicleSettings, {}, file).settings.trusted_tasks == (TASK,)
+    assert named(tmp_path, "tool:Task").settings().needs_sandbox
+    assert not trace.exists()
 
 
 def test_a_gateways_own_trainer_has_a_job_of_its_own_and_so_takes_no_named_task(tmp_path):
