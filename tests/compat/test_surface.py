@@ -19,6 +19,7 @@ ACCEPTED: list[str] = [
         for name in ("allow_without_noise", "job_rule_signals", "trusted_tasks")
     ),
     "removed: hetertrain config show argument 0 =cell",
+    "removed: hetertrain restore --revoke-credentials",
 ]
 """The intended breaks. Each has an upgrade step in the changelog."""
 

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hetertrain.acceptance import accept_option
 from hetertrain.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -33,15 +34,19 @@ def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object, no progress")
     parser.add_argument("--check", action="store_true", help="verify the archive, write nothing")
     parser.add_argument(
-        "--revoke",
-        action="append",
-        default=[],
-        metavar="NODE",
-        help="a node that was revoked after the backup; may be repeated",
+        "--old-state",
+        metavar="PLACE",
+        help="the state that is replaced, which says what was revoked after the backup: its "
+        "directory, or its database's address; default: the state directory's name with .old",
     )
-    parser.add_argument(
-        "--revoke-credentials", action="store_true", help="revoke all API and enrolment tokens"
-    )
+    for flag, noun, done in (
+        ("--revoke", "node", "revoked"),
+        ("--rollback", "release", "rolled back"),
+        ("--deactivate", "user", "deactivated"),
+    ):
+        text = f"a {noun} that was {done} after the backup; may be repeated"
+        parser.add_argument(flag, action="append", default=[], metavar=noun.upper(), help=text)
+    parser.add_argument("--accept", **accept_option(["old_state_missing"]))
 
 
 def add_replace_arguments(parser: argparse.ArgumentParser) -> None:
@@ -84,10 +89,16 @@ def run_restore(arguments: argparse.Namespace) -> int:
     """Restore a backup, or only verify it."""
     from hetertrain.storage.database import store_errors
     from hetertrain_cloud.backup.archive import ArchiveReader
+    from hetertrain_cloud.backup.old_state import Revocations
     from hetertrain_cloud.backup.restore import restore, verify
-    from hetertrain_cloud.backup.resume import Revocations
 
-    revoked = Revocations(nodes=tuple(arguments.revoke), credentials=arguments.revoke_credentials)
+    revoked = Revocations(
+        old_state=arguments.old_state,
+        nodes=tuple(arguments.revoke),
+        releases=tuple(arguments.rollback),
+        users=tuple(arguments.deactivate),
+        accepts_missing=bool(arguments.accept),
+    )
     if arguments.check and revoked != Revocations():
         raise SettingsError("--check changes nothing, so it cannot revoke: leave one of them out")
     is_stream = arguments.file == STREAM
@@ -105,7 +116,7 @@ def run_restore(arguments: argparse.Namespace) -> int:
             report = _report(arguments, "verified", verify(archive), "All checksums match.")
         else:
             summary = restore(arguments.settings, archive, datetime.now(UTC), revoked)
-            note = "Start the cloud. Then repeat the revocations and enrolments since that time."
+            note = "Start the cloud, and check hetertrain alerts."
             if problem := arguments.settings.key_holders.problem():
                 note = f"Before you start: {problem}.\n{note}"
             report = _report(arguments, "restored", summary, note)

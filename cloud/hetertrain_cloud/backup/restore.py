@@ -27,7 +27,7 @@ from alembic.script import ScriptDirectory
 from sqlalchemy import inspect, select
 
 from hetertrain.errors import BackupError, CredentialError, StoreError
-from hetertrain.identity.security import load_or_make_key, write_private
+from hetertrain.identity.security import load_or_make_key, read_certificate, write_private
 from hetertrain.storage.database import LOCK_FILE, log_of, own_directory
 from hetertrain.storage.files import reserved_temporary, sync, write_whole
 from hetertrain.storage.notes import unseal
@@ -45,12 +45,19 @@ from hetertrain_cloud.backup.archive import (
     ArchiveReader,
     Summary,
 )
+from hetertrain_cloud.backup.old_state import (
+    Revocations,
+    carry_over,
+    check_authority,
+    read_old_state,
+    revoke,
+)
 from hetertrain_cloud.backup.places import control_database, name_of, refuse_shared, sqlite_file
-from hetertrain_cloud.backup.resume import ACTOR, INCOMPLETE_FILE, Revocations, amend, mark_job
+from hetertrain_cloud.backup.resume import ACTOR, INCOMPLETE_FILE, RESTORED, amend, mark_job
 from hetertrain_cloud.control import db
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import AuditEntry
+from hetertrain_cloud.control.db.tables import AuditEntry, Json
 from hetertrain_cloud.control.pki.authority import (
     CERTIFICATE_FILE,
     CLOCK_SKEW,
@@ -111,7 +118,8 @@ def restore(
     """Restore an archive to where the settings keep state, or finish an interrupted restore of it.
 
     Raises:
-        BackupError: the archive is unusable, or the target is running, not empty or does not fit.
+        BackupError: the archive is unusable, the target is running, not empty or does not fit, or
+            nothing says what was revoked since.
         StoreError: a disk or the database failed.
     """
     refuse_shared(settings)
@@ -148,6 +156,8 @@ class _Restore:
         self._settings, self._database, self._archive = settings, database, archive
         self._now, self._revoked = now, revoked
         self._file = sqlite_file(database)
+        self._versions: dict[str, int] = {}
+        self._notes: list[str] = []
         self._staging = settings.state_directory / STAGING
         self._mark = settings.state_directory / INCOMPLETE_FILE
         marked = self._mark.read_text("utf-8", "replace") if self._mark.exists() else ""
@@ -178,7 +188,7 @@ class _Restore:
             shutil.rmtree(self._staging, ignore_errors=True)
         self._mark.unlink()
         sync(self._mark.parent)
-        return summary
+        return summary.model_copy(update={"warnings": self._notes})
 
     def _is_loaded(self) -> bool:
         """Tell whether the database is this restore's, or empty; refuse any other."""
@@ -245,7 +255,7 @@ class _Restore:
         """Return the moves that are left to do."""
         (self._staging / CONTROL / RESTORED_FILE).touch()
         for job in self._archive.header.jobs:
-            mark_job(self._staging / JOBS / job)
+            self._versions[job] = mark_job(self._staging / JOBS / job)
         moves = []
         for source, target in self._files():
             if not target.exists():
@@ -256,11 +266,14 @@ class _Restore:
         return moves
 
     def _load(self, *, is_loaded: bool) -> None:
-        if is_loaded or self._file is None:
+        if is_loaded:
             with self._database.begin() as transaction:
-                if not is_loaded:
-                    server = postgres.server_of(transaction.connection())
-                    postgres.load(server, self._staging / DATABASE)
+                revoke(Change(transaction, ACTOR, self._now), self._revoked, ends_tokens=False)
+            return
+        if self._file is None:
+            with self._database.begin() as transaction:
+                server = postgres.server_of(transaction.connection())
+                postgres.load(server, self._staging / DATABASE)
                 self._amend(Change(transaction, ACTOR, self._now))
             return
         staged = self._staging / SQLITE_FILE
@@ -271,12 +284,27 @@ class _Restore:
         _move(staged, self._file)
 
     def _amend(self, change: Change) -> None:
-        after = {
-            "taken_at": self._archive.header.created_at.isoformat(),
-            "credentials_revoked": self._revoked.credentials,
-        }
-        change.record("backup_restored", _AUDIT_KIND, self._id, after=after)
-        amend(change, self._revoked)
+        backup = change.transaction.connection()
+        old = read_old_state(self._settings, self._revoked, backup, self._staging)
+        after: Json = {"credentials_revoked": old is None}
+        if old is None:
+            self._notes.append(
+                "without the old state, all API and enrolment tokens were revoked. Repeat later "
+                "changes of passwords and roles, exclusions and `publisher announce`"
+            )
+        else:
+            authority = read_certificate(self._staging / AUTHORITY / CERTIFICATE_FILE)
+            check_authority(old, backup, authority)
+            after |= carry_over(change, old, self._versions)
+            self._notes += [
+                f"the job {name} does not run, because it was stopped, deleted or given other "
+                "code after the backup"
+                for name in after["stopped"]
+            ]
+        revoke(change, self._revoked, ends_tokens=old is None)
+        amend(change)
+        after["taken_at"] = self._archive.header.created_at.isoformat()
+        change.record(RESTORED, _AUDIT_KIND, self._id, after=after)
 
 
 def _not_empty(path: Path) -> BackupError:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import secrets
 import sqlite3
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
@@ -21,33 +20,24 @@ from hetertrain_cloud.backup.key_holder import recall
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import (
+    AuditEntry,
     Certificate,
-    Claim,
     Job,
     ListOfCells,
     Node,
     Session,
-    Token,
     number_after,
 )
 from hetertrain_cloud.control.nodes.enrolment import CERTIFICATE_LIFETIME, ENROLLED
+from hetertrain_cloud.control.operations.forgetting import forget
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.store.history import RESTORED_FILE, note_newest
 
 INCOMPLETE_FILE = ".hetertrain-restore-incomplete"
 """In the state directory, from a restore's first write to its last."""
-ACTOR = "restore"
+ACTOR, RESTORED = "restore", "backup_restored"
 LOST_ORDERS_MAX = 1 << 20
 """Numbers that are ahead of the clock grow by one for each order, so a restore skips this many."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Revocations:
-    """What was revoked after the backup, and must not come back with it."""
-
-    nodes: tuple[str, ...] = ()
-    credentials: bool = False
-    """All API tokens and claims."""
 
 
 def check_complete(settings: CloudSettings) -> None:
@@ -61,38 +51,18 @@ def check_complete(settings: CloudSettings) -> None:
         raise BackupError("incomplete", f"{text}: wait for it, or run hetertrain restore again")
 
 
-def amend(change: Change, revoked: Revocations) -> None:
-    """End all logins, revoke, and put the jobs' orders ahead of those that nodes hold.
-
-    Raises:
-        BackupError: a node to revoke is not in the backup.
-    """
-    connection, now = change.transaction.connection(), change.now
-    connection.execute(delete(Session))
-    _renumber_orders(change)
-    for name in revoked.nodes:
-        out = update(Node).where(Node.name == name)
-        out = out.values(state="revoked", certificate=None, expires_at=None)
-        if not connection.execute(out.values(revision=Node.revision + 1)).rowcount:
-            text = f"the backup has no node {name!r}; one that enrolled later is locked out anyway"
-            raise BackupError("unknown_node", text)
-        certificates = update(Certificate).where(Certificate.node == name)
-        connection.execute(certificates.values(revoked_at=now, is_barred=True))
-        change.record("node_revoked", Node.noun(), name, after={"state": "revoked"})
-    if revoked.credentials:
-        for table in (Token, Claim):
-            valid = update(table).where(table.revoked_at.is_(None))
-            connection.execute(valid.values(revoked_at=now))
-
-
-def _renumber_orders(change: Change) -> None:
+def amend(change: Change) -> None:
+    """End all logins, and put the jobs' orders ahead of those that nodes hold."""
+    change.transaction.connection().execute(delete(Session))
     connection, number = change.transaction.connection(), number_after(0, change.now)
     if any(each["name"] == "order_number" for each in inspect(connection).get_columns("job")):
         connection.execute(update(Job).where(Job.order_number < number).values(order_number=number))
 
 
-def mark_job(folder: Path) -> None:
-    """Have a job continue as a new run: nodes hold later versions of the one in the backup."""
+def mark_job(folder: Path) -> int:
+    """Have a job continue as a new run, because nodes hold later versions of the one in the backup.
+    Return its newest version, or 0.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     (folder / RESTORED_FILE).touch()
     # A release that does not know the mark begins a new run if it finds that versions are missing.
@@ -101,6 +71,8 @@ def mark_job(folder: Path) -> None:
     with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as store:
         for run_id, version in store.execute(newest):
             note_newest(folder, run_id, version + 1)
+            return int(version)
+    return 0
 
 
 def take_up(settings: CloudSettings, database: Database, now: datetime) -> None:
@@ -116,6 +88,10 @@ def take_up(settings: CloudSettings, database: Database, now: datetime) -> None:
         for column in (Job.order_number, Node.message_number, ListOfCells.number):
             number = case((column > clock, column + LOST_ORDERS_MAX), else_=clock)
             transaction.execute(update(column.class_).values({column: number}))
+        restores = select(AuditEntry.after).where(AuditEntry.action == RESTORED)
+        noted = transaction.scalar(restores.order_by(AuditEntry.number.desc()).limit(1)) or {}
+        for name in noted.get("forgotten", ()):
+            forget(Change(transaction, ACTOR, now), name)
         # Any node may hold a certificate that we do not know. A row stands in for it, so that a
         # revoked node's name goes to no other key while that certificate may be valid.
         nodes = select(Node.name, Node.public_key, Node.state)

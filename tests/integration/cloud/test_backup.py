@@ -24,6 +24,7 @@ from sqlalchemy import inspect, select, text
 
 from hetertrain.cli import main
 from hetertrain.errors import BackupError, StoreError
+from hetertrain.ota.lifecycle import Phase
 from hetertrain.storage.database import LOCK_FILE, own_directory
 from hetertrain.storage.notes import seal
 from hetertrain.wire.model_content import VersionFloor
@@ -31,10 +32,19 @@ from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.backup import create
 from hetertrain_cloud.backup.archive import CHECKSUMS, ArchiveReader, ArchiveWriter
+from hetertrain_cloud.backup.old_state import Revocations
 from hetertrain_cloud.backup.restore import restore, verify
-from hetertrain_cloud.backup.resume import INCOMPLETE_FILE, Revocations, check_complete, take_up
-from hetertrain_cloud.control.db.tables import Job, number_after
+from hetertrain_cloud.backup.resume import INCOMPLETE_FILE, check_complete, take_up
+from hetertrain_cloud.control import users
+from hetertrain_cloud.control.db.origin import Origin
+from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.db.publisher_tables import ListOfPublishers
+from hetertrain_cloud.control.db.tables import Job, Release, User, number_after
+from hetertrain_cloud.control.nodes import enrolment
+from hetertrain_cloud.control.operations.forgetting import forget
+from hetertrain_cloud.control.ota import releases
 from hetertrain_cloud.control.pki.authority import Authority
+from hetertrain_cloud.control.pki.publisher_list import announced
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.store.history import JobHistory
 from tests.support.builders import make_state
@@ -91,8 +101,10 @@ def reader(content):
     return ArchiveReader(io.BytesIO(content), "monday.tar", quiet)
 
 
-def put_back(settings, content, now=NOW, **revoked):
-    restore(settings, reader(content), now, Revocations(**revoked))
+def put_back(settings, content, now=NOW, old=None, **revoked):
+    place = old and (url_of(old) or str(old.state_directory))
+    revoked = Revocations(old_state=place, **{"accepts_missing": True} | revoked)
+    restore(settings, reader(content), now, revoked)
     return settings
 
 
@@ -137,7 +149,7 @@ def test_every_table_and_file_comes_back_private_and_the_source_is_unchanged(sit
     )
     before = rows(source, but=()), files(source)
 
-    target = put_back(site(), backup_of(source))
+    target = put_back(site(), backup_of(source), old=source)
 
     root = target.state_directory
     assert [p for p in root.rglob("*") if p.stat().st_mode & 0o77 and p.name != LOCK_FILE] == []
@@ -255,7 +267,7 @@ def test_what_was_revoked_later_stays_out_even_with_a_certificate_renewed_later(
     with pytest.raises(BackupError, match="no node 'car-l'"):
         put_back(target, content, nodes=("car-l",))
 
-    put_back(target, content, nodes=("car-1",), credentials=True)
+    put_back(target, content, nodes=("car-1",), accepts_missing=False)
 
     with opened(target) as bench:
         bench.clock.move(days=35)  # The certificate that the backup knows has expired.
@@ -267,6 +279,152 @@ def test_what_was_revoked_later_stays_out_even_with_a_certificate_renewed_later(
         assert code(client.post("/api/v1/enrolments", json=body)) == "claim_revoked"
         body["claim"] = bench.claim(client, node="car-1")
         assert code(client.post("/api/v1/enrolments", json=body)) == "old_certificate_valid"
+
+
+def posted(client, path, **body):
+    answer = client.post(f"/api/v1/{path}", json=body)
+    assert answer.is_success, answer.text
+    return answer.json()
+
+
+def enrolling(bench, claim, name):
+    body = {"claim": claim, "request": bench.request(name)}
+    return bench.client(None).post("/api/v1/enrolments", json=body)
+
+
+def add_release(bench, number):
+    wanted = releases.NewRelease(job="fleet", watch="none")
+    with bench.plane.change("test") as change:
+        release = releases.create(change, wanted, number, Origin())
+        release.state = Phase.COMPLETE
+    return release.name
+
+
+@on_both
+def test_the_old_state_decides_who_has_access_and_what_is_rolled_back(site, source):
+    with opened(source) as bench:
+        admin, kept = bench.client(), bench.client("operator").headers["Authorization"]
+        for name in ("stolen", "sold", "new-key", "faulty"):
+            bench.enrol(admin, name)
+        fired = bench.client("releaser").headers["Authorization"]
+        leaked = posted(admin, "tokens", label="leaked", scopes=["nodes:read"])
+        claims = [posted(admin, "claims", role="vehicle") for _ in range(3)]
+        posted(admin, "jobs/fleet/start")
+        add_release(bench, 1), add_release(bench, 2)
+        content = backup_of(source)
+        admin.delete(f"/api/v1/tokens/{leaked['token']['id']}").raise_for_status()
+        admin.delete(f"/api/v1/claims/{claims[0]['claim']['id']}").raise_for_status()
+        enrolling(bench, claims[1]["secret"], "later").raise_for_status()
+        again = {
+            "claim": bench.claim(admin, node="new-key"),
+            "request": bench.request("new-key", "2"),
+        }
+        posted(admin, "enrolments", **again)
+        add_release(bench, 3)
+        with bench.plane.change("test") as change:
+            enrolment.expel(change, "stolen", "revoked")
+            enrolment.expel(change, "sold", "decommissioned")
+            forget(change, "sold")
+            for name in ("fleet-2", "fleet-3"):
+                releases.take_back(change, change.find(Release, name), "it brakes late")
+            same = {"role": None, "is_active": None, "password_hash": None}
+            for name, other in (
+                ("releaser", {"is_active": False}),
+                ("operator", {"role": "viewer"}),
+            ):
+                users.change_user(change, change.find(User, f"a-{name}"), **same | other)
+            change.find(User, "a-admin").password_hash = "another"
+            job = change.find(Job, "fleet")
+            job.excluded, job.specification = {"faulty": 90}, job.specification | {"task": "a:B"}
+            change.transaction.add(ListOfPublishers(id=1, frame=b"without mallory"))
+        with bench.plane.database.read() as transaction:
+            revoked = sorted(enrolment.revoked_certificates(transaction, NOW))
+
+    with opened(target := put_back(site(), content, old=source)) as bench:
+        take_up(target, bench.plane.database, NOW)
+
+        client, find = bench.client(), bench.plane.database.find
+        as_ = {"kept": kept, "fired": fired, "leaked": f"Bearer {leaked['secret']}"}
+        assert {
+            name: client.get("/api/v1/nodes", headers={"Authorization": token}).status_code
+            for name, token in as_.items()
+        } == {"kept": 200, "fired": 401, "leaked": 401}
+        assert (find(User, "a-operator").role, find(User, "a-admin").password_hash) == (
+            "viewer",
+            "another",
+        )
+        assert code(enrolling(bench, claims[0]["secret"], "a")) == "claim_revoked"
+        assert code(enrolling(bench, claims[1]["secret"], "b")) == "claim_used_up"
+        assert code(enrolling(bench, claims[2]["secret"], "sold")) == "name_forgotten"
+        assert enrolling(bench, claims[2]["secret"], "c").is_success
+        assert set(bench.plane.rights()) & {"car-1", "later", "stolen", "sold"} == {
+            "car-1",
+            "later",
+        }
+        with bench.plane.change("test") as change:
+            assert sorted(enrolment.revoked_certificates(change.transaction, NOW)) == revoked
+            assert announced(change.transaction) == b"without mallory"
+            with pytest.raises(ProblemError, match="not an active node with this key"):
+                enrolment.renew(change, bench.plane.authority, bench.request("new-key"))
+        shown = client.get("/api/v1/releases").json()["items"]
+        assert {each["name"]: each["state"] for each in shown} == {
+            "fleet-1": "complete",
+            "fleet-2": "taken_back",
+            "fleet-3": "taken_back",
+        }
+        assert (find(Job, "fleet").excluded, find(Job, "fleet").wanted) == (
+            {"faulty": 12},
+            "stopped",
+        )
+        assert client.get("/api/v1/audit/verification").json()["broken_at"] is None
+
+
+def test_without_the_old_state_the_operator_names_what_was_revoked(site, source):
+    with opened(source) as bench:
+        bench.client("viewer")
+        add_release(bench, 1)
+    content, target = backup_of(source), site()
+    for named, refusal in (
+        ({}, "(?s)old_state_missing.*--old-state.*--accept old_state_missing"),
+        ({"releases": ("fleet-2",)}, "unknown_release"),
+        ({"users": ("a-admin",)}, "last_admin"),
+    ):
+        with pytest.raises(BackupError, match=refusal):
+            put_back(target, content, accepts_missing=False, **named)
+        assert files(target) == {}
+
+    put_back(target, content, accepts_missing=False, releases=("fleet-1",), users=("a-viewer",))
+
+    with closing(target.open_database()) as database:
+        assert database.find(Release, "fleet-1").state == Phase.TAKEN_BACK
+        assert not database.find(User, "a-viewer").is_active
+
+
+def test_only_a_readable_continuation_of_the_backup_counts_as_the_old_state(site, source):
+    earlier, other, damaged, target = put_back(site(), backup_of(source)), site(), site(), site()
+    with opened(source) as bench, opened(other) as stranger:
+        bench.enrol(bench.client(), "car-2")
+        for _ in range(20):
+            stranger.client()
+    content, beside = backup_of(source), Path(f"{target.state_directory}.old")
+    damaged.directory.mkdir(parents=True)
+    (damaged.directory / "control.db").write_bytes(b"no database" * 1000)
+    for old in (earlier, other, damaged, site()):
+        with pytest.raises(BackupError, match=r"^old_state_unusable"):
+            put_back(target, content, old=old)
+    shutil.copytree(source.state_directory, beside)
+    (nested := beside / target.state_directory.name).mkdir()
+    with pytest.raises(BackupError, match="another state directory"):
+        put_back(target, content, accepts_missing=False)
+    nested.rmdir()
+
+    assert rows(put_back(target, content, accepts_missing=False)) == rows(source)
+    shutil.rmtree(source.authority)
+    with opened(source) as bench:
+        bench.clock.move(hours=1)
+        bench.enrol(bench.client(), "car-3")
+    with pytest.raises(BackupError, match=r"^authority_replaced"):
+        put_back(site(), content, old=source)
 
 
 def test_every_cut_and_every_flipped_member_is_noticed(source):
@@ -370,14 +528,14 @@ def test_a_restore_killed_at_any_step_blocks_the_cloud_and_is_finished_by_the_ne
 
             try:
                 Path.rename = dying
-                put_back(target, content)
+                put_back(target, content, old=source)
             finally:
                 os._exit(0)
         if not os.waitpid(child, 0)[1]:
             break
         with pytest.raises(BackupError, match=r"^incomplete"):
             check_complete(target)
-        put_back(target, content)
+        put_back(target, content, old=source)
         assert (rows(target), files(target)) == expected
     assert step > 8
     assert files(target) == expected[1]
@@ -402,7 +560,8 @@ def test_damage_in_the_source_is_named_and_the_rest_is_saved(site, source, tmp_p
     package, store = json.loads(capsys.readouterr().out)["warnings"]
     assert PACKAGE_NAME in package
     assert "state.db" in store
-    assert main(["restore", file, state, str(site().state_directory)]) == 0
+    old = ["--old-state", str(source.state_directory)]
+    assert main(["restore", file, *old, state, str(site().state_directory)]) == 0
 
 
 @pytest.mark.slow
@@ -462,10 +621,10 @@ def test_state_of_an_earlier_release_comes_back_as_it_was_and_then_upgrades(site
     before = schema_of(old), rows(old)
     content = backup_of(old)
 
-    target = put_back(site(), content)
+    target = put_back(site(), content, old=old)
 
     assert (schema_of(old), rows(old)) == (schema_of(target), rows(target)) == before
-    put_back(site(), content, nodes=("car-1",), credentials=True)
+    put_back(site(), content, nodes=("car-1",))
     with opened(target) as bench:
         take_up(target, bench.plane.database, NOW)
         bench.enrol(bench.client(), "another")

@@ -128,7 +128,7 @@ def test_after_a_lost_disk_pins_can_hold_and_no_earlier_report_can_be_opened(
     with tarfile.open(archive) as tar:
         assert b"ENCRYPTED" in tar.extractfile("control/key-holder.key").read()
     shutil.rmtree(state)
-    assert run(state, "restore", archive) == 0
+    assert run(state, "restore", archive, "--accept", "old_state_missing") == 0
     assert "replace-key-holder" in capsys.readouterr().out
     assert run(state, "backup", tmp_path / "second.tar") == 1
     assert "is missing" in capsys.readouterr().out
@@ -212,7 +212,7 @@ def test_the_documented_restore_keeps_a_private_job_and_its_pinned_vehicles(flee
     block = page.partition("\n## Restore\n")[2].split("```")[1]
     *steps, last = re.findall(r"^\$ (.+)$", block, re.MULTILINE)
     for step in steps:
-        line = re.sub(r"/backups/\S+ --revoke \S+", "backup.tar", step).replace("state", "cloud")
+        line = re.sub(r"/backups/\S+", "backup.tar", step).replace("state", "cloud")
         line = line.replace("hetertrain", str(HETERTRAIN), 1)
         subprocess.run(
             ["bash", "-c", line],

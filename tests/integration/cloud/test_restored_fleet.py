@@ -68,19 +68,22 @@ def test_training_and_the_fleet_resume_after_a_restore(fleet: Production, postgr
     fleet.processes["cloud"].wait(WAIT_SECONDS)
     lost = fleet.versions()
     (fleet.directory / "cloud").rename(fleet.directory / "lost")
+    old = fleet.environment["HETERTRAIN_CLOUD_DATABASE_URL"]
     fleet.environment["HETERTRAIN_CLOUD_DATABASE_URL"] = postgres.database("restored")
 
-    piped(fleet, "restore", "-", content=archive)
+    piped(fleet, "restore", "-", "--old-state", old, content=archive)
     kept = fleet.versions()
-    assert (mark := fleet.directory / "cloud" / "control" / RESTORED_FILE).exists()
+    mark = fleet.directory / "cloud" / "control" / RESTORED_FILE
+    assert mark.exists()
     fleet.spawn("cloud", "cloud", "--log-json")
 
+    wait_until(fleet._answers, "the API")
+    assert fleet.json("job", "status", "fleet")["wanted"] == "paused"
+    fleet.run("job", "start", "fleet")
     assert kept == lost[: len(kept)] != lost
     wait_until(lambda: contributors(kept[-1]["version"] + 1) == {"car-0", "car-1"}, "training")
     assert fleet.versions()[-1]["run_id"] > lost[-1]["run_id"]
     assert not mark.exists(), "the start has allowed for the lost cloud's orders and certificates"
     assert "journal_damaged" not in fleet.logs("cloud")
-    fleet.run("node", "show", "late", code=11)
-    fleet.enrol("late")
     assert fleet.json("node", "show", "late")["state"] == "active"
     fleet.run("audit", "verify")
