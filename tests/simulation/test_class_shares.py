@@ -13,12 +13,14 @@ from hetertrain.core.batch_norm.layers import is_fixed
 from hetertrain.core.classes.shares import decode_shares
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Bundle, Content, FleetClasses, PartialSums, Update
+from hetertrain.wire.node.evaluation_client import EvaluationClient
 from hetertrain_cloud.aggregator.kept_off import KEPT_OFF_NOTE
 from hetertrain_cloud.control.training.models import order_rollback
 from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
 from hetertrain_lab.sim.trainers import SimulatedTrainer
+from hetertrain_vehicle.participation import Participation
 from tests.support.simulation.figures import TURNS, generated
 from tests.support.simulation.trips import run, trip
 from tests.support.tasks.skewed_cars import HEAD
@@ -168,10 +170,11 @@ def test_a_killed_cloud_finds_the_reports_in_its_journal(make):
     assert main_classes(published(fleet).shares) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.parametrize("job", [{}, {"shared_moment": "off"}], ids=["plain", "described"])
 def test_a_turn_without_a_link_has_the_shares_of_the_last_trip_and_reports_later(
-    make, orders, contents
+    make, orders, contents, job
 ):
-    before, car = published(fleet := make()), fleet.vehicles[4]
+    before, car = published(fleet := make(job=job)), fleet.vehicles[4]
     take_turns(fleet, [car])
     orders.clear(), contents.clear()
     reachable, car.reachable = car.reachable, list
@@ -232,6 +235,54 @@ def test_turning_the_offset_off_takes_effect_in_a_running_job(
     orders.clear(), contents.clear(), sent.clear()
     take_turns(fleet, fleet.vehicles[4:])
     assert_none_travelled(orders, contents, sent)
+
+
+@pytest.fixture
+def forged(monkeypatch):
+    """Every invitation asks for shares by the time that a vehicle reads it."""
+    real = Participation._begin_turn
+    monkeypatch.setattr(
+        Participation,
+        "_begin_turn",
+        lambda own, steps, most, rules, now: real(own, steps, most, [rules[0], True], now),
+    )
+
+
+@pytest.mark.usefixtures("forged")
+@pytest.mark.parametrize("route", ["direct", "cell", "offline depot", "no link", "baseline"])
+def test_an_invitation_gets_no_shares_against_the_job(make, contents, route):
+    job = {"policy": "fedbuff"} if route == "baseline" else {"job": {"class_offset": "off"}}
+    fleet = make(1, gateways=CELL if route in ("cell", "offline depot") else {"count": 0}, **job)
+    car = fleet.vehicles[0]
+    if route == "offline depot":
+        fleet.gateways[0].lose_uplink(800)
+        run(fleet, 700)
+        fleet.gateways[0].crash()
+    if route == "no link":
+        reachable, car.reachable = car.reachable, list
+        trip(fleet, car, 400)
+        car.reachable = reachable
+    take_turns(fleet, fleet.vehicles[:2])
+    run(fleet, 200)
+
+    assert len(contents) > 1
+    assert not any(HEAD.encode() in bytes(each.frame) for each in contents)
+
+
+@pytest.mark.usefixtures("forged")
+@pytest.mark.parametrize("is_withheld", [True, False])
+def test_no_summary_leaves_while_the_description_is_withheld(
+    make, contents, monkeypatch, is_withheld
+):
+    if is_withheld:
+        monkeypatch.setattr(EvaluationClient, "_handle_plan", lambda *_: None)
+    job = {"evaluate_on_nodes": True}
+    make(2, parameters={"has_batch_norm": True}, job=job)
+
+    assert contents
+    assert any(each.classes for each in contents) != is_withheld
+    assert any(len(each.batch_norm) > 1 for each in contents) != is_withheld
+    assert not is_withheld or not any(each.moments for each in contents)
 
 
 @pytest.mark.parametrize("policy", ["fedavg", "fedbuff", "fedasync"])

@@ -44,6 +44,7 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.moments import decode_summary, plan_summary, summary_size
 from hetertrain.core.node.class_share import ClassShare
+from hetertrain.core.node.extras import Extras
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain.core.results.outliers import AGREEMENT
@@ -184,6 +185,7 @@ def _driver(settings: VehicleSettings) -> Iterator[tuple[VehicleDriver, Outbox, 
             layout="",
             next_seq=outbox.next_seq,
             classes=ClassShare(is_allowed=settings.share_classes),
+            extras=Extras(),  # The most that a job can ask for.
         )
         uplink = Uplink(settings.state(), tier, sign=settings.signer())
         driver = VehicleDriver(worker, uplink, outbox, nowhere, nowhere, silent_logger())

@@ -1,7 +1,8 @@
 """Relays the job's evaluation plan and its models, and keeps them with the undelivered results.
 
 A gateway that restarts without the cloud can then still ask its vehicles, and loses no answer of
-one that has left. Nothing waits for these files: if they are lost, the cell is asked again.
+one that has left. A plan without models is kept too, because vehicles need the description in it.
+Nothing waits for these files: if they are lost, the cell is asked again.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class CellEvaluation(Relay):
         plan, blobs = self._client.plan, self._client.blobs
         if isinstance(event, Fetched) and plan is not None and self._client.lacks is None:
             self._driver.cell.evaluation.offer(plan, blobs)
-            self._plan, self._blobs = (plan, dict(blobs)) if plan.candidates else (None, {})
+            self._plan, self._blobs = plan, dict(blobs)
             self._driver.cell.tick(now)
 
     def tick(self, now: float) -> None:

@@ -239,6 +239,18 @@ class PlainWorld(World):
         )
         self.installed = Model(self.initial, config)
 
+    @property
+    def is_described(self) -> bool:
+        """Whether the cloud sends the job's description, which is part of an evaluation.
+
+        Gateways learn the tensors from it. Simulated vehicles know those, and a job's defaults.
+        """
+        job, scenario = self.options, self.scenario
+        is_off = "off" in (job.fix_batch_norm, job.shared_moment, job.class_offset)
+        in_cloud = self.lesson.task is not None and scenario.learning.evaluates_in_cloud
+        is_evaluated = in_cloud or job.evaluate_on_nodes
+        return bool(is_off or is_evaluated or self.strategy.proximal_mu or scenario.gateways.count)
+
     def stepped(self, node: str, steps: int) -> None:
         """Count a vehicle's local steps, in the ledger too."""
         super().stepped(node, steps)

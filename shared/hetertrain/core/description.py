@@ -28,7 +28,7 @@ TEXT_BYTES_MAX = 16 << 20
 SIZE_MAX = 1 << 30
 """As many floats as a version can have on its way."""
 _BLOCK = 1 << 14
-_FLAGS = "asks_agreement", "keeps_own_moments", "keeps_batch_norm"
+_FLAGS = "asks_agreement", "keeps_own_moments", "keeps_batch_norm", "keeps_logits"
 _MALFORMED = (
     *(zlib.error, AttributeError, LookupError, TypeError, ValueError),
     *(OverflowError, RecursionError),
@@ -98,8 +98,9 @@ class ModelDescription:
     Item 2, if present, is a map whose unknown keys are ignored. With ``proximal_mu``, a node adds
     FedProx's term of that weight to its loss. With ``asks_agreement`` true, it may add its
     agreement, from -1 to 1, to each ``Result`` as the metric ``~agreement``. ``torch_version``
-    is the version of PyTorch that built the frozen tensors. With ``keeps_own_moments`` or
-    ``keeps_batch_norm`` true, the job ignores ``Update.moments`` or ``Update.batch_norm``.
+    is the version of PyTorch that built the frozen tensors. With ``keeps_own_moments``,
+    ``keeps_batch_norm`` or ``keeps_logits`` true, a node must not send ``Update.moments``,
+    ``Update.batch_norm`` or ``Update.classes``, whatever its invitation says.
     """
 
     layout: ParameterLayout
@@ -114,6 +115,8 @@ class ModelDescription:
     """The job has turned off Adam's shared second moment."""
     keeps_batch_norm: bool = False
     """The job never fixes BatchNorm's statistics."""
+    keeps_logits: bool = False
+    """The job has turned off the class offset."""
 
     def to_bytes(self) -> bytes:
         """Return it as compressed JSON, without the values of constants."""
@@ -124,6 +127,7 @@ class ModelDescription:
             "torch_version": self.frozen and self.torch_version,
             "keeps_own_moments": self.keeps_own_moments,
             "keeps_batch_norm": self.keeps_batch_norm,
+            "keeps_logits": self.keeps_logits,
         }
         if any(more.values()):
             parts.append({name: value for name, value in more.items() if value})
