@@ -6,7 +6,9 @@
                     \\--no approval needed---> active --decommission> decommissioned
     revoked, decommissioned --request with a claim for this very node--> pending or active
 
-The last works with the same key, or with another one once the old certificates have expired.
+The last needs a claim that is newer than the revocation. It works with the same key, or with
+another one once the old certificates have expired.
+
 A request is a certificate request, signed by the node's key. To repeat it is harmless, since only
 the key's owner can use the certificate. So a repeated request gets the same answer, and a renewal
 needs no other credential. Nor does a node get more certificates by asking more often.
@@ -167,12 +169,10 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
     if node is None and change.transaction.get(ForgottenNode, name) is not None:
         raise conflict("name_forgotten", f"{name} was forgotten: enrol under another name")
     if node is not None and claim.node != name and not _is_cell_again(change, node, claim):
-        role = "gateway" if claim.role == GATEWAY_ROLE else claim.role
-        text = (
-            f"there is already a node {name}: choose another name, or create an enrolment token "
-            f"for it with `hetertrain enrolment-token create --role {role} --node {name}`"
-        )
+        text = f"there is already a node {name}: choose another name, or {_remedy(claim, name)}"
         raise conflict("node_exists", text)
+    if node is not None:
+        _check_claim_is_newer(change, claim, name)
     if node is None or node.public_key != digest:  # Nodes that already share a key may keep it.
         _check_key_is_unused(change, digest)
     claim.uses += 1
@@ -189,6 +189,22 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
     if not claim.needs_approval:
         _certify(change, authority, node)
     return Enrolled(node, True)
+
+
+def _check_claim_is_newer(change: Change, claim: Claim, name: str) -> None:
+    """Refuse a claim from before a node's revocation, such as one that shards share."""
+    newest = select(func.coalesce(func.max(AuditEntry.number), 0))
+    created = newest.filter_by(kind=Claim.noun(), object=claim.id, action="claim_created")
+    revoked = newest.filter_by(kind=Node.noun(), object=name, action="node_revoked")
+    if change.transaction.scalars(created).one() < change.transaction.scalars(revoked).one():
+        text = f"{name} was revoked after this token was created: {_remedy(claim, name)}"
+        raise ProblemError(403, "claim_revoked", text)
+
+
+def _remedy(claim: Claim, name: str) -> str:
+    role = "gateway" if claim.role == GATEWAY_ROLE else claim.role
+    command = f"hetertrain enrolment-token create --role {role} --node {name}"
+    return f"create an enrolment token for it with `{command}`"
 
 
 def _check_key_is_unused(change: Change, public_key: str) -> None:
@@ -243,8 +259,8 @@ def enrol_gateway(
 
 
 def _begin(node: Node, claim: Claim, public_key: str, request_pem: str) -> None:
-    # An active node that only gets a new key must not drop out of the jobs that its labels select.
-    keeps_labels = (node.state, node.role) == ("active", claim.role) and not claim.labels
+    # A node that enrols again must not drop out of the jobs that its labels select.
+    keeps_labels = node.role == claim.role and not claim.labels
     node.labels = dict(node.labels if keeps_labels else claim.labels)
     node.role, node.claim = claim.role, claim.id
     node.public_key, node.request = public_key, request_pem
@@ -306,13 +322,19 @@ def approve(change: Change, authority: Authority, name: str) -> Node:
 
 
 def expel(change: Change, name: str, state: str, *, bars_name: bool = True) -> Node:
-    """Take all rights from a node; ``state`` is ``revoked`` or ``decommissioned``. Unless it
-    ``bars_name``, another key may have the name at once.
+    """Take all rights from a node; ``state`` is ``revoked`` or ``decommissioned``. If it
+    ``bars_name``, the claims for the name end, and no other key gets it for the time being.
 
     Raises:
         ProblemError: 404.
     """
+    # Claims are locked before their node, as in ``enrol``.
+    own = select(Claim).where(Claim.node == name, Claim.revoked_at.is_(None)).order_by(Claim.id)
+    claims = change.transaction.scalars(own.with_for_update()).all() if bars_name else ()
     node = change.find(Node, name)
+    for claim in claims:
+        if claim.uses < claim.uses_max and change.now < claim.expires_at:
+            revoke_claim(change, claim.id)
     if node.state != state:
         with change.to(node, f"node_{state}"):
             node.state, node.certificate, node.expires_at = state, None, None

@@ -206,6 +206,46 @@ def test_a_revoked_node_has_no_rights_and_its_certificates_are_on_the_list(bench
     assert again["state"] == "active"
 
 
+@pytest.mark.parametrize("order", ["revoke", "decommission"])
+def test_a_node_comes_back_only_with_a_new_token_and_keeps_its_labels(
+    any_bench: Bench, order: str
+) -> None:
+    client = any_bench.client()
+
+    def enrol(secret: str, name: str = "car-7") -> str:
+        body = {"claim": secret, "request": any_bench.request(name)}
+        answer = any_bench.client(None).post("/api/v1/enrolments", json=body)
+        return str(answer.json()["state"]) if answer.is_success else code(answer)
+
+    used = any_bench.claim(client, node="car-7", uses=5, labels={"region": "north"})
+    spare, shared = any_bench.claim(client, node="car-7"), any_bench.claim(client, uses=5)
+    neighbours = any_bench.claim(client, node="car-70")
+    assert enrol(used) == "active"
+
+    client.post(f"/api/v1/nodes/car-7/{order}").raise_for_status()
+
+    assert list(map(enrol, (used, spare, shared))) == [*["claim_revoked"] * 2, "node_exists"]
+    assert enrol(neighbours, "car-70") == enrol(shared, "car-8") == "active"
+    assert enrol(any_bench.claim(client, node="car-7")) == "active"
+    assert client.get("/api/v1/nodes/car-7").json()["labels"] == {"region": "north"}
+
+
+def test_a_revoked_shard_stays_out_with_a_shared_token_even_after_it_is_decommissioned(
+    bench: Bench,
+) -> None:
+    client = bench.client()
+    secret = bench.claim(client, role="edge", uses=9, cell_hosts=["{node}.example.org"])
+    bodies = [{"claim": secret, "request": bench.request(name)} for name in ("stolen", "removed")]
+    for body in bodies:
+        client.post("/api/v1/enrolments", json=body).raise_for_status()
+    for order in ("stolen/revoke", "stolen/decommission", "removed/decommission"):
+        client.post(f"/api/v1/nodes/{order}").raise_for_status()
+
+    stolen, removed = (client.post("/api/v1/enrolments", json=body) for body in bodies)
+
+    assert (code(stolen), removed.status_code) == ("claim_revoked", 200)
+
+
 def test_a_stolen_key_gets_no_rights_back_with_its_nodes_name(bench: Bench) -> None:
     client = bench.client()
     bench.enrol(client, "car-1")
