@@ -114,7 +114,7 @@ class Studio(Camera):
     def train(self) -> None:
         """Start the cloud, the job and the cars."""
         shutil.copytree(EXAMPLE, self.folder, dirs_exist_ok=True)
-        self.start("hetertrain cloud --broker managed")
+        self.start("hetertrain cloud")
         wait_for(lambda: is_open(self._port), "the cloud")
         (self.folder / "password").write_text(password := secrets.token_urlsafe(12))
         login = "--name admin --cloud-state state --as-publisher --password-file password"

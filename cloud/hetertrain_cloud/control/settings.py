@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import socket
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 CONTROL_DIRECTORY = "control"
 MANAGED_PORT = 8883
+EMBEDDED_FOLDER, MANAGED_FOLDER = "broker", "managed-broker"
+"""In the state directory."""
 _TLS_FILES = ("tls_ca_file", "tls_certificate_file", "tls_key_file")
 _LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # binds nothing
 
@@ -55,6 +58,18 @@ def check_networks(text: str) -> str:
 def split_hosts(text: str) -> tuple[str, ...]:
     """Return the hosts of a list that is separated by commas."""
     return tuple(host.strip() for host in text.split(",") if host.strip())
+
+
+def _last_ran_embedded(state: Path) -> bool:
+    """Tell by the configuration that each start of a broker rewrites."""
+    embedded, managed = (
+        file.stat().st_mtime if os.access(file, os.F_OK) else 0
+        for file in (
+            state / EMBEDDED_FOLDER / "rumqttd.toml",
+            state / MANAGED_FOLDER / "mosquitto.conf",
+        )
+    )
+    return embedded > managed
 
 
 def _as_text(value: object) -> str | None:
@@ -126,12 +141,13 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
         None, description="file with the passphrase of authority.key; unset: one is generated"
     )
     broker: Literal["embedded", "managed", "mosquitto-acl", "mosquitto", "external"] = Field(
-        "embedded",
-        description="embedded: a built-in broker on loopback; managed: the cloud runs a Mosquitto "
-        "with mutual TLS and access rights, by default on port 8883 of listen_host, and advertises "
-        "the first of hosts; mosquitto-acl: such a Mosquitto elsewhere, with `broker renew` beside "
-        "it; mosquitto: one with dynamic security, for small fleets; external: any broker with "
-        "mutual TLS, whose rights you manage",
+        "managed",
+        description="managed: the cloud runs a Mosquitto with mutual TLS and access rights, by "
+        "default on port 8883 of listen_host, and advertises the first of hosts; mosquitto-acl: "
+        "such a Mosquitto elsewhere, with `broker renew` beside it; mosquitto: one with dynamic "
+        "security, for small fleets; external: any broker with mutual TLS, whose rights you "
+        "manage; embedded: a built-in broker on loopback, open to all local users, which a cloud "
+        "that last ran it keeps while this is unset",
     )
     advertised_host: str | None = Field(
         None, description="the broker's host as nodes reach it; unset: broker_host"
@@ -176,11 +192,15 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
 
     @model_validator(mode="before")
     @classmethod
-    def _place_managed_broker(cls, given: Any) -> Any:
-        if not isinstance(given, dict) or given.get("broker") != "managed":
+    def _choose_broker(cls, given: Any) -> Any:
+        if not isinstance(given, dict):
             return given
-        if given.get("broker_websocket_path"):
-            raise ValueError("the managed broker has no WebSocket: unset broker_websocket_path")
+        state = given.get("state_directory", cls.model_fields["state_directory"].default)
+        # Its nodes have no TLS, and so cannot follow it to another broker.
+        if "broker" not in given and _last_ran_embedded(Path(str(state))):
+            return given | {"broker": "embedded"}
+        if given.get("broker", "managed") != "managed":
+            return given
         listens, hosts = (
             str(given.get(name, cls.model_fields[name].default))
             for name in ("listen_host", "hosts")
@@ -325,8 +345,10 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
         its settings file or its environment with a node.
 
         Raises:
-            SettingsError: ``broker_ca_file`` cannot be read, or would have no effect.
+            SettingsError: ``broker_ca_file`` cannot be read, or a setting would have no effect.
         """
+        if self.broker == "managed" and self.broker_websocket_path:
+            raise SettingsError("the managed broker has no WebSocket: unset broker_websocket_path")
         if self.broker_ca_file is not None:
             if self.broker == "embedded":
                 raise SettingsError("the embedded broker has no TLS: unset broker_ca_file")

@@ -47,7 +47,7 @@ from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.parked import parked_nodes
 from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE, Authority, write_own
 from hetertrain_cloud.control.pki.shared_authority import bind, open_authority
-from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.settings import EMBEDDED_FOLDER, CloudSettings
 from hetertrain_cloud.control.shared.opening import check_store, open_objects
 from hetertrain_cloud.control.shared.placement import is_to_run
 from hetertrain_cloud.control.training.jobs import (
@@ -134,7 +134,7 @@ class Supervisor:
             self._stand_in(authority)
         broker: EmbeddedBroker | ManagedMosquitto | None = None
         if self._settings.broker == "embedded":
-            directory = self._settings.state_directory / "broker"
+            directory = self._settings.state_directory / EMBEDDED_FOLDER
             broker = EmbeddedBroker(directory, self._settings.broker_port, log=self._log)
         elif self._settings.broker == "managed":
             broker = ManagedMosquitto(self._settings, authority, self._database, utc_now)

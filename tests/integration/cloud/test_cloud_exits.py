@@ -50,7 +50,7 @@ def has_session(broker, client_id):
 @pytest.mark.broker
 @pytest.mark.parametrize("make", [control_service, lambda s: FileService(s, s.files_directory)])
 def test_the_broker_queues_nothing_for_a_client_id_that_never_returns(make, broker, tmp_path):
-    settings = CloudSettings(state_directory=tmp_path, broker_port=broker.port)
+    settings = CloudSettings(state_directory=tmp_path, broker="embedded", broker_port=broker.port)
     connection = make(settings)._connection
     connection.start()
     wait_until(lambda: connection._is_ready, "the session")
@@ -63,7 +63,9 @@ def test_the_broker_queues_nothing_for_a_client_id_that_never_returns(make, brok
 @pytest.mark.slow
 def test_a_control_plane_that_stops_ends_long_polls_and_streams_in_order(tmp_path, monkeypatch):
     monkeypatch.setattr(service, "SHUTDOWN_SECONDS", WAIT_SECONDS_MAX / 2)
-    settings = CloudSettings(state_directory=tmp_path, listen_port=reserve_port())
+    settings = CloudSettings(
+        state_directory=tmp_path, broker="embedded", listen_port=reserve_port()
+    )
     control = control_service(settings)
     plane = control.plane
     plane.database.migrate()

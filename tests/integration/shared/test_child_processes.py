@@ -63,6 +63,7 @@ def test_the_clouds_embedded_broker_is_restarted_and_alone_loads_its_library(tmp
     port, log = reserve_port(), tmp_path / "log"
     command = [sys.executable, "-m", "hetertrain", "cloud", "--log-json", f"--broker-port={port}"]
     command += [f"--state-directory={tmp_path / 'state'}", f"--listen-port={reserve_port()}"]
+    command += ["--broker=embedded"]
 
     def events(name):
         return [json.loads(line) for line in log.read_text().splitlines() if f'"{name}"' in line]

@@ -107,7 +107,7 @@ class Terminal:
         return said[-1]
 
     def start(self, line, name, ready):
-        if "--broker managed" in line:
+        if line.startswith("hetertrain cloud") and "--broker " not in line:
             need_mosquitto()
         log = self.folder / f"{name}.log"
         process = self._open(line, self.ends.enter_context(log.open("w")))

@@ -31,7 +31,7 @@ class Years:
     def __init__(self, directory: Path, patch: pytest.MonkeyPatch) -> None:
         self.directory, self.clock = directory, Clock()
         patch.setattr(service, "now", self.clock.now)
-        self.settings = CloudSettings(state_directory=directory / "cloud")
+        self.settings = CloudSettings(state_directory=directory / "cloud", broker="embedded")
         self.credentials = self.settings.directory / "credentials"
         write_own(
             Authority(self.settings.authority, self.clock.at), self.credentials, self.clock.at

@@ -14,15 +14,14 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from pydantic import ValidationError
 
 from hetertrain.errors import SettingsError, TransportError
 from hetertrain.identity.security import read_certificate, utc_now
 from hetertrain.transport.trial_client import TrialClient
 from hetertrain_cloud.control.broker.access import CONTROL
 from hetertrain_cloud.control.pki.authority import Authority, write_own
-from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.server.mosquitto import FOLDER, OPTIONS, RENEWAL_SECONDS, ManagedMosquitto
+from hetertrain_cloud.control.settings import MANAGED_FOLDER, CloudSettings
+from hetertrain_cloud.server.mosquitto import OPTIONS, RENEWAL_SECONDS, ManagedMosquitto
 from tests.support.paths import ROOT
 from tests.support.programs import need_mosquitto
 from tests.support.servers.ports import reserve_port
@@ -73,7 +72,7 @@ def test_its_options_are_the_shipped_ones() -> None:
 
 def test_its_address_follows_the_apis_unless_it_is_set() -> None:
     def address(**given):
-        found = CloudSettings(broker="managed", **given)
+        found = CloudSettings(**given)
         return found.broker_host, found.broker_port, found.advertised_host
 
     assert address() == ("127.0.0.1", 8883, "localhost")
@@ -83,14 +82,16 @@ def test_its_address_follows_the_apis_unless_it_is_set() -> None:
         1,
         "b",
     )
-    with pytest.raises(ValidationError, match="no WebSocket"):
-        address(broker_websocket_path="/mqtt")
+    with pytest.raises(SettingsError, match="no WebSocket"):
+        CloudSettings(broker_websocket_path="/mqtt").check_broker_files()
 
 
 def test_it_demands_a_certificate_and_is_renewed_and_restarted(settings: CloudSettings) -> None:
     clock = [utc_now() - timedelta(days=80)]
     with managed(settings, lambda: clock[0]) as broker:
-        old = read_certificate(settings.state_directory / FOLDER / "broker.crt").serial_number
+        old = read_certificate(
+            settings.state_directory / MANAGED_FOLDER / "broker.crt"
+        ).serial_number
         assert not log_in(settings), "its revocation list has expired"
         clock[0] = utc_now()
         began = time.monotonic()
@@ -150,7 +151,7 @@ def test_a_port_that_is_taken_is_an_error(settings: CloudSettings) -> None:
 
 def test_a_missing_mosquitto_is_named(settings: CloudSettings, monkeypatch) -> None:
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)
-    with pytest.raises(SettingsError, match="needs Mosquitto 2"):
+    with pytest.raises(SettingsError, match=r"needs Mosquitto 2.*--broker embedded"):
         managed(settings)
 
 
@@ -161,7 +162,7 @@ def test_it_ends_with_a_cloud_that_is_killed(settings: CloudSettings) -> None:
         f"--state-directory={settings.state_directory}",
         f"--broker-port={settings.broker_port}",
     ]
-    command = [sys.executable, "-m", "hetertrain", "cloud", "--broker=managed", "--listen-port=0"]
+    command = [sys.executable, "-m", "hetertrain", "cloud", "--listen-port=0"]
     with subprocess.Popen([*command, *flags]) as cloud:
         try:
             wait_until(lambda: log_in(settings), "the broker")
