@@ -60,6 +60,14 @@ def _signal_handlers() -> Iterator[None]:
         signal.signal(number, handler)
 
 
+@pytest.fixture(autouse=True)
+def _umask() -> Iterator[None]:
+    """Undo the umask of a part that started in this process."""
+    os.umask(before := os.umask(0))
+    yield
+    os.umask(before)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Fork the processes that build, rehearse or export a task in a test marked ``forks_tasks``.

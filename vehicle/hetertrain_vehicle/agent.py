@@ -44,6 +44,7 @@ from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.signed_states import StateSigner
 from hetertrain.service import Mailbox, Stop, node_claim, report_damage, resident_mib
 from hetertrain.storage.database import own_directory
+from hetertrain.storage.modes import close_state
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
 from hetertrain.storage.writer import Done
@@ -70,6 +71,7 @@ from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.package_gate import Admission, PackageGate
 from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
+from hetertrain_vehicle.own_entries import private_entries
 from hetertrain_vehicle.private.kind import note_privacy, works_privately
 from hetertrain_vehicle.recording.orders import RecordOrders
 from hetertrain_vehicle.rules.allowance import Transfers
@@ -137,6 +139,7 @@ class Agent:
             self._state = replace(self._state, follows=False)
         self._search = settings.broker_search(settings.node)
         self._owner = own_directory(settings.directory)
+        close_state(*private_entries(settings))
         prepare_vehicle(settings.directory, settings.job, PAGE_BYTES)
         self._settings = settings
         self._has_failed = False

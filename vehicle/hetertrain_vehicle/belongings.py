@@ -15,16 +15,10 @@ from hetertrain.logs import cache_files
 from hetertrain.storage.database import LOCK_FILE
 from hetertrain.storage.files import reserved_temporary
 from hetertrain.storage.ledger import LEDGER_FILE, PARTS_FOLDER
+from hetertrain_vehicle.own_entries import OWN_STEMS
 from hetertrain_vehicle.settings import VehicleSettings
 
 DATA = "data"
-OWN_STEMS = frozenset(
-    {"jobs", "packages", "bases", "files", "releases", "recordings", "scratch", "statistics"}
-    | {"evaluation", "privacy", "publishers", "declined", "delivered", "cells", "record"}
-    | {"ledger", "broker", "running", "owner", "format", "earlier-names", "before-upgrade"}
-)
-"""The entries that an agent writes into its state folder, up to their first dot. One that is
-missing here counts as someone else's, so the operator is asked before it is deleted."""
 OWN_RECORDING = re.compile(r"\d{8}-\d{8}T\d{6}Z\..*|\.(erased|handed).*")
 CREDENTIALS = (
     *(enrolment.KEY_FILE, enrolment.NEXT_KEY_FILE, enrolment.CERTIFICATE_FILE),

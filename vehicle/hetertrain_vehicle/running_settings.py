@@ -8,6 +8,7 @@ from hetertrain.live.settings import PUBLISHED, publish, published
 from hetertrain.logging import Logger
 from hetertrain.ota.released import FOLDER
 from hetertrain.service import BrokerSettings
+from hetertrain.storage.modes import make_open_folder
 from hetertrain_vehicle.settings import VehicleSettings
 
 FILE = "running.json"
@@ -25,7 +26,8 @@ def publish_settings(settings: VehicleSettings, log: Logger) -> ExitStack:
     try:
         files.enter_context(publish(settings.directory / FILE, values))
         if settings.signals is not None or releases.exists():
-            files.enter_context(publish(releases / PUBLISHED, settings.for_applications()))
+            make_open_folder(releases)
+            files.enter_context(publish(releases / PUBLISHED, settings.for_applications(), 0o644))
     except OSError as error:
         log.warning("settings_not_published", error=str(error))
     return files

@@ -25,6 +25,7 @@ from hetertrain.logging import get_logger
 from hetertrain.service import BrokerSettings, Mailbox, Stop
 from hetertrain.storage.database import own_directory, store_errors
 from hetertrain.storage.files import takes_writes
+from hetertrain.storage.modes import close_folder
 from hetertrain.storage.writer import Done, WriterThreads
 from hetertrain.transport import mqtt
 from hetertrain.transport.single_instance import SingleInstance
@@ -169,6 +170,7 @@ class AggregatorService:
         """
         topics.check_name("job", settings.job)
         self._owner = own_directory(settings.directory)
+        close_folder(settings.directory)
         self._settings = settings
         self._mailbox: Mailbox[Input] = Mailbox()
         self._log = get_logger(job=settings.job)

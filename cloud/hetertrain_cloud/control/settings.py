@@ -271,6 +271,17 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
         return self.state_directory / "jobs"
 
     @property
+    def cache_directory(self) -> Path:
+        """The folder with copies of the store's objects."""
+        return self.state_directory / "cache"
+
+    @property
+    def own_folders(self) -> tuple[Path, ...]:
+        """The folders in the state directory that only this cloud uses."""
+        cache = [self.cache_directory] if self.store_url else []
+        return self.directory, self.jobs_directory, self.state_directory / MANAGED_FOLDER, *cache
+
+    @property
     def files_directory(self) -> Path:
         """The folder of what jobs begin with."""
         return self.directory / "files"

@@ -22,7 +22,7 @@ def remember_sample(client: Client, job: str, folder: Path | None) -> None:
         return
     with suppress(OSError):  # The job exists by now, and release create can be given the folder.
         _file().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_whole(_file(), [json.dumps(known, indent=1).encode()])
+        write_whole(_file(), [json.dumps(known, indent=1).encode()], mode=0o600)
 
 
 def sample_of(client: Client, job: str) -> Path | None:

@@ -34,6 +34,7 @@ from hetertrain.logging import get_logger
 from hetertrain.logging import options as log_options
 from hetertrain.service import Mailbox, Stop
 from hetertrain.storage.database import own_directory
+from hetertrain.storage.modes import close_folder
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.transport.probes import ProbeServer
 from hetertrain_cloud.aggregator.job_folder import prepare_histories
@@ -90,6 +91,8 @@ class Supervisor:
             )
         settings.check_broker_files()
         self._owner = own_directory(settings.directory)
+        for folder in settings.own_folders:
+            close_folder(folder)
         check_complete(settings)
         self._settings = settings
         self._log = get_logger(part="supervisor")

@@ -36,6 +36,7 @@ from hetertrain.link.held_orders import returned
 from hetertrain.logging import get_logger
 from hetertrain.service import Mailbox, Stop
 from hetertrain.storage.database import own_directory
+from hetertrain.storage.modes import close_folder
 from hetertrain.transport import mqtt
 from hetertrain.transport.mosquitto import (
     LIMIT_OPTIONS,
@@ -88,6 +89,7 @@ class CellService:
             settings.broker_directory, *address, lambda _: OPTIONS, "--listen-port"
         )
         self._owner = own_directory(settings.directory)
+        close_folder(settings.directory)
         self._host = host
         self._mailbox: Mailbox[Input] = host.new_mailbox()
         self._check_ins = CheckIns(settings, self._mailbox.put, self._log, host.monotonic)

@@ -43,6 +43,7 @@ from hetertrain.logging import get_logger
 from hetertrain.privacy.plan import Terms
 from hetertrain.privacy.reports import BatchError
 from hetertrain.storage.database import own_directory
+from hetertrain.storage.modes import close_folder
 from hetertrain.transport.http_server import BOUNDED
 
 TOKEN_FILE, TLS_FILE = "cloud.token", "tls.pem"
@@ -164,6 +165,7 @@ def serve(settings: KeyHolderSettings) -> None:
     )
     holder = KeyHolder(settings.ledger(), limits)
     with own_directory(settings.directory), _listen(settings) as listener:
+        close_folder(settings.directory)
         token_file = settings.cloud_token_file or settings.directory / TOKEN_FILE
         if settings.cloud_token_file is None and not token_file.exists():
             write_private(token_file, f"{secrets.token_urlsafe(32)}\n".encode())

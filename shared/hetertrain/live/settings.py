@@ -93,7 +93,7 @@ def _unmatched(signals: Iterable[str], patterns: tuple[str, ...]) -> list[str]:
     return [name for name in signals if not any(fnmatchcase(name, each) for each in patterns)]
 
 
-def publish(path: Path, values: Mapping[str, Any]) -> TextIO:
+def publish(path: Path, values: Mapping[str, Any], mode: int = 0o600) -> TextIO:
     """Write settings for ``published``, and return the open file; raises ``OSError``.
 
     The settings count while the file is open: its lock ends with the process, however that ends.
@@ -107,7 +107,7 @@ def publish(path: Path, values: Mapping[str, Any]) -> TextIO:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         json.dump(values, file, default=str)
         file.flush()
-        temporary.chmod(0o644)  # The folder decides who may read it.
+        temporary.chmod(mode)
         temporary.replace(path)
         on_failure.pop_all()
     return file

@@ -195,7 +195,7 @@ def _system_files() -> list[Path]:
 
 def _move_into(scratch: Path) -> None:
     """Make a folder the place of all that libraries write."""
-    scratch.mkdir(parents=True, exist_ok=True)
+    scratch.mkdir(0o700, parents=True, exist_ok=True)
     os.chdir(scratch)
     for name in ("HOME", "XDG_CACHE_HOME", "TORCH_HOME"):
         os.environ[name] = str(scratch)

@@ -23,6 +23,7 @@ from pathlib import Path
 from hetertrain.errors import FormatError, StoreError
 from hetertrain.storage.files import sync
 from hetertrain.storage.full_disk import is_disk_full
+from hetertrain.storage.modes import PASSED
 
 LOCK_FILE = "owner.lock"
 PAGE_BYTES = 1 << 16
@@ -266,7 +267,8 @@ def own_directory(directory: Path) -> TextIOWrapper:
     import fcntl  # Windows lacks it, and must be able to import this module.
 
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        directory.parent.mkdir(PASSED, parents=True, exist_ok=True)
+        directory.mkdir(PASSED, exist_ok=True)
         file = (directory / LOCK_FILE).open("a+", encoding="utf-8")
     except OSError as error:
         raise StoreError(

@@ -13,6 +13,7 @@ from safetensors.numpy import load_file
 
 import hetertrain
 from hetertrain.errors import ControlError, StoreError
+from tests.support.modes import open_files
 from tests.support.processes.page import Command, Page
 from tests.support.processes.quickstart import COMMANDS, PAGE
 from tests.support.processes.terminal import PASSWORD, Terminal, ask_until
@@ -82,6 +83,9 @@ def test_the_quickstart_releases_a_new_task_to_three_secured_vehicles(fleet):
     assert not re.search(r"\[(warning|error)|OpenSSL", start[0])
     assert (folder / "vehicle-token").stat().st_mode & 0o777 == 0o600
     assert [line for line in fleet.log("cloud").splitlines() if line.startswith("{")] == []
+    assert open_files(folder / "state") == []
+    shared = open_files(folder / "car-1" / "state")
+    assert {path.relative_to(folder).parts[3] for path in shared} <= {"releases"}
     assert "Production" not in fleet.released  # No vehicle can have reported yet.
     assert len({(model.path / "model.onnx").read_bytes() for model in models}) == 1
     current = re.search(r"`(car-1/\S+/current/)`", PAGE.text)[1]

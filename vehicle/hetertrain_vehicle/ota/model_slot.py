@@ -42,11 +42,12 @@ from hetertrain.ota.released import (
 )
 from hetertrain.ota.ways import span_name
 from hetertrain.storage.files import sha256_of, sync
+from hetertrain.storage.modes import ENTERED
 
 TEMPORARY = ".tmp"
 ACTIVATED = ".activated"
 """No file of a release can have this name."""
-READABLE, ENTERED, WRITTEN = 0o644, 0o755, 0o666
+READABLE, WRITTEN = 0o644, 0o666
 """The vehicle's program may be another user's. The folder above says who may come in."""
 PROGRAMS_FILES = REPORTS, CALIBRATION, PENDING, PENDING_JOURNAL, SCORED
 _DIGEST = re.compile("[0-9a-f]{64}")

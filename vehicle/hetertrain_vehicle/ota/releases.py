@@ -7,6 +7,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from fnmatch import fnmatch
 from functools import partial
@@ -40,6 +41,7 @@ from hetertrain.ota.release import DECLINED, SHADOW, Manifest, files_of
 from hetertrain.ota.release_states import failed, plain_state, release_states
 from hetertrain.ota.released import FOLDER, REPORTS
 from hetertrain.ota.standing import NO_REASON, ReasonCode, Standing, Why
+from hetertrain.storage.modes import make_open_folder
 from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
 from hetertrain_vehicle.ota.model_slot import ModelSlot
@@ -178,6 +180,8 @@ class Releases:
 
     def _open(self, job: str) -> None:
         folder = self._folder / job
+        with suppress(OSError):  # Saving the release's state reports it.
+            make_open_folder(self._folder)
         try:
             progress, is_saved = read_progress(folder, self._log)
         except StoreError as error:

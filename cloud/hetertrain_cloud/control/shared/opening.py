@@ -26,7 +26,7 @@ def open_objects(settings: CloudSettings, database: Database) -> Objects | None:
     """
     if settings.store_url is None:
         return None
-    cache = Cache(settings.state_directory / "cache", settings.store_cache_mib << 20)
+    cache = Cache(settings.cache_directory, settings.store_cache_mib << 20)
     return Objects(database, S3Bucket(settings), cache, utc_now)
 
 
