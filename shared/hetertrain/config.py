@@ -12,7 +12,6 @@ import argparse
 import io
 import logging
 import os
-import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -27,6 +26,7 @@ from hetertrain.errors import SettingsError
 from hetertrain.setting_names import PREFIX as PREFIX
 from hetertrain.setting_names import SettingNames
 from hetertrain.text import encoding_of, printable, suggestion
+from hetertrain.toml_text import parse_toml
 
 DEFAULT_FILE = "hetertrain.toml"
 SECRET_WORDS = ("password", "passphrase", "secret", "token", "database_url", "key_pem")
@@ -152,12 +152,11 @@ def read_toml(path: Path, what: str) -> dict[str, Any]:
     Raises:
         SettingsError: it cannot be read, or is not TOML.
     """
+    text = read_text(path, what)
     try:
-        return tomllib.loads(read_text(path, what))
-    except tomllib.TOMLDecodeError as error:
+        return parse_toml(text)
+    except ValueError as error:
         raise SettingsError(f"cannot read {what} {path}: {error}") from error
-    except RecursionError:
-        raise SettingsError(f"cannot read {what} {path}: it is nested too deeply") from None
 
 
 def flag_name(field: str) -> str:

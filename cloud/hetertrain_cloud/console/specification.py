@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import json
 import re
-import tomllib
 from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from hetertrain.core.pacing.period import TIMINGS
+from hetertrain.toml_text import parse_toml
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient
@@ -243,13 +243,9 @@ def read_toml(text: str) -> Specification:
     """
     if len(text) > TEXT_CHARACTERS_MAX:
         raise ValueError(f"at most {TEXT_CHARACTERS_MAX:,} characters")
+    found = parse_toml(text)
     try:
-        found = tomllib.loads(text)
         json.dumps(found, allow_nan=False)
-    except RecursionError:
-        raise ValueError("it is nested too deeply") from None
-    except tomllib.TOMLDecodeError:
-        raise
     except (TypeError, ValueError):
         raise ValueError("no option takes a date, a time, nan or inf") from None
     return found

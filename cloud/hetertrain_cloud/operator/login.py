@@ -10,7 +10,6 @@ import json
 import os
 import re
 import sys
-import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from hetertrain.cli.table import print_json
 from hetertrain.config import read_text
 from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain.text import printable
+from hetertrain.toml_text import parse_toml
 from hetertrain_cloud import schemas
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent, parse
@@ -98,8 +98,8 @@ def reauthenticated(client: Client, arguments: argparse.Namespace) -> Iterator[t
 def _kept() -> dict[str, str]:
     path = login_file()
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
-    except (OSError, tomllib.TOMLDecodeError) as error:
+        return parse_toml(path.read_text(encoding="utf-8")) if path.exists() else {}
+    except (OSError, ValueError) as error:
         raise SettingsError(f"cannot read {path}: {error}; log in again") from error
 
 

@@ -37,7 +37,8 @@ A setting comes from the first of these that has it:
 The settings file is TOML: the file that `--config` names, else the one in `HETERTRAIN_CONFIG`, else
 `{config.DEFAULT_FILE}` in the working directory. `hetertrain config show` prints each value and its
 origin. An empty variable counts as unset. Secrets have no flag, because other users can read a
-process's arguments.
+process's arguments. In every TOML file, a key has at most 256 characters, and tables and arrays
+are nested at most 32 deep.
 
 | Type | Flag | Environment | Settings file |
 |---|---|---|---|

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from cryptography import x509
 
-from hetertrain.config import PREFIX, read_text
+from hetertrain.config import PREFIX, read_text, read_toml
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.retry import retry_seconds
 from hetertrain.errors import (
@@ -325,6 +325,8 @@ def _read_document(path: Path) -> TOMLDocument:
     import tomlkit  # An agent, which renews its certificate, does without.
     from tomlkit.exceptions import TOMLKitError
 
+    if path.exists():
+        read_toml(path, "the settings")  # tomlkit has no limit for a key's length.
     try:
         return tomlkit.parse(read_text(path, "the settings") if path.exists() else "")
     except TOMLKitError as error:
