@@ -3,69 +3,42 @@
 from __future__ import annotations
 
 import math
-import re
 import warnings
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Literal
 
 from hetertrain.csv_file import CsvFile
-from hetertrain.csv_file.cells import (
-    AMBIGUOUS_NUMBER,
-    COMMA_NUMBER,
-    MISSING,
-    Mark,
-    with_decimal_point,
-)
+from hetertrain.csv_file.body import check_width
+from hetertrain.csv_file.cells import MISSING, Mark
+from hetertrain.csv_file.names import is_same_column
+from hetertrain.csv_file.numbers import AmbiguousNumberError, number_in_column, parse_number
+from hetertrain.csv_file.survey import Choice, Survey, without
 from hetertrain.errors import ColumnError, TableError
 from hetertrain.skipped import Skipped, report
-from hetertrain.text import closest, printable, suggestion
+from hetertrain.text import closest, first_of, printable, suggestion
 
-_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?")
-POINTED = re.compile(r"[+\N{MINUS SIGN}-]?[1-9]\d{0,2}(?:\.\d{3})+-?")
-"""A whole number with points between its thousands."""
-_SPACED = re.compile(r"[+-]?[1-9]\d{0,2}(?:[ '\xa0\u202f\u2019]\d{3})+(?:[.,]\d+)?")
-"""Thousands between spaces or apostrophes, which are never a decimal mark."""
-_ASCII = {0x2212: "-"} | {code: chr(code - 0xFEE0) for code in range(0xFF0B, 0xFF1A)}
-"""The minus sign, and full-width signs, marks and digits."""
-
-
-class AmbiguousNumberError(ValueError):
-    """A comma as in ``1,234`` may separate decimals or thousands."""
-
-
-def parse_number(text: str, decimal: Literal[".", ","] | None = None) -> float:
-    """Return a cell's number, which may be infinite or NaN; ``decimal`` is the file's mark.
-
-    Raises:
-        ValueError: it has none, or (``AmbiguousNumberError``) one of two.
-    """
-    text = text if text.isascii() else text.translate(_ASCII)
-    if text.endswith("-") and text[0].isdigit():  # As business software writes it.
-        text = f"-{text[:-1]}"
-    if _SPACED.fullmatch(text):
-        text = re.sub(r"[^\d.,+-]", "", text)
-    if "," in text:
-        if decimal is None and AMBIGUOUS_NUMBER.fullmatch(text):
-            raise AmbiguousNumberError
-        if decimal != "," and _THOUSANDS.fullmatch(text):
-            text = text.replace(",", "")
-        elif decimal != "." and COMMA_NUMBER.fullmatch(text):
-            text = with_decimal_point(text)
-    if "_" in text:  # Python would read an identifier such as 12_3 as 123.
-        raise ValueError("an underscore is no part of a number")
-    return float(text)
+_NAMES_SHOWN = 50
 
 
 class Columns:
-    """A table's column names. An exact name wins; otherwise case and spaces do not matter."""
+    """A table's column names. An exact name wins; otherwise case and spaces do not matter.
+
+    ``decimal`` is the argument of ``read_table``. The other two are as in ``Survey``.
+    """
 
     def __init__(
-        self, path: Path, names: Sequence[str], decimal: Literal[".", ","] | None = None
+        self,
+        path: Path,
+        names: Sequence[str],
+        decimal: Mark | None = None,
+        marks: Sequence[Mark | None] = (),
+        rewritten: Collection[int] = (),
     ) -> None:
         self.path, self.names, self.decimal = path, names, decimal
+        self.marks, self.rewritten = marks, frozenset(rewritten)
         self._checked: set[str] = set()
         counts = Counter(names)
         self._indices = {name: index for index, name in enumerate(names) if counts[name] == 1}
@@ -96,20 +69,31 @@ class Columns:
             raise TableError(f"{self.path} has {len(found)} columns named {name!r}: rename them")
         return found[0]
 
-    def warn_if_misspelt(self, name: str) -> None:
-        """Warn once if an absent column resembles one that the table has, or lacks its unit."""
+    def check_absent(self, name: str) -> None:
+        """Make sure that a default hides no column. Warn once if one merely has a similar name.
+
+        Raises:
+            TableError: a column differs from the name only by its unit or its spelling.
+        """
         if name in self._checked:
             return
+        if same := next((each for each in self.names if is_same_column(name, each)), None):
+            raise TableError(
+                f"{self.path} has no column {name!r}, but {same!r}, which the default would hide: "
+                f"use that name, and mind its unit. If it is another quantity, test {name!r} in "
+                "row instead of giving a default"
+            ).data_free(f"a table has the column {name!r} with another unit or spelling")
         self._checked.add(name)
-        full = (each for each in self.names if _fold(re.split(r"[\[(]", each)[0]) == _fold(name))
         # An optional column is often absent, so this needs more likeness than an error's hint.
-        if match := closest(next(full, name), self.names, similarity_min=0.75):
+        longer = (each for each in self.names if len(name) > 3 and _fold(each).startswith(name))
+        if match := closest(name, self.names, similarity_min=0.75) or next(longer, ""):
             hint = suggestion(match, [match])
             text = f"{self.path} has no column {name!r}, so every row gives the default{hint}"
             warnings.warn(printable(text), stacklevel=3)
 
     def __str__(self) -> str:
-        return printable(", ".join(self.names))
+        is_wide = len(self.names) > _NAMES_SHOWN
+        return printable(first_of(self.names, _NAMES_SHOWN) if is_wide else ", ".join(self.names))
 
 
 class Row(Mapping[str, Any]):
@@ -134,28 +118,34 @@ class Row(Mapping[str, Any]):
             name: the column's name.
             default: the value to return if the cell or its column is missing. Without a default, a
                 missing value is an error.
-            decimal: the file's decimal mark; needed only for an ambiguous cell such as ``1,234``.
+            decimal: the file's decimal mark; needed only if the column leaves open what a cell such
+                as ``1,234`` or ``1.234`` means.
 
         Raises:
-            TableError: the cell is not a number, is ambiguous, or is missing without a default.
+            TableError: the cell is not a number, is ambiguous, or is missing without a default;
+                or the table has the column with another unit or spelling.
         """
         if default is not None and name not in self:
-            self._columns.warn_if_misspelt(name)
+            self._columns.check_absent(name)
             return default
-        cell = self[name]
+        columns = self._columns
+        cell = self._cells[index := columns.index(name)]
         text = str(int(cell) if isinstance(cell, bool) else cell).strip()
         is_missing = text.replace("\N{MINUS SIGN}", "-").lower() in MISSING
         if is_missing and default is not None:
             return default
-        decimal = decimal or self._columns.decimal
-        # Only a table that was read with ``decimal`` still has its points as they were written.
-        if decimal == self._columns.decimal == "," and _is_pointed(cell):
-            text = text.replace(".", "")
+        decimal = (decimal or columns.decimal) if isinstance(cell, str) else "."
+        if index in columns.rewritten:
+            text = text.replace(".", ",")
         try:
-            value = parse_number(text, decimal)
+            if decimal:
+                value = parse_number(text, decimal)
+            else:
+                value = number_in_column(text, columns.marks[index])
         except AmbiguousNumberError as error:
+            mark = "comma" if "," in text else "point"
             fix = 'give the decimal mark as decimal="," or decimal="."'
-            raise self._error(name, f"may have a decimal or a thousands comma: {fix}") from error
+            raise self._error(name, f"may have a decimal or a thousands {mark}: {fix}") from error
         except ValueError:
             advice = ": the value is missing, so give row.number a default" * is_missing
             # The ValueError's message quotes the cell.
@@ -190,11 +180,12 @@ def read_table(
     decimal: Literal[".", ","] | None = None,
     header_line: int | None = None,
     trailing_separator: bool = False,
+    summaries: Literal["skip", "keep"] | None = None,
 ) -> list[Row]:
     """Read the rows of a CSV or Parquet file.
 
     The encoding and the delimiter of a CSV file are detected. Rows that a logger did not finish are
-    skipped, and their count is reported. Parquet needs pyarrow.
+    skipped, as are totals and other summaries, and their count is reported. Parquet needs pyarrow.
 
     Args:
         path: the file. It is Parquet if its name ends in ``.parquet`` or ``.pq``, and else CSV.
@@ -204,6 +195,8 @@ def read_table(
             detected.
         trailing_separator: whether empty cells beyond a CSV header's are known to be no sign of
             shifted columns.
+        summaries: ``"skip"`` also skips a row that may be either a summary or data, which is
+            an error by default. ``"keep"`` returns all rows, even proven totals.
 
     Returns:
         A ``Row`` for each record, in the order of the file.
@@ -219,17 +212,22 @@ def read_table(
         litres = [row.number("litres") for row in rows if row["trip"] == "7"]
     """
     check_dialect(decimal, header_line, trailing_separator)
+    if summaries not in (None, "skip", "keep"):
+        raise TableError(f'summaries must be "skip" or "keep", not {summaries!r}')
     if is_parquet(path := Path(path)):
         if header_line or trailing_separator:
             raise TableError("header_line and trailing_separator apply only to CSV files")
-        return list(_parquet_rows(path, decimal, as_decimals=False))
+        return list(_parquet_rows(path, decimal, summaries, as_decimals=False))
     file = CsvFile(
         path,
         keeps_numbers=decimal is not None,
         header_line=header_line,
         trailing_separator=trailing_separator,
     )
-    return list(_csv_rows(path, file, decimal))
+    rows = list(file.rows())
+    survey = file.survey(decimal, rows)
+    columns = Columns(path, file.columns, decimal, survey.marks, file.comma_columns)
+    return list(_data_rows(columns, rows, survey, summaries, file.rows_skipped))
 
 
 def check_dialect(decimal: object, header_line: object, trailing_separator: object) -> None:
@@ -248,22 +246,51 @@ def iter_data_rows(path: Path) -> Iterator[Row]:
     Parquet's narrow floats become their shortest decimals, 3.3 for 3.29999995.
     """
     if is_parquet(path):
-        return _parquet_rows(path, None, as_decimals=True)
+        return _parquet_rows(path, None, None, as_decimals=True)
     file = CsvFile(path)
-    return islice(_csv_rows(path, file, None), len(file.rows_of_units), None)
+    survey = file.survey(None, islice(file.rows(), start := len(file.rows_of_units), None))
+    columns = Columns(path, file.columns, None, survey.marks, file.comma_columns)
+    return _data_rows(columns, islice(file.rows(), start, None), survey, None, file.rows_skipped)
 
 
-def _parquet_rows(path: Path, decimal: Mark | None, *, as_decimals: bool) -> Iterator[Row]:
-    table = read_parquet(path)
-    columns = Columns(path, table.column_names, decimal)
+def survey_parquet(table: Any, decimal: Mark | None) -> Survey:
+    """Survey a ``pyarrow.Table``."""
+    typed = {n for n, kind in enumerate(table.schema.types) if "string" not in str(kind)}
+    batches = (
+        zip(*map(_cheap_cells, each.columns), strict=True) for each in table.to_batches(4096)
+    )
+    return Survey(enumerate(chain.from_iterable(batches), 1), decimal, typed=typed)
+
+
+def _cheap_cells(column: Any) -> Iterable[Any]:
+    """Return a column's cells as text. Those of images and lists are empty."""
+    if "binary" in str(column.type) or column.type.num_fields:
+        return [""] * len(column)
+    try:
+        return list(column.cast("string").fill_null("").to_numpy(zero_copy_only=False))
+    except (ValueError, NotImplementedError):
+        return [""] * len(column)
+
+
+def _parquet_rows(
+    path: Path, decimal: Mark | None, summaries: Choice, *, as_decimals: bool
+) -> Iterator[Row]:
+    survey = survey_parquet(table := read_parquet(path), decimal)
+    columns = Columns(path, table.column_names, decimal, survey.marks)
     cells = (_decimals(each) if as_decimals else each.to_pylist() for each in table.columns)
-    return (Row(columns, line, row) for line, row in enumerate(zip(*cells, strict=True), 1))
+    return _data_rows(columns, enumerate(zip(*cells, strict=True), 1), survey, summaries, 0)
 
 
-def _csv_rows(path: Path, file: CsvFile, decimal: Mark | None) -> Iterator[Row]:
-    columns = Columns(path, file.columns, decimal)
-    yield from (Row(columns, line, cells) for line, cells in file.rows())
-    report(Skipped(str(path), file.rows_skipped))
+def _data_rows(
+    columns: Columns,
+    rows: Iterable[tuple[int, Sequence[Any]]],
+    survey: Survey,
+    summaries: Choice,
+    num_skipped: int,
+) -> Iterator[Row]:
+    left_out = set() if summaries == "keep" else survey.summary_rows(columns.path, summaries)
+    yield from (Row(columns, line, cells) for line, cells in without(rows, left_out))
+    report(Skipped(str(columns.path), num_skipped + len(left_out)))
 
 
 def _decimals(column: Any) -> Iterable[Any]:
@@ -292,13 +319,11 @@ def read_parquet(path: Path) -> Any:
     except ImportError as error:
         raise TableError(f"reading {path} needs pyarrow: pip install pyarrow") from error
     try:
-        return parquet.read_table(path)
+        table = parquet.read_table(path)
     except (OSError, ArrowException) as error:
         raise TableError(f"cannot read the table {path}: {error!r}") from error
-
-
-def _is_pointed(cell: object) -> bool:
-    return isinstance(cell, str) and bool(POINTED.fullmatch(cell.strip()))
+    check_width(path, 1, table.num_columns)
+    return table
 
 
 def _fold(name: str) -> str:

@@ -10,6 +10,7 @@ import zipfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
@@ -20,9 +21,10 @@ from numpy.typing import NDArray
 
 from hetertrain.csv_file import COMPRESSIONS, CsvFile
 from hetertrain.csv_file.cells import POINT_NUMBER
+from hetertrain.csv_file.survey import without
 from hetertrain.errors import SettingsError, StoreError, TableError
 from hetertrain.storage.outputs import replacing
-from hetertrain.tables import Columns, is_parquet, read_parquet
+from hetertrain.tables import Columns, is_parquet, read_parquet, survey_parquet
 from hetertrain_lab.page import is_page
 
 ROW_NUMBER_MAX = 10**8
@@ -112,12 +114,17 @@ class _CsvRows:
         self.owners: list[str] = []
         # Without the units, a vehicle's miles would pass as kilometres.
         above, below = file.units_above_header(), [cells for _, cells in file.rows_of_units]
-        self._header = b"".join(map(_csv_line, filter(None, (above, file.columns, *below))))
+        rows = list(islice(file.rows(), len(below), None))
+        survey = file.survey(None, rows)
+        summaries = survey.summary_rows(table, None)
+        # Between commas, a number that is ambiguous here would pass as a decimal.
+        line = partial(_csv_line, separator=file.separator if None in survey.marks else ",")
+        self._header = b"".join(map(line, filter(None, (above, file.columns, *below))))
         self._lines: list[bytes] = []
-        for _, cells in islice(file.rows(), len(below), None):
+        for _, cells in without(rows, summaries):
             self.owners.append(cells[column].strip())
-            self._lines.append(_csv_line(cells))
-        self.rows_skipped = file.rows_skipped
+            self._lines.append(line(cells))
+        self.rows_skipped = file.rows_skipped + len(summaries)
 
     def write(self, path: Path, indices: list[int]) -> None:
         content = self._header + b"".join(self._lines[index] for index in indices)
@@ -140,11 +147,15 @@ class _CsvRows:
 class _ParquetRows:
     """Rows in Arrow, which keeps their types; ``owners`` as for CSV."""
 
-    converted, rows_skipped = (), 0
+    converted = ()
 
     def __init__(self, table: Path, by: str | None) -> None:
         # Otherwise each take() would join the chunks again.
         self._rows = _with_portable_index(read_parquet(table)).combine_chunks()
+        summaries = survey_parquet(self._rows, None).summary_rows(table, None)
+        if summaries:
+            self._rows = self._rows.take(list(without(range(len(self._rows)), summaries)))
+        self.rows_skipped = len(summaries)
         column = self._rows.column(_vehicle_column(table, self._rows.column_names, by))
         cells = zip(column.to_pylist(), column.is_null(nan_is_null=True).to_pylist(), strict=True)
         self.owners = ["" if is_missing else str(cell).strip() for cell, is_missing in cells]
@@ -197,9 +208,10 @@ def _vehicle_column(table: Path, names: Sequence[str], by: str | None) -> int:
     return columns.index(by)
 
 
-def _csv_line(cells: Iterable[str]) -> bytes:
+def _csv_line(cells: Iterable[str], separator: str) -> bytes:
     line = io.StringIO()
-    csv.writer(line).writerow(cells)  # Its default line ending makes it quote both CR and LF.
+    # The default line ending makes it quote both CR and LF.
+    csv.writer(line, delimiter=separator).writerow(cells)
     return line.getvalue().removesuffix("\r\n").encode() + b"\n"
 
 

@@ -12,17 +12,26 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
-from hetertrain.csv_file.body import SAMPLE_ROWS, Body, Record, width_of
-from hetertrain.csv_file.cells import kind_of, with_decimal_point
-from hetertrain.csv_file.content import Content, PlainFile, not_text, plain_file, read_content
+from hetertrain.csv_file.body import SAMPLE_ROWS, Body, Record, check_width, width_of
+from hetertrain.csv_file.cells import Mark, kind_of, with_decimal_point
+from hetertrain.csv_file.content import (
+    Content,
+    PlainFile,
+    check_lines,
+    not_text,
+    plain_file,
+    read_content,
+)
 from hetertrain.csv_file.header import Header, Typed, header_in, rows_below_header
 from hetertrain.csv_file.shifts import Shifts
+from hetertrain.csv_file.survey import Survey
 from hetertrain.errors import TableError
 
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
@@ -61,6 +70,7 @@ class CsvFile:
         self._trailing_separator = trailing_separator
         plain = plain_file(path) if is_streamed else None
         self.content: Content | PlainFile = content or plain or read_content(path, bytes_max)
+        check_lines(path, self.content)
         csv.field_size_limit(max(csv.field_size_limit(), min(len(self.content), 2**31 - 1)))
         self._header = self._find_header(header_line)
         self.columns = tuple(cell.strip() for cell in self._header.cells)
@@ -73,7 +83,7 @@ class CsvFile:
         separator, encoding = self._header.separator, self.content.encoding
         found = {
             SEPARATORS.get(separator, repr(separator)): separator != ",",
-            "decimal commas": bool(self._comma_columns),
+            "decimal commas": bool(self.comma_columns),
             f"the encoding {encoding}": encoding != "utf-8",
             "a byte order mark": self.content.has_mark,
             "lines above the header": self._header.line > 1,
@@ -88,13 +98,28 @@ class CsvFile:
 
     def rows(self) -> Iterator[Record]:
         """Yield the complete rows, each with one cell per column; then set ``rows_skipped``."""
-        comma_columns, body = self._comma_columns, self._body()
+        comma_columns, body = self.comma_columns, self._body()
         for line, cells in body:
             for index in comma_columns:
                 if "," in cells[index]:
                     cells[index] = with_decimal_point(cells[index])
             yield line, cells
         self.rows_skipped = body.rows_skipped
+
+    def survey(self, decimal: Mark | None, rows: Iterable[Record] | None = None) -> Survey:
+        """Survey the ``rows``; a caller that already holds them passes them."""
+        rows = self.rows() if rows is None else rows
+        return Survey(rows, decimal, self.separator, rewritten=self.comma_columns)
+
+    def may_have_summaries(self, decimal: Mark | None) -> bool:
+        """Tell by the first and the last rows whether a survey is worth its pass over the file."""
+        rows = self.first_rows
+        if len(rows) == SAMPLE_ROWS:
+            tail = self.content.open(max(0, len(self.content) - _TAIL_BYTES)).read()
+            with suppress(TableError):  # It may start within a quoted cell.
+                last = b"".join(tail.splitlines(keepends=True)[1:][-SAMPLE_ROWS // 4 :])
+                rows = rows + list(self._body(last) if last else ())
+        return Survey(rows[len(self.rows_below_header) :], decimal, self.separator).has_unusual_end
 
     @cached_property
     def first_rows(self) -> list[Record]:
@@ -156,8 +181,14 @@ class CsvFile:
             for line in islice(_lines(self.content.open()), after, None)
         )
         reader = csv.reader(lines, delimiter=separator)
-        records = ((after + reader.line_num, row) for row in reader if any(map(str.strip, row)))
-        return list(islice(records, count))
+        records = []
+        for cells in reader:
+            check_width(self._path, line := after + reader.line_num, len(cells))
+            if any(map(str.strip, cells)):
+                records.append((line, cells))
+            if len(records) == count:
+                break
+        return records
 
     def _find_header(self, given: int | None) -> Header:
         first = _lines(self.content.open()).readline()
@@ -216,7 +247,7 @@ class CsvFile:
         return shifts
 
     @cached_property
-    def _comma_columns(self) -> list[int]:
+    def comma_columns(self) -> list[int]:
         """The numeric columns, if they show decimal commas and no decimal points."""
         if self._keeps_numbers or not self.may_have_decimal_commas:
             return []

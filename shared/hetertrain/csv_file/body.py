@@ -21,7 +21,8 @@ from hetertrain.errors import TableError
 SAMPLE_ROWS = 200
 ROWS_PER_MISFIT = 10
 """More malformed rows, or two in a row, are a fault of the file's form and not of power cuts."""
-_TOTALS = ("total", "totals", "grand total", "sum", "summe", "gesamt")
+COLUMNS_MAX = 200_000
+"""A flattened image of 224 x 224 pixels in three colours fits."""
 _LINE_ENDS = ("\r", "\n")
 
 Record = tuple[int, list[str]]
@@ -57,29 +58,20 @@ class Body:
         header, width = self._header, self._width
         rows = chain(self._fitting(), [(0, [], "")])
         damaged = 0
-        for (line, cells, text), (after, below, _) in pairwise(rows):
+        for (line, cells, text), (_, below, _) in pairwise(rows):
             if "\0" in text:
                 self.rows_skipped, damaged = self.rows_skipped + 1, damaged + 1
                 if len(cells) < width or not is_whole_after_nul(self._above, cells, text):
                     continue
             if width > 1 and cells[0].endswith(header[0]) and cells[1:width] == header[1:]:
                 self.rows_skipped += cells[0] != header[0]  # Loggers repeat it when they restart.
-            elif (
-                self._is_unfinished(line, cells, text)
-                or looks_joined(self._above, cells, below)
-                or (not after and self._is_total(cells))
-            ):
+            elif self._is_unfinished(line, cells, text) or looks_joined(self._above, cells, below):
                 self.rows_skipped += 1
             else:
                 self._above.append(cells)
                 yield line, cells[:width] + [""] * (width - len(cells))
         if damaged > 1 and not self._above:
             raise TableError(f"{self._path} has NUL bytes in every row: save it without padding")
-
-    def _is_total(self, cells: list[str]) -> bool:
-        """Tell whether a last row is a spreadsheet's sum of the others."""
-        is_new = len(self._above) > 1 and all(row[0] != cells[0] for row in self._above)
-        return is_new and self._width > 1 and cells[0].strip(": ").lower() in _TOTALS
 
     def _is_unfinished(self, line: int, cells: list[str], text: str) -> bool:
         above, width = self._above, self._width
@@ -126,6 +118,7 @@ class Body:
             try:
                 for cells in csv.reader(self._lines(), delimiter=self._separator, strict=True):
                     line += len(taken)
+                    check_width(self._path, line, len(cells))
                     is_multiline = is_multiline or len(taken) > 1
                     if any(map(str.strip, cells)) or "\0" in taken[-1]:
                         yield line, cells, taken[-1]
@@ -166,6 +159,15 @@ class Body:
             f"found {width_of(cells)}: name every column, quote cells that contain "
             f"{self._separator!r}, and remove lines that are not rows. If the header is another "
             "line, pass header_line"
+        )
+
+
+def check_width(path: Path, line: int, width: int) -> None:
+    """Raise ``TableError`` if a row has too many cells."""
+    if width > COLUMNS_MAX:
+        raise TableError(
+            f"{path}, line {line}: it has {width:,} columns, and the limit is {COLUMNS_MAX:,}: end "
+            "each row with a line break, and keep larger arrays in files of their own"
         )
 
 

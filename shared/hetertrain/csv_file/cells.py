@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from typing import Literal
 
 MISSING = frozenset(("", "-", "na", "n/a", "#n/a", "nan", "null", "none"))
@@ -34,12 +33,6 @@ def kind_of(cell: str) -> str:
     if POINT_NUMBER.fullmatch(cell):
         return "point" if "." in cell else "neutral"
     return "comma" if COMMA_NUMBER.fullmatch(cell) else "text"
-
-
-def decimal_mark(numbers: Iterable[str]) -> Mark | None:
-    """Return the decimal mark that these cells show, or None if they show none or both."""
-    kinds = {kind_of(each) for each in numbers} & {"point", "comma"}
-    return None if len(kinds) != 1 else "." if "point" in kinds else ","
 
 
 def with_decimal_point(number: str) -> str:

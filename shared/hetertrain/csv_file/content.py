@@ -28,6 +28,13 @@ from hetertrain.text import encoding_of
 
 EXPANSION_MAX, EXPANDED_BYTES_FREE = 200, 32 << 20
 """Content beyond these bytes may be so many times as large as its compressed file."""
+LINE_BYTES_MAX = 8 << 20
+_LONG_LINE = (
+    f"a line is longer than the limit of {LINE_BYTES_MAX >> 20} MiB: end each row with a line "
+    "break, and keep larger values in files of their own"
+)
+_LINE_ENDS = b"\r\n\0"
+"""A logger may pad its file with any number of NULs."""
 IN_MEMORY_BYTES_MAX = 1 << 20
 """Fresh memory for a larger file costs more than reading it twice."""
 _STREAMS: dict[str, tuple[bytes, Callable[[], Any]]] = {
@@ -176,6 +183,18 @@ def read_content(path: Path, bytes_max: int | None) -> Content:
     return Content(utf8 + b"\0" * is_cut, encoding, data.startswith(codecs.BOM_UTF8))
 
 
+def check_lines(path: Path, content: Content | PlainFile) -> None:
+    """Raise ``TableError`` if a line is too long. This reads little of a file with short ones."""
+    start = 0
+    while (stop := start + LINE_BYTES_MAX + 1) <= len(content):
+        for first in (stop - _CHUNK_BYTES, start):
+            if (end := max(map(content.open(first).read(stop - first).rfind, _LINE_ENDS))) >= 0:
+                break
+        else:
+            raise TableError(f"cannot read the table {path}: {_LONG_LINE}")
+        start = first + end + 1
+
+
 def not_text(path: Path) -> TableError:
     """Return the error for a binary file."""
     return TableError(
@@ -274,12 +293,17 @@ class _Stream:
     def _member(self, start: int, stop: int) -> tuple[bytes, int | None]:
         """Return what these bytes unpack to, and the member's end; None if it has none."""
         unpacker, chunks, room = self._unpacker(), [], self._bytes_max - self._size
+        unbroken = 0
         for at in range(start, stop, _CHUNK_BYTES):
             end = min(stop, at + _CHUNK_BYTES)
             limit = () if self._suffix == ".zst" else (room + 1,)
             chunks.append(unpacker.decompress(self._data[at:end], *limit))
             room -= len(chunks[-1])
             _check_size(self._bytes_max - room, self._bytes_max)
+            has_end = any(each in chunks[-1] for each in _LINE_ENDS)
+            unbroken = 0 if has_end else unbroken + len(chunks[-1])
+            if unbroken > LINE_BYTES_MAX:
+                raise OverflowError(_LONG_LINE)
             if unpacker.eof:
                 return b"".join(chunks), end - len(unpacker.unused_data)
         return b"".join(chunks), None

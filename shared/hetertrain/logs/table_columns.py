@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.csv_file.cells import MISSING, Mark
+from hetertrain.csv_file.numbers import AmbiguousNumberError, parse_number
 from hetertrain.logs.log import Samples
-from hetertrain.tables import POINTED, AmbiguousNumberError, parse_number
 
 _TRUTH = {"true": 1.0, "false": 0.0}
 
@@ -61,8 +61,6 @@ def number_in(cell: str, decimal: Mark | None = None) -> float | None:
     """
     if (text := cell.strip().lower()) in MISSING:
         return math.nan if text == "nan" else None
-    if decimal == "," and POINTED.fullmatch(text):
-        text = text.replace(".", "")
     try:
         return _TRUTH[text] if text in _TRUTH else parse_number(text, decimal)
     except AmbiguousNumberError:

@@ -18,13 +18,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.csv_file.cells import AMBIGUOUS_NUMBER, Mark, decimal_mark, split_quantity
+from hetertrain.csv_file.cells import AMBIGUOUS_NUMBER, Mark, split_quantity
+from hetertrain.csv_file.numbers import AmbiguousNumberError, decimal_mark
 from hetertrain.errors import LogError, SignalError
 from hetertrain.logs.log import Samples
 from hetertrain.logs.table_columns import Column, Numbers, Texts, number_in, numbers_of
 from hetertrain.logs.table_head import Head
 from hetertrain.signals.units import conversion, is_unit
-from hetertrain.tables import AmbiguousNumberError
 
 _BRACKETS = re.compile(r"\((\d[\d.,]*)\)")
 _CODE = re.compile(r"\d+\s*[ACFGJKN]")

@@ -32,8 +32,11 @@ def lines_of(path: Path) -> Iterator[str]:
             decoder = codecs.getincrementaldecoder(encoding_of(block.lstrip(b"\0")))("replace")
         text = rest + decoder.decode(block).replace("\r", "\n")
         *lines, rest = (_PADDING.sub(CUT + "\n", text) if CUT in text else text).split("\n")
-        if len(rest) > _LINE_CHARACTERS_MAX:
-            raise LogError("it does not consist of lines of text")
+        if max(map(len, [rest, *lines[:1]])) > _LINE_CHARACTERS_MAX:
+            raise LogError(
+                "it does not consist of lines of text: one is longer than the limit of "
+                f"{_LINE_CHARACTERS_MAX:,} characters"
+            )
         yield from (line for line in lines if line and line != CUT)
     if rest:
         yield rest + CUT

@@ -141,11 +141,54 @@ def test_a_given_decimal_comma_makes_points_separate_thousands(tmp_path):
         read_table(path, decimal="comma")
 
 
+def row_with(folder, column):
+    return read_table(saved(folder, f"car,{column}\na,3\nb,4\n"))[0]
+
+
 @pytest.mark.parametrize(
-    ("name", "count"), [("p", 1), ("celcius", 1), ("metrs", 1), ("humidity", 0), ("litres", 0)]
+    ("name", "column"),
+    [
+        *(("temperature", f"temperature{end}") for end in (" [C]", "(°F)", "_c", "C", "/°C")),
+        *(("temperature", each) for each in ("Temperature in °C", "temperatur", "temprature")),
+        *(("speed", each) for each in ("speed_kmh", "Speed km/h", "speed_m_per_s", "SPEED_MPH")),
+        *(("load_kg", each) for each in ("load", "load-kg", "LoadKg", "Load [kg]", "load_lb")),
+        ("p", "p [bar]"),
+        ("fuel", "fuel_l_per_100km"),
+        ("soc", "SoC %"),
+        ("celcius", "celsius"),
+        ("liters", "litres"),
+        ("hoehe", "Höhe"),
+        ("duree", "Durée (s)"),
+    ],
 )
-def test_a_default_for_a_misspelt_column_warns_once(tmp_path, recwarn, name, count):
-    path = tmp_path / "tyres.csv"
-    path.write_text("p [bar],celsius,metres\n2.5,3,1\n2.4,4,1\n")
-    assert [row.number(name, -1) for row in read_table(path)] == [-1, -1]
+def test_a_default_hides_no_column_with_another_unit_or_spelling(tmp_path, name, column):
+    row = row_with(tmp_path, column)
+    for _ in range(2):
+        with pytest.raises(TableError, match="which the default would hide"):
+            row.number(name, 15)
+
+
+@pytest.mark.parametrize(
+    ("name", "column", "count"),
+    [
+        ("humidity", "celsius", 0),
+        ("litres", "metres", 0),
+        ("temp", "temperature", 1),
+        ("height", "weight", 1),
+        ("latitude", "altitude", 1),
+        ("accel_x", "accel_y", 1),
+        ("phase_a", "phase_c", 1),
+        ("cell_1", "cell_2", 1),
+        ("cell[1]", "cell[2]", 1),
+        ("p (front)", "p (rear)", 0),
+        ("speed", "speed_min", 1),
+        ("speed", "speed_limit", 1),
+        ("charge", "charger", 1),
+    ],
+)
+def test_a_default_beside_a_merely_similar_column_warns_once(
+    tmp_path, recwarn, name, column, count
+):
+    row = row_with(tmp_path, column)
+    assert [row.number(name, -1), row.number(name, -1)] == [-1, -1]
     assert sum("did you mean" in str(each.message) for each in recwarn) == count

@@ -10,7 +10,7 @@ import math
 import os
 import re
 from array import array
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -21,10 +21,12 @@ from typing import Any
 import numpy as np
 
 from hetertrain.csv_file import CsvFile
-from hetertrain.csv_file.body import SAMPLE_ROWS
+from hetertrain.csv_file.body import SAMPLE_ROWS, Record
 from hetertrain.csv_file.cells import AMBIGUOUS_NUMBER, COMMA_NUMBER, POINT_NUMBER, split_quantity
 from hetertrain.csv_file.content import Content, PlainFile
+from hetertrain.csv_file.numbers import POINTED, AmbiguousNumberError, mark_of, marks_shown
 from hetertrain.csv_file.sections import join_sections
+from hetertrain.csv_file.survey import without
 from hetertrain.errors import LogError, TableError
 from hetertrain.logs.log import BYTES_MAX, Log, Selection, check_size
 from hetertrain.logs.table_columns import Column, Numbers, Texts, from_arrow, number_in
@@ -33,10 +35,10 @@ from hetertrain.logs.table_header_rows import read_head
 from hetertrain.logs.table_images import is_image
 from hetertrain.logs.tabular import Layout
 from hetertrain.signals.units import is_unit
-from hetertrain.tables import AmbiguousNumberError
 
 _RECORDING = re.compile(r"\d{8}-.*\.csv\.gz")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d[T ][\d:.]+(Z|[+-][\d:]+)?")
+_SUFFIX = re.compile(r"(?<=\d) ?[^\W\deE].*")
 _BATCH_ROWS = 4096
 
 
@@ -95,24 +97,77 @@ class _Table:
         self._numeric = {n for n, c in enumerate(sample) if not c or any(map(_is_number, c))}
         is_recording = bool(_RECORDING.fullmatch(path.name)) and file.columns[0] == "time"
         self._layout = Layout(self.head, selection, is_recording=is_recording)
+        self._may_have_summaries = not is_recording and file.may_have_summaries(self._decimal)
+        self._written = [_SUFFIX.sub("", "\n".join(cells)) for cells in sample]
 
     def read_regular(self) -> Log | None:
         """Parse with pyarrow. After None, ``read_any`` reads the file or names the cause."""
         with suppress(ImportError, TableError):
-            if columns := self._parse_regular():
+            if not self._may_have_summaries and (columns := self._parse_regular()):
                 return self._layout.log(columns, self._numeric, self._file.rows_skipped)
         return None
 
     def read_any(self) -> Log:
         """Parse in Python."""
-        return self._layout.log(self._parse_any(), self._numeric, self._file.rows_skipped)
+        left_out = set[int]()
+        if self._may_have_summaries:
+            left_out = self._file.survey(self._decimal, self._rows()).summary_rows_of_log()
+        columns = self._parse_any(without(self._rows(), left_out))
+        columns |= self._without_thousands(columns, self._file.comma_columns)
+        return self._layout.log(columns, self._numeric, self._file.rows_skipped + len(left_out))
 
-    def _parse_any(self) -> dict[int, Column]:
+    def _rows(self) -> Iterator[Record]:
+        return (row for row in self._file.rows() if row[0] > self._after)
+
+    def _without_thousands(
+        self, columns: Mapping[int, Column], with_decimal_commas: Collection[int]
+    ) -> dict[int, Column]:
+        """Return the columns whose points separate thousands, without those points.
+
+        Raises:
+            LogError: a column's ``1.250`` can be read in two ways.
+        """
+        numeric = set() if self._decimal else self._numeric
+        texts = {n: c for n, c in columns.items() if isinstance(c, Texts) and n in numeric}
+        written = {n: _SUFFIX.sub("", "\n".join(each.distinct)) for n, each in texts.items()}
+        for index in written.keys() & with_decimal_commas:
+            written[index] = written[index].replace(".", ",")
+        shown, changed = marks_shown([*self._written, *written.values()]), dict[int, Column]()
+        for index, text in written.items():
+            mark = mark_of(text, shown, self._file.separator)
+            # ``TableValues`` judges the commas that are still in the cells.
+            if mark is None and (index in with_decimal_commas or "." in text):
+                raise LogError(
+                    f"a {'point' if '.' in text else 'comma'} in {self.head.names[index]!r} may "
+                    "separate decimals or thousands: pass decimal='.' if 1,234 is over a thousand, "
+                    "or pass decimal=',' if 1.234 is"
+                )
+            if mark == "," and "." in text:
+                cells = texts[index].distinct
+                plain = [c.replace(".", "") if POINTED.match(c.strip()) else c for c in cells]
+                changed[index] = replace(texts[index], distinct=plain)
+        return changed
+
+    def _doubtful(self, columns: Mapping[int, Column]) -> list[int]:
+        """Return the parsed columns whose text may show that they have thousands."""
+        shown, found = marks_shown(self._written), []
+        for index, column in () if self._decimal else columns.items():
+            text = self._written[index]
+            if isinstance(column, Texts) or column.unit:
+                continue
+            if "." in text or "," in text:
+                found += [index] * (mark_of(text, shown, self._file.separator) is None)
+            elif not re.search(r"\d{5}", text):  # The first thousand may come after the sample.
+                sizes = np.abs(column.values[column.values != np.rint(column.values)])
+                found += [index] * bool((sizes >= 1).any() and not (sizes < 1).any())
+        return found
+
+    def _parse_any(self, records: Iterator[Record]) -> dict[int, Column]:
         needed = self._layout.needed()
         num_signals = max(1, len(needed) - 1 - len(self._layout.labels()))
         distinct: dict[int, dict[str, int]] = {index: {} for index in needed}
         codes = {index: array("i") for index in needed}
-        rows = (cells for line, cells in self._file.rows() if line > self._after)
+        rows = (cells for _, cells in records)
         while batch := list(islice(rows, _BATCH_ROWS)):
             for index, seen in distinct.items():
                 codes[index].extend([seen.setdefault(row[index], len(seen)) for row in batch])
@@ -122,7 +177,6 @@ class _Table:
     def _parse_regular(self) -> dict[int, Column] | None:
         """Return the needed columns; None if a row or a cell is unlike those of the sample."""
         import pyarrow as pa
-        from pyarrow import csv
 
         file, sample, layout = self._file, self._sample, self._layout
         if not (lines := file.whole_lines(self._after)):
@@ -147,26 +201,46 @@ class _Table:
             elif has_commas and any(map(AMBIGUOUS_NUMBER.fullmatch, sample[index])):
                 return None
             kinds[str(index)] = kind
-        try:
-            with _arrow_stream(file.content, lines) as stream:
-                table = csv.read_csv(
-                    stream,
-                    csv.ReadOptions(
-                        column_names=[str(index) for index in range(len(file.columns))]
-                    ),
-                    csv.ParseOptions(delimiter=file.separator),
-                    csv.ConvertOptions(
-                        column_types=kinds,
-                        include_columns=list(kinds),
-                        null_values=["", "-", "NA", "null"],
-                        decimal_point="," if has_commas else ".",
-                    ),
-                )
-        except pa.ArrowInvalid:
-            return None
-        check_size(num_samples=len(table) * max(1, len(kinds) - 1 - len(labels)))
-        columns = {index: from_arrow(table.column(str(index))) for index in needed}
-        return None if _is_suspect(columns[layout.time]) else columns
+        with suppress(pa.ArrowInvalid):
+            columns = self._parse_arrow(lines, kinds, has_commas)
+            return (
+                None
+                if _is_suspect(columns[layout.time])
+                else self._checked(columns, lines, has_commas)
+            )
+        return None
+
+    def _checked(
+        self, columns: dict[int, Column], lines: range, has_commas: bool
+    ) -> dict[int, Column]:
+        """Return pyarrow's columns, unless the text of one shows that it may have thousands."""
+        import pyarrow as pa
+
+        if doubtful := self._doubtful(columns):
+            as_text = dict.fromkeys(map(str, doubtful), pa.dictionary(pa.int32(), pa.string()))
+            self._without_thousands(self._parse_arrow(lines, as_text), doubtful * has_commas)
+        return columns | self._without_thousands(columns, ())
+
+    def _parse_arrow(
+        self, lines: range, kinds: dict[str, Any], has_commas: bool = False
+    ) -> dict[int, Column]:
+        from pyarrow import csv
+
+        file = self._file
+        with _arrow_stream(file.content, lines) as stream:
+            table = csv.read_csv(
+                stream,
+                csv.ReadOptions(column_names=[str(index) for index in range(len(file.columns))]),
+                csv.ParseOptions(delimiter=file.separator),
+                csv.ConvertOptions(
+                    column_types=kinds,
+                    include_columns=list(kinds),
+                    null_values=["", "-", "NA", "null"],
+                    decimal_point="," if has_commas else ".",
+                ),
+            )
+        check_size(num_samples=len(table) * max(1, len(kinds) - 1 - len(self._layout.labels())))
+        return {int(name): from_arrow(table.column(name)) for name in kinds}
 
 
 def _is_number(cell: str) -> bool:
