@@ -1,6 +1,6 @@
 """What readers of tables, logs and frames left out or doubt, for whoever runs the task to show.
 
-It depends on the data, so it stays on the machine that read it.
+It depends on the data, so paths and reasons stay on the machine that read it.
 """
 
 from __future__ import annotations

@@ -37,6 +37,9 @@ class Coverage(Body):
     exempt: int = Field(0, description="by the job's `needs`, or by their owners' choice")
     excluded: int = Field(description="by an operator")
     elsewhere: int = Field(description="they work on other jobs")
+    skipping: int = Field(0, description="vehicles that have trained, and skip some of their data")
+    skipped_files: int = Field(0, description="whole files that those vehicles skip")
+    skipped_rows: int = Field(0, description="rows and frames that they skip in their other files")
     is_biased: bool = Field(description="over a tenth of the vehicles failed or declined")
     is_poor: bool = Field(
         description=f"it is biased, or covers under half and under {ENOUGH_VEHICLES} vehicles"

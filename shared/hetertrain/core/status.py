@@ -41,4 +41,5 @@ def milestone(state: NodeState) -> object:
     as old as its connection. A queue therefore keeps the newest heartbeat of each milestone.
     """
     releases = [(r.release, r.state, r.is_good, len(r.recent)) for r in state.releases]
-    return state.is_online, state.doing == TRAIN_FAILED, bool(state.skip_cause), releases
+    skips = bool(state.skip_cause), bool(state.skipped_data)
+    return state.is_online, state.doing == TRAIN_FAILED, skips, releases

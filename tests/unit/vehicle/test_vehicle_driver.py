@@ -5,7 +5,7 @@ from __future__ import annotations
 import resource
 import sqlite3
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from hetertrain import codec
+from hetertrain import codec, read_table, read_trips
 from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import pack, unpack, unpack_as
@@ -27,7 +27,9 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.node.worker import Worker
+from hetertrain.core.private import PrivateState
 from hetertrain.core.recipe import RECIPE
+from hetertrain.core.status import milestone
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import LayoutError
 from hetertrain.logging import silent_logger
@@ -46,6 +48,8 @@ from hetertrain.wire.transfer import Sender
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_vehicle.driver import FAILURE_CHARACTERS_MAX, VehicleDriver
+from hetertrain_vehicle.private.uplink import disclosed
+from hetertrain_vehicle.training.data_reading import count_skipped, reading_data
 from tests.support.builders import LAYOUT, make_state, report
 from tests.support.nodes.vehicle import CONFIG, NONE, SIZE, Wire, at_work
 
@@ -387,6 +391,31 @@ def test_the_heartbeat_counts_skipped_batches_and_keeps_their_cause(tmp_path: Pa
         driver.trained(Trained(steps=1, seconds=0.1, skipped_batches=count, skip_cause=cause), 2.0)
     driver.report()
     assert (driver.uplink.state.skipped_batches, driver.uplink.state.skip_cause) == (3, "latest")
+
+
+def test_the_heartbeat_counts_each_skipped_file_once_but_not_in_private(tmp_path: Path) -> None:
+    driver, _ = at_work(tmp_path, Wire())
+
+    def after_reading() -> tuple[int, int] | None:
+        read_trips(data, ["x"], rate=1)
+        read_table(data / ".." / "data" / "a.csv")
+        driver.trained(Trained(steps=1, seconds=0.1, skipped_data=count_skipped()), 2.0)
+        driver.report()
+        return driver.uplink.state.skipped_data
+
+    (data := tmp_path / "data").mkdir()
+    rows = "time_s,x\n" + "".join(f"{n},1\n" for n in range(30))
+    (data / "a.csv").write_text(rows + "30\n")
+    (data / "b.csv").write_bytes(b"\1\0\2")
+    with reading_data(tmp_path / "cache", 0):
+        assert [after_reading(), after_reading()] == [(1, 1)] * 2
+        state = driver.uplink.state
+        private = PrivateState(**{each.name: getattr(state, each.name) for each in fields(state)})
+        assert (private.skipped_data, disclosed(private).skipped_data) == ((1, 1), None)
+        assert milestone(state) != milestone(replace(state, skipped_data=None)), "a depot keeps it"
+        for name in ("a.csv", "b.csv"):
+            (data / name).write_text(rows)
+        assert after_reading() is None
 
 
 def test_few_heartbeats_carry_the_cause_of_skips_and_the_cloud_remembers_it(tmp_path: Path) -> None:

@@ -1,15 +1,17 @@
 """Where a trainer keeps its decoded logs, and its record of what it skipped.
 
-Both depend on the data. They lie in the scratch folder, and nothing of them is sent.
+Both depend on the data. They lie in the scratch folder, and only two counts are sent.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import astuple
+from functools import lru_cache
 from pathlib import Path
 
 from hetertrain.logging import get_logger
@@ -20,6 +22,11 @@ from hetertrain_vehicle.settings import VehicleSettings
 RECORD, RECORD_BYTES_MAX = "skipped.jsonl", 8 << 20
 DISK_SHARE = 0.25
 """Of the owner's ``disk_mib``, for the cache."""
+RECOUNT_SECONDS = 60
+"""A file that is deleted leaves the counts after this time."""
+
+_record: Path | None = None
+"""That of this trainer. Its task's worker processes write to it too."""
 
 
 def cache_of(settings: VehicleSettings) -> tuple[Path, int]:
@@ -34,7 +41,9 @@ def cache_of(settings: VehicleSettings) -> tuple[Path, int]:
 @contextmanager
 def reading_data(folder: Path, bytes_max: int) -> Iterator[None]:
     """Cache the logs that the task reads meanwhile, and log and record what it skips."""
-    record, known, logged = folder / RECORD, dict[str, Skipped](), set[str]()
+    global _record  # noqa: PLW0603
+    _record = record = folder / RECORD
+    known, logged = dict[str, Skipped](), set[str]()
     with suppress(OSError):
         record.unlink()
 
@@ -59,10 +68,33 @@ def reading_data(folder: Path, bytes_max: int) -> Iterator[None]:
 
 def last_skipped(settings: VehicleSettings) -> list[Skipped]:
     """Return what the job's last trainer skipped in the files that still exist."""
+    return _read(cache_of(settings)[0] / RECORD)
+
+
+def count_skipped() -> tuple[int, int] | None:
+    """Return this trainer's ``NodeState.skipped_data``. Each file counts as it was last read."""
+    with suppress(OSError):
+        if _record is not None:
+            found = _record.lstat()
+            return _count(
+                _record, (found.st_size, found.st_mtime_ns, time.monotonic() // RECOUNT_SECONDS)
+            )
+    return None
+
+
+@lru_cache(maxsize=1)
+def _count(record: Path, _stamp: object) -> tuple[int, int] | None:
+    files = {os.path.realpath(each.path): each for each in _read(record)}.values()
+    rows = sum(each.rows + each.frames for each in files if not each.reason)
+    counts = sum(bool(each.reason) for each in files), min(max(rows, 0), 1 << 40)
+    return counts if any(counts) else None
+
+
+def _read(record: Path) -> list[Skipped]:
     found: dict[str, Skipped] = {}
     # The task may have put anything there, such as a pipe.
     flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
-    with suppress(OSError), os.fdopen(os.open(cache_of(settings)[0] / RECORD, flags), "rb") as file:
+    with suppress(OSError), os.fdopen(os.open(record, flags), "rb") as file:
         for line in (file.read(RECORD_BYTES_MAX) or b"").splitlines():
             with suppress(ValueError, RecursionError):
                 match json.loads(line):

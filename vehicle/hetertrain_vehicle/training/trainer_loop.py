@@ -51,6 +51,7 @@ from hetertrain.transport.pipe import (
 )
 from hetertrain_vehicle.training.allocator import keep_freed_memory
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
+from hetertrain_vehicle.training.data_reading import count_skipped
 from hetertrain_vehicle.training.data_watch import SCAN_SECONDS, DataWatch
 from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.private_step import TurnClock, private_delta
@@ -190,7 +191,7 @@ def _train(
         is_interrupted=is_interrupted,
     )
     names = differing(trainer.frozen, trainer.job_frozen)
-    return replace(report, examples=trainer.examples, differing=names)
+    return replace(report, examples=trainer.examples, differing=names, skipped_data=count_skipped())
 
 
 def train_privately(

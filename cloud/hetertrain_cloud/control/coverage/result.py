@@ -130,10 +130,19 @@ def _coverage(
         exempt=tally.exempt,
         excluded=tally.excluded,
         elsewhere=elsewhere,
+        skipping=tally.skipping,
+        skipped_files=tally.skipped_files,
+        skipped_rows=tally.skipped_rows,
         is_biased=is_biased,
         is_poor=is_biased or covered < min(tally.num_wanted / 2, ENOUGH_VEHICLES),
-        text=f"{text}; {missing}" if missing else text,
+        text="; ".join(filter(None, (text, missing, _skipped(tally)))),
     )
+
+
+def _skipped(tally: Tally) -> str:
+    counts = (tally.skipped_files, "file"), (tally.skipped_rows, "row")
+    what = " and ".join(many(num, noun) for num, noun in counts if num)
+    return what and f"{many(tally.skipping, 'vehicle')} skipped {what}"
 
 
 def why_not_stopping(stores: Stores, job: Job, newest: Record | None) -> str:

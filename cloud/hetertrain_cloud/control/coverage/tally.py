@@ -23,7 +23,7 @@ _PARTICULARS = re.compile(r"(?<![\w.])/[^\s:,]+|\d+")
 
 
 class Tally(Body):
-    """Each eligible vehicle is in at most one of the other counts."""
+    """Each eligible vehicle is in at most one of the counts from ``trained`` to ``elsewhere``."""
 
     eligible: int = 0
     trained: int = 0
@@ -34,6 +34,9 @@ class Tally(Body):
     exempt: int = 0
     excluded: int = 0
     elsewhere: int = 0
+    skipping: int = 0
+    skipped_files: int = 0
+    skipped_rows: int = 0
     causes: list[Cause] = Field([])
     is_running: bool = Field(False, description="it was counted since the job's last start")
 

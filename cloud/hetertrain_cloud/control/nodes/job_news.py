@@ -25,6 +25,8 @@ from hetertrain_cloud.control.nodes.events import printable
 from hetertrain_cloud.control.nodes.node_reasons import TRAIN_FAILED_PREFIX, reasons_of, refusal_of
 
 PENDING_MAX = 1_000_000
+UNCOUNTED = "?"
+"""In place of the counts of a vehicle that has made no step since its start."""
 
 
 class Part(StrEnum):
@@ -53,11 +55,14 @@ class Report(NamedTuple):
 
     part: Part
     reason: str = ""
+    """After training, this holds the numbers of files and rows that it skips, such as "3 120"."""
 
     def replaces(self, before: Report | None) -> bool:
         """Tell whether this report counts in place of an earlier one about the same code."""
         if before is None or self.part in ON_PURPOSE:
             return True
+        if before.part == self.part == Part.TRAINED:
+            return self.reason != UNCOUNTED
         if before.part == Part.INTERRUPTED:
             return self.part != Part.DECLINED
         if before.part == Part.FAILED:  # An agent that gives up then declines the job.
@@ -108,15 +113,20 @@ def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, 
         if reasons.keys().isdisjoint((Code.LOOP_ENDED, Code.PACKAGE_DAMAGED)):
             yield state.job, Report(Part.FAILED, printable(why))
         elif Code.LOOP_ENDED in reasons and state.updates:
-            yield state.job, Report(Part.TRAINED)
+            yield state.job, _trained(state)
     elif not state.is_online:
         return
     elif _has_trained(before, state):
-        yield state.job, Report(Part.TRAINED)
+        yield state.job, _trained(state)
     elif state.doing == STANDBY:
         yield state.job, Report(Part.READY)
     for job, why in state.refused_jobs.items():
         yield job, Report(_PARTS.get(refusal_of(state, job), Part.DECLINED), printable(why))
+
+
+def _trained(state: NodeState) -> Report:
+    counts = " ".join(map(str, state.skipped_data or ()))
+    return Report(Part.TRAINED, counts if state.steps else UNCOUNTED)
 
 
 def _has_trained(before: NodeState | None, state: NodeState) -> bool:

@@ -20,7 +20,7 @@ from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import AuditHead, Job, Node, Participation
 from hetertrain_cloud.control.nodes.events import AT_WORK
 from hetertrain_cloud.control.nodes.fleet import doing_now
-from hetertrain_cloud.control.nodes.job_news import LOST, Part, Report
+from hetertrain_cloud.control.nodes.job_news import LOST, UNCOUNTED, Part, Report
 from hetertrain_cloud.control.nodes.share import STORED, Share
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES
@@ -43,6 +43,8 @@ class _Roll:
     counts: Counter[str] = field(default_factory=Counter)
     """Of those that are excluded, or have a part."""
     lost: dict[str, tuple[str, str]] = field(default_factory=dict)
+    skipped: Counter[str] = field(default_factory=Counter)
+    """The fields of ``Tally`` about skipped data."""
     ready: set[str] = field(default_factory=set)
     unreported: dict[str, Share] = field(default_factory=dict)
 
@@ -137,6 +139,9 @@ class Ledger:
                 roll.ready.add(node)
             elif kind in LOST:
                 roll.lost[node] = part, reason
+            elif kind == Part.TRAINED and reason not in ("", UNCOUNTED):
+                files, rows_skipped = map(int, reason.split())
+                roll.skipped.update(skipping=1, skipped_files=files, skipped_rows=rows_skipped)
         if job.trains:
             self._rolls[job.name] = roll
         return roll
@@ -164,6 +169,7 @@ class Ledger:
             counts["elsewhere"] = min(tally_of(job).elsewhere, silent)
         # Starting vehicles are found by their heartbeats, so a broker outage blocks stop_when.
         is_running = job.trains and not self._live.broker_error
+        counts.update(roll.skipped)
         return Tally(eligible=eligible, causes=causes_of(lost), is_running=is_running, **counts)
 
     def _without_report(self, job: Job, node: str, share: Share, running: Container[str]) -> str:

@@ -11,7 +11,7 @@ from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import compare
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of
 from hetertrain_cloud.control.db.tables import Job, Participation, Release
-from hetertrain_cloud.control.nodes.job_news import JobNews, Part, Report
+from hetertrain_cloud.control.nodes.job_news import UNCOUNTED, JobNews, Part, Report
 from hetertrain_cloud.control.ota.provenance import facts_of
 from hetertrain_cloud.control.upkeep.ledger import Ledger
 from hetertrain_cloud.schemas.jobs import JobShown
@@ -100,6 +100,21 @@ def test_stop_when_waits_for_starting_and_failed_vehicles_until_they_recover(any
     assert earlier["text"] == "1 of 3 eligible vehicles; 2 without a result"
 
 
+def test_skipped_data_counts_once_and_outlives_restarts_until_it_is_repaired(fleet):
+    first, second = TRAINS | {"skipped_data": (3, 100)}, TRAINS | {"skipped_data": (0, 1100)}
+    text = "1 of 3 eligible vehicles; 2 without a result; 2 vehicles skipped 3 files and 1,200 rows"
+    for updates in (1, 2):
+        found = fleet.hear(first | {"updates": updates}, second, TRAINS)["coverage"]
+        assert found["text"] == text
+    assert (found["skipping"], found["skipped_files"], found["skipped_rows"]) == (2, 3, 1200)
+    fleet.ledger = Ledger(fleet.bench.plane)
+    for away in ({"is_online": False}, TRAINS | {"steps": 0}, {"doing": "standby"}):
+        assert fleet.hear(away, away, away)["coverage"]["text"] == text
+    assert fleet.hear(first, TRAINS, TRAINS)["coverage"]["skipped_rows"] == 100
+    fleet.client.post(f"{JOB}/exclude", json={"nodes": ["car-0"]})
+    assert "skipped" not in fleet.job()["coverage"]["text"]
+
+
 def test_parked_and_stuck_vehicles_do_not_block_a_job_for_ever(fleet):
     fleet.hear(TRAINS, {"is_online": False}, {"doing": "loading"})
     fleet.bench.clock.move(hours=2)
@@ -178,7 +193,7 @@ def test_a_loop_that_ends_normally_has_not_failed():
     news = JobNews()
     ended = Coded.of(Code.LOOP_ENDED, "it closed its pipe")
     news.add(None, make_state("a", doing="train_failed", failure=ended, updates=3))
-    assert list(news.peek().values()) == [Report(Part.TRAINED)]
+    assert list(news.peek().values()) == [Report(Part.TRAINED, UNCOUNTED)]
 
 
 def test_causes_are_grouped_and_bounded():
