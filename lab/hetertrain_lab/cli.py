@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from pydantic import Field
 
 import hetertrain_lab
+from hetertrain.acceptance import TASK_REFUSALS, accept_option
 from hetertrain.cli import PARAMETERS, Command
 from hetertrain.cli.table import PIPED_COLUMNS, print_json, stdout_console
 from hetertrain.config import Settings
-from hetertrain.errors import SettingsError
+from hetertrain.errors import FindingsError, SettingsError
 from hetertrain_cloud.operator.scaling import SCALING, scaling_parameters
 
 if TYPE_CHECKING:
@@ -219,32 +220,43 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         "--output", type=Path, default=Path("runs/try"), metavar="DIR", help="output directory"
     )
     parser.add_argument("--skip-export", action="store_true", help="do not check the export")
+    parser.add_argument("--accept", **accept_option(TASK_REFUSALS))
     _add_json(parser)
 
 
 def run_try(arguments: argparse.Namespace) -> int:
     """Try a task on a small fleet."""
     from hetertrain_lab.trial.api import try_task
+    from hetertrain_lab.trial.result import TrialResult
     from hetertrain_lab.trial.settings import read_comparison
 
     same = (
         "data by vehicles steps step_seconds days minutes_a_day trips_a_day never_together options "
-        "explain equal_hardware epsilon secure_aggregation privacy seed skip_export output"
+        "explain equal_hardware epsilon secure_aggregation privacy seed skip_export output "
+        "accept"
     )
     given = {key: value for key, value in vars(arguments).items() if value is not None}
     compare, values = read_comparison(given.get("compare", ()))
     scaling = scaling_parameters(arguments.scaling, {*arguments.parameters, compare})
-    result = try_task(
-        arguments.task,
-        parameters=arguments.parameters | {name: repr(value) for name, value in scaling.items()},
-        compare={compare: values} if compare else None,
-        parallel=True,
-        **{key: given[key] for key in same.split() if key in given},
-    )
-    if arguments.json:
-        _print_json("try", {"task": arguments.task, "seed": arguments.seed}, result.details)
-    else:
-        result.show()
+
+    def show(result: TrialResult) -> None:
+        if arguments.json:
+            _print_json("try", {"task": arguments.task, "seed": arguments.seed}, result.details)
+        else:
+            result.show()
+
+    try:
+        result = try_task(
+            arguments.task,
+            parameters=arguments.parameters | {name: repr(v) for name, v in scaling.items()},
+            compare={compare: values} if compare else None,
+            parallel=True,
+            **{key: given[key] for key in same.split() if key in given},
+        )
+    except FindingsError as error:
+        show(error.result)
+        raise
+    show(result)
     return 0
 
 

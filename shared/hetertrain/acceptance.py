@@ -6,8 +6,8 @@ is a warning, and stops nothing.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 RELEASE_REFUSALS = {
@@ -22,6 +22,26 @@ RELEASE_REFUSALS = {
     "rule_reversed": "A `--watch` or `--worst` rule passes a bad model and fails a good one.",
 }
 """The refusals of a release that can be accepted, with the meaning of each code."""
+TASK_REFUSALS = {
+    "gradients_unused": "The steps apply no gradients to the model, or lose many of them.",
+    "loss_broadcast": "The loss compares each output with every target.",
+    "optimizer_invalid": "The task's `optimizer` does not return one optimiser.",
+    "state_lost": "The task's `state_dict` or `load_state_dict` fails.",
+    "schedule_in_evaluate": "`evaluate` steps the learning rate's schedule.",
+    "evaluation_ignores_model": "The headline metric does not come from the evaluated version.",
+    "evaluation_remembers": "The headline metric depends on earlier evaluations.",
+    "split_unstable": "Rows that a vehicle has trained on are held out later.",
+    "frozen_differs": "`model(node)` builds other frozen tensors than `model(None)`.",
+    "release_differs": "A release would not be the model that vehicles evaluate.",
+    "export_failed": "The cloud could not export the model.",
+    "data_ambiguous": "A reader skips a sound file until an argument says how to read it.",
+    "sample_sent": "The package contains the sample, so every vehicle would get it.",
+    "encoder_differs": "In `try`, one code stands for different classes on different vehicles.",
+    "file_worse": "In `try`, a file of the trained model is clearly worse than the model.",
+    "model_shared": "In `try`, all simulated vehicles train the same model object.",
+    "dry_run_failed": "In `try`, the task fails a stage or a check that `job create` requires.",
+}
+"""The errors of the dry run and of ``try``, with the meaning of each code."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +60,43 @@ class Finding:
     def __str__(self) -> str:
         return f"{self.text}. {self.remedy}" if self.remedy else self.text
 
+    @property
+    def is_error(self) -> bool:
+        """Whether it is proven."""
+        return self.severity == "error"
+
+    def proven_if(self, condition: object) -> Finding:
+        """Return it as an error, or as a warning.
+
+        Args:
+            condition: whether it is proven.
+        """
+        return replace(self, severity="error" if condition else "warning")
+
+
+def suspicion(code: str, text: str, remedy: str = "") -> Finding:
+    """Return a finding that is a warning."""
+    return Finding(code, text, remedy, "warning")
+
+
+def sort_out(
+    findings: Iterable[Finding], accept: Collection[str]
+) -> tuple[list[Finding], list[str]]:
+    """Return the errors that stop a command, and its warnings, which include accepted errors."""
+    errors, warnings = [], []
+    for each in dict.fromkeys(findings):
+        if each.is_error and each.code not in accept:
+            errors.append(each)
+        else:
+            warnings.append(f"accepted {each.code}: " * each.is_error + str(each))
+    return errors, warnings
+
 
 def refusal_text(refusals: Sequence[Finding]) -> str:
     """Write the findings, their remedies, and how to accept them. The error has the first code."""
     first, *others = refusals
-    lines = [f"{first}.", *(f"{each.code}: {each}." for each in others)]
+    lines = [str(first), *(f"{each.code}: {each}" for each in others)]
+    lines = [line + "." * (not line.endswith(".")) for line in lines]
     flags = " ".join(dict.fromkeys(f"--accept {each.code}" for each in refusals))
     return "\n".join([*lines, f"To go ahead regardless, add {flags}"])
 

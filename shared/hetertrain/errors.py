@@ -6,7 +6,7 @@ A message says what was expected, what was found and what to do.
 from __future__ import annotations
 
 import sys
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 
 def shell_word(text: str) -> str:
@@ -130,6 +130,16 @@ class TaskError(HetertrainError):
 
     code = "task_invalid"
     exit_code = 3
+
+
+class FindingsError(TaskError):
+    """The dry run or a trial has proven that a task is wrong; the message has the remedies.
+
+    If ``try_task`` raises it, ``result`` is the ``TrialResult`` with all that was measured.
+    """
+
+    code = "task_refused"
+    result: Any = None
 
 
 class NoDataError(TaskError):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
-from hetertrain.acceptance import Finding
+from hetertrain.acceptance import Finding, suspicion
 from hetertrain.text import printable
 
 WARNINGS_SHOWN = 5
@@ -89,7 +89,7 @@ def findings(files: Sequence[Skipped]) -> list[Finding]:
     ambiguous = summary([each for each in files if each.is_ambiguous])
     others = summary([each for each in files if not each.is_ambiguous])
     return [Finding("data_ambiguous", text) for text in ambiguous] + [
-        Finding("data_skipped", text, severity="warning") for text in others
+        suspicion("data_skipped", text) for text in others
     ]
 
 

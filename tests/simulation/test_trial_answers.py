@@ -96,7 +96,7 @@ def run(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(References, "measure", lambda it, *_: it.pooled() | it.alone(it.nodes))
     monkeypatch.setattr(trial, "listen_for_interrupts", threading.Event)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "rehearsal_warnings", lambda *_, **__: [])
+    monkeypatch.setattr(trial, "rehearsal_findings", lambda *_, **__: [])
 
     monkeypatch.setattr(turns, "STEPS_MIN", 1000)
 

@@ -23,7 +23,7 @@ from hetertrain.errors import SettingsError, TaskError
 from hetertrain.ota.task_process import Built, start_warm
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.trial import run as trial
-from hetertrain_lab.trial.rehearsal import rehearsal_warnings
+from hetertrain_lab.trial.rehearsal import rehearsal_findings
 from tests.support.simulation.trials import no_forecast
 
 ROWS = pd.DataFrame({"car": ["a", "<i>b"] * 12, "x": np.linspace(-1, 1, 24)})
@@ -89,7 +89,7 @@ def _quickly(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(trial, "forecast", no_forecast)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "rehearsal_warnings", lambda *_, **__: [])
+    monkeypatch.setattr(trial, "rehearsal_findings", lambda *_, **__: [])
 
 
 def run(task=Double, data=ROWS, **given):
@@ -151,10 +151,10 @@ def test_a_local_class_is_rehearsed_and_leaves_nothing_changed(monkeypatch, tmp_
         def inputs(self):
             raise ValueError("<i>no inputs")
 
-    monkeypatch.setattr(trial, "rehearsal_warnings", rehearsal_warnings)
+    monkeypatch.setattr(trial, "rehearsal_findings", rehearsal_findings)
     with torch.no_grad():
         before, num_frozen = state(), gc.get_freeze_count()
-        result = run(Noisy, skip_export=False)
+        result = run(Noisy, skip_export=False, accept=["export_failed"])
         assert state() == before
     assert gc.get_freeze_count() <= num_frozen  # A frozen cycle would never be freed.
     assert "&lt;i&gt;no inputs" in result._repr_html_()

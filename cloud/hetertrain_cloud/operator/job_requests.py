@@ -141,6 +141,7 @@ def _add_code(
             hub_files=hub_files,
             from_cloud=from_cloud,
             headline=headline if evaluates else None,
+            accept=getattr(a, "accept", ()),
         ) as made:
             num_values = count_values(made.initial_model)
             if is_private:
@@ -202,10 +203,11 @@ def _check_release_metrics(
         raise TaskError(
             f"release_metrics has {lacking[0]!r}, but evaluate returns {', '.join(metrics)}"
         )
-    if is_private:
-        sys.stderr.write(
-            "warning: a private job's release has only its headline metric, as a mean over "
-            "vehicles: release_metrics can name no other\n"
+    headline = specification.get("headline_metric") or wanted[0]
+    if is_private and any(name != headline for name in wanted):
+        raise TaskError(
+            "a private job's release has only its headline metric, as a mean over vehicles: name "
+            "no other in release_metrics"
         )
 
 

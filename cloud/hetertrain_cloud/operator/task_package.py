@@ -5,15 +5,16 @@ from __future__ import annotations
 import importlib.util
 import sys
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from hetertrain.acceptance import Finding, refusal_text, sort_out
 from hetertrain.cli.progress import working
 from hetertrain.core.results.names import Direction
-from hetertrain.errors import SettingsError, TaskError, install_advice
+from hetertrain.errors import FindingsError, SettingsError, TaskError, install_advice
 from hetertrain.logs.signal_task import dbc_files_in
 from hetertrain.ota.compression import compressed_sizes
 from hetertrain.ota.hub_files import check_no_token
@@ -62,15 +63,17 @@ def prepare(
     hub_files: bool = False,
     from_cloud: Collection[str] = (),
     headline: tuple[str | None, Direction | None] | None = (None, None),
+    accept: Collection[str] = (),
 ) -> Iterator[Prepared]:
     """Make a package of a task, after a rehearsal in a sandbox like a vehicle's. ``sample``: data
     as a vehicle has it. ``warm_start``: the weights to begin with. ``exports``: rehearse the export
     too. ``hub_files``: add what the task loads from hubs. The initial model of a private job
     records how suitable the model is. ``from_cloud`` names the parameters that the cloud supplied.
-    ``headline`` is as in ``Rehearsal``.
+    ``headline`` is as in ``Rehearsal``. ``accept`` has the codes of errors that stop nothing.
 
     Raises:
         CredentialError: nobody can sign it.
+        FindingsError: the dry run has proven that the task is wrong.
         PlatformError: this system is neither Linux nor macOS.
         SettingsError: PyTorch is not installed.
         TaskError: it does not work; the message says why.
@@ -89,7 +92,7 @@ def prepare(
     libraries, unchecked = declared_libraries(source)
     libraries = libraries.model_copy(update=imported)
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in unchecked)
-    _check_folder(source, module, files, sample)
+    _settle(_check_folder(source, module, files, sample), accept)
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
         package = Path(folder) / "package"
@@ -114,20 +117,13 @@ def prepare(
         _warn_without_sandbox()
         with working("Starting dry run"):
             found = rehearse(plan)
-        sys.stderr.writelines(f"warning: {printable(text)}\n" for text in found.warnings)
-        declares = found.trains and is_signal_task(found.task, package)
-        if declares:
+        if found.failure:
+            raise TaskError(found.failure)
+        if is_signal_task(found.task, package):
             _warn_of_dbc_files(source)
-        # Released scripts send tasks whose export fails.
-        if found.failure and found.trains and sample is None and not declares:
-            sys.stderr.write(f"warning: no release will work: {printable(found.failure)}\n")
-        elif found.failure:
-            way_out = ". To train it although it cannot be released, give --skip-export"
-            raise TaskError(found.failure + way_out * found.trains)
+        _settle(found.findings, accept)
         if sample is None:
             sys.stderr.write("warning: without --sample, the task was not tried on any data\n")
-        if not exports:
-            sys.stderr.write("warning: the export was not checked, so a release may fail\n")
         yield Prepared(
             found.task,
             package,
@@ -135,6 +131,14 @@ def prepare(
             found.metrics,
             download_bytes=sum(compressed_sizes([package])),
         )
+
+
+def _settle(findings: Iterable[Finding], accept: Collection[str]) -> None:
+    """Print the warnings, and raise a ``FindingsError`` for the errors that are not accepted."""
+    errors, warnings = sort_out(findings, accept)
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in warnings)
+    if errors:
+        raise FindingsError(refusal_text(errors))
 
 
 def _warn_without_sandbox() -> None:
@@ -156,8 +160,8 @@ def _warn_of_dbc_files(source: Path) -> None:
 
 def _check_folder(
     source: Path, module: str, files: Mapping[str, Path], sample: Path | None
-) -> None:
-    """Refuse a folder that would send its sample to the fleet, or that vehicles cannot import."""
+) -> list[Finding]:
+    """Refuse a folder that vehicles cannot import, and find a sample that would be sent in it."""
     if (top := module.partition(".")[0]) in sys.stdlib_module_names:
         raise TaskError(f"vehicles refuse a task named after Python's module {top}: rename it")
     is_plain = source.is_dir() and not (source / "__init__.py").exists()
@@ -168,10 +172,9 @@ def _check_folder(
         and sample
         and any(p.is_relative_to(sample.resolve()) for p in files.values())
     ):
-        text = f"{source} is sent whole, with the sample {sample}: move the data out of it"
-        if is_plain:
-            raise TaskError(f"{text}, or give its task.py as --task")
-        sys.stderr.write(f"warning: {text}\n")  # Released scripts may send such packages.
+        remedy = "Move the data out of it" + ", or give its task.py as --task" * is_plain
+        return [Finding("sample_sent", f"{source} is sent whole, with the sample {sample}", remedy)]
+    return []
 
 
 def _without_texts(plan: Rehearsal, from_cloud: Collection[str]) -> Rehearsal:

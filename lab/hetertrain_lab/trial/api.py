@@ -13,7 +13,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hetertrain.errors import SettingsError, TaskError, install_advice
+from hetertrain.acceptance import TASK_REFUSALS, refusal_text
+from hetertrain.errors import FindingsError, SettingsError, TaskError, install_advice
 from hetertrain.systems import MACOS, require_linux
 from hetertrain_lab import NEEDS
 from hetertrain_lab.trial.result import TrialResult
@@ -47,6 +48,7 @@ def try_task(
     privacy: Mapping[str, Any] | None = None,
     seed: int = 1,
     skip_export: bool = False,
+    accept: Iterable[str] = (),
     output: Path | str | None = None,
     parallel: bool = False,
 ) -> TrialResult:
@@ -81,6 +83,7 @@ def try_task(
         privacy: other keys of a job's ``[privacy]``. Any key makes the job private.
         seed: the seed of the simulation.
         skip_export: do not check the model's export.
+        accept: the codes of errors that do not fail the trial, such as ``["split_unstable"]``.
         output: a folder for the report and the model. By default, no file is kept.
         parallel: train the baselines in two worker processes, as the command does. The task must
             be given by its path or name, and a script needs ``if __name__ == "__main__"``.
@@ -89,6 +92,7 @@ def try_task(
         The fleet's metrics, curves and best model.
 
     Raises:
+        FindingsError: the trial has proven that the task is wrong. It has the ``result``.
         SettingsError: an argument is invalid, the data cannot be used, or the extra is missing.
         TaskError: the task cannot be loaded, or raises an exception.
         TrainError: the loss or the weights are not finite.
@@ -96,6 +100,9 @@ def try_task(
     if isinstance(task, str) and task.startswith("__main__:"):  # No other process can import it.
         task, parallel = getattr(sys.modules["__main__"], task.partition(":")[2], task), False
     _check_call(task, parallel=parallel)
+    accept = (accept,) if isinstance(accept, str) else tuple(accept)
+    if not TASK_REFUSALS.keys() >= set(accept):
+        raise SettingsError(f"only these codes can be accepted: {', '.join(sorted(TASK_REFUSALS))}")
     if secure_aggregation and (epsilon is not None or (privacy or {}).get("epsilon") is not None):
         raise SettingsError(
             "use --epsilon or --secure-aggregation: a job with epsilon has masks too, and its "
@@ -135,6 +142,7 @@ def try_task(
             | ({} if epsilon is None else {"epsilon": epsilon}),
             seed=whole_number("seed", seed, 0) or 0,
             exports=not skip_export,
+            accept=accept,
             directory=Path(scratch, "output") if output is None else Path(output).expanduser(),
             is_parallel=parallel,
         )
@@ -149,6 +157,10 @@ def try_task(
         result.details.update(report=None, model=None)
     if output is None or is_frame or isinstance(task, type):  # No command could name them.
         result.details["next"] = None
+    if result.errors:
+        refusal = FindingsError(refusal_text(result.errors))
+        refusal.result = result
+        raise refusal
     return result
 
 

@@ -9,10 +9,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from hetertrain.acceptance import Finding
 from hetertrain.cli.progress import working
 from hetertrain.errors import SettingsError
 from hetertrain.logs import cache_files
-from hetertrain.skipped import Skipped, listening, summary
+from hetertrain.skipped import Skipped, findings, listening
 from hetertrain.text import printable
 from hetertrain_lab.sim.arrival import is_one_table, series_in
 from hetertrain_lab.sim.dealing import deal_table
@@ -127,8 +128,8 @@ def from_folders(folders: Folders, directory: Path, *, arrives: bool) -> TrialDa
 
 
 @contextmanager
-def reading_data() -> Iterator[Callable[[], list[str]]]:
-    """Cache the logs that tasks read; yield a function that describes what they have skipped."""
+def reading_data() -> Iterator[Callable[[], list[Finding]]]:
+    """Cache the logs that tasks read; yield a function that judges what they have skipped."""
     files: dict[str, Skipped] = {}
 
     def note(skipped: Skipped) -> None:
@@ -137,4 +138,4 @@ def reading_data() -> Iterator[Callable[[], list[str]]]:
             files[path] = replace(skipped, path=path)
 
     with cache_files.using(cache_files.user_folder()), listening(note):
-        yield lambda: summary(list(files.values()))
+        yield lambda: findings(list(files.values()))

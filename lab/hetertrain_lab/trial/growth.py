@@ -8,6 +8,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from hetertrain.acceptance import Finding, suspicion
 from hetertrain.task import Node
 from hetertrain.task.device import forked_rng
 from hetertrain_lab.sim.arrival import GrowingFolder, with_share
@@ -20,8 +21,11 @@ VEHICLES_MAX = 3
 """A vehicle with few trips may keep a random split by chance, so several are examined."""
 
 
-def growth_warnings(probe: Probe) -> list[str]:
-    """Compare vehicles' splits of half their data and of all of it. This never raises."""
+def growth_warnings(probe: Probe) -> list[Finding]:
+    """Compare vehicles' splits of half their data and of all of it. This never raises.
+
+    A difference is only a warning, because the real vehicles' data may not grow.
+    """
     largest = sorted(probe.nodes, key=lambda node: -probe.examples[node.id])
     with forked_rng(None), tempfile.TemporaryDirectory(prefix="hetertrain-growth-") as folder:
         for node in islice(largest, VEHICLES_MAX):
@@ -29,13 +33,14 @@ def growth_warnings(probe: Probe) -> list[str]:
                 fleet = probe.new_task()
                 stages = _stages(probe, node, Path(folder))
                 earlier, later = (read_split(fleet.trainer(each)) for each in stages)
-                if count := count_moved(earlier, later):
-                    return [
+                if count := count_moved(earlier, later)[0]:
+                    text = (
                         f"growing data moves rows across the split: {count} of the "
                         f"{len(later.held_out)} held-out rows of {fleet.name(node)} were training "
                         "rows when it had half of its data, so the metrics are too good. A fixed "
-                        f"seed does not prevent that. {BY_KEY}"
-                    ]
+                        "seed does not prevent that"
+                    )
+                    return [suspicion("split_grows", text, BY_KEY)]
     return []
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import torch
 
+from hetertrain.acceptance import Finding
 from hetertrain.cli.progress import track, working
 from hetertrain.core.description import differing
 from hetertrain.errors import TaskError
@@ -25,9 +26,11 @@ from hetertrain_lab.trial.fits.own_fits import OwnFits
 from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.timing import time_step
 
-SHARED_MODEL = (
-    "model() returns the same parameters each time, so all simulated vehicles would train one "
-    "model: build a new one there, or return copy.deepcopy(model)"
+SHARED_MODEL = Finding(
+    "model_shared",
+    "model() returns the same parameters each time, so all simulated vehicles would train "
+    "one model",
+    "Build a new one there, or return copy.deepcopy(model)",
 )
 NONE_HELD_OUT = "no held-out examples (add trips or drives, or hold out a larger share)"
 
@@ -49,7 +52,7 @@ class Probe:
     examples: dict[str, int] = field(default_factory=dict)
     """The number of training examples of each vehicle that can train, by id."""
     has_batch_norm: bool = False
-    warnings: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
 
     def new_task(self) -> FleetTask:
         """Build the task with the probed parameters."""
@@ -91,7 +94,7 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
     of_job = FleetTask(settings.task, settings.parameters, MODEL_SEED, names)
     is_shared = fleet.shares_weights_with(of_job)
     if is_shared and settings.is_in_memory:  # Training would also overwrite the caller's model.
-        raise TaskError(SHARED_MODEL)
+        raise TaskError(str(SHARED_MODEL))
     if differing(fleet.frozen, of_job.frozen):  # Other frozen tensors would not fit a job's model.
         fleet, learning = of_job, learning.model_copy(update={"model_seed": MODEL_SEED})
     left_out, failures, examples = {}, {}, {}
@@ -129,7 +132,7 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
         typical=sorted(nodes, key=lambda node: examples[node.id])[len(nodes) // 2],
         examples={node.id: examples[node.id] for node in nodes},
         has_batch_norm=fleet.has_batch_norm,
-        warnings=(SHARED_MODEL,) * is_shared + fits.warnings(),
+        findings=(SHARED_MODEL,) * is_shared + fits.findings(),
     )
 
 

@@ -1,5 +1,5 @@
-"""The rehearsal of ``hetertrain try``. It only warns, because a trial is also for tasks that are
-not ready to be sent, and for machines without a sandbox.
+"""The rehearsal of ``hetertrain try``. It raises nothing, so that the trial can still measure a
+task that is not ready to be sent. It also runs on machines without a sandbox.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 from warnings import catch_warnings
 
+from hetertrain.acceptance import Finding, suspicion
 from hetertrain.errors import TaskError
 from hetertrain.ota.hub_files import FLAG
 from hetertrain.ota.packages import files_of, import_root, locate, unpack_archive, write_archive
@@ -34,34 +35,36 @@ from hetertrain_lab.trial.process_state import IN_MEMORY
 from hetertrain_vehicle.training.rehearsal import run_stages
 
 REFUSED = "job create would refuse this task"
+HUB_FILES = suspicion(
+    "hub_files", f"the task loads files from a hub: give {FLAG} and --sample to job create"
+)
 
 
-def library_warnings(reference: str) -> list[str]:
+def library_findings(reference: str) -> list[Finding]:
     """Check a task's libraries before it is imported, which would fail less clearly."""
     try:
         source = Path(reference.partition(":")[0])
-        warnings = declared_libraries(source.resolve())[1] if source.exists() else []
+        unchecked = declared_libraries(source.resolve())[1] if source.exists() else []
     except (OSError, TaskError) as error:
-        warnings = [f"{REFUSED}: {error}"]
-    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in warnings)
-    return warnings
+        return _announced([Finding("dry_run_failed", f"{REFUSED}: {error}")])
+    return _announced([suspicion("library_unchecked", text) for text in unchecked])
 
 
-def rehearsal_warnings(
+def rehearsal_findings(
     reference: str,
     parameters: Mapping[str, Any],
     node: Node,
     *,
     exports: bool = True,
     original: Path | None = None,
-) -> list[str]:
+) -> list[Finding]:
     """Rehearse a task with one vehicle's data, as ``job create --sample`` does; return what that
     would say. If it cannot train in the sandbox, it is rehearsed without. The sandbox follows no
     link, so it reads the ``original`` folder if the node's has links to one. A class that exists
     only in this process is rehearsed here.
     """
     with tempfile.TemporaryDirectory(prefix="hetertrain-rehearsal-") as name:
-        folder, warnings = Path(name), []
+        folder, findings = Path(name), []
         plain = Rehearsal(
             task=reference,
             code=None,
@@ -74,19 +77,30 @@ def rehearsal_warnings(
             with exporter_silenced():
                 found = rehearse_here(plain, run_stages)
         elif weak := weaknesses(allow_older_landlock=True):
-            warnings.append(f"the dry run did not use a vehicle's sandbox ({weak[0]})")
+            text = f"the dry run did not use a vehicle's sandbox ({weak[0]})"
+            findings.append(suspicion("sandbox_unavailable", text))
             found = rehearse(plain)
-        elif not (found := _in_sandbox(plain, folder, original)).trains:
+        elif (found := _in_sandbox(plain, folder, original)).failure:
             sys.stderr.write("Dry run: retrying without the sandbox\n")
-            if (outside := rehearse(plain)).trains:
-                warnings.append(_refusal(reference, found.failure))
+            if not (outside := rehearse(plain)).failure:
+                # A task that finds its own data may find a vehicle's, or be installed there.
+                is_proven = found.is_certain and (
+                    node.data_directory or PASS_FOLDER in found.failure
+                )
+                refusal = Finding("dry_run_failed", _refusal(reference, found.failure))
+                findings.append(refusal.proven_if(is_proven))
                 found = outside
     if found.failure:
-        warnings.append(f"{REFUSED}: {found.failure}")
-    warnings += found.warnings
-    # The report repeats them, but takes minutes.
-    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in warnings)
-    return warnings
+        refusal = Finding("dry_run_failed", f"{REFUSED}: {found.failure}")
+        findings.append(refusal.proven_if(found.is_certain))
+    # The trial hears the readers itself, on all vehicles.
+    return _announced(findings + [e for e in found.findings if not e.code.startswith("data_")])
+
+
+def _announced(findings: list[Finding]) -> list[Finding]:
+    """Print findings at once. The report repeats them, but takes minutes."""
+    sys.stderr.writelines(f"{each.severity}: {printable(str(each))}\n" for each in findings)
+    return findings
 
 
 @contextmanager
@@ -119,8 +133,7 @@ def _in_sandbox(plan: Rehearsal, folder: Path, original: Path | None) -> Rehears
         outside = replace(plan, task=f"{module}:{class_name}", code=import_root(source))
         if FLAG in found.failure and (fetched := fetch_hub_files(replace(outside, source=source))):
             found = _packaged(plan, folder / "with-hub-files", fetched)
-            advice = f"the task loads files from a hub: give {FLAG} and --sample to job create"
-            found = replace(found, warnings=(advice, *found.warnings))
+            found = replace(found, findings=(HUB_FILES, *found.findings))
     except (OSError, TaskError) as error:
         return Rehearsed(failure=str(error))
     return found

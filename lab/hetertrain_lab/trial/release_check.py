@@ -10,13 +10,14 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from hetertrain.acceptance import Finding, suspicion
 from hetertrain.cli.progress import working
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.export.verification import Verification
 from hetertrain.ota.task_process import judge_export
 from hetertrain.task import Task
 from hetertrain.task.device import forked_rng
-from hetertrain.task.failures import definition_of, describe
+from hetertrain.task.failures import describe
 from hetertrain_lab.trial.probe import Probe
 from hetertrain_lab.trial.rehearsal import exporter_silenced
 from hetertrain_vehicle.training import inspection
@@ -24,8 +25,9 @@ from hetertrain_vehicle.training.inspection.files import OTHER_FILE, FileFinding
 from hetertrain_vehicle.training.inspection.rebuilt import (
     NOT_COMPARED,
     OTHER_MODEL,
-    Finding,
+    Located,
     Rebuilt,
+    placed,
     rebuild,
 )
 from hetertrain_vehicle.training.real_calls import RealCalls
@@ -38,41 +40,47 @@ EPOCH_SECONDS_MAX, VEHICLES_MAX = 5.0, 32
 def check_release(
     probe: Probe,
     best: Checkpoint,
-    earlier: Sequence[str],
+    earlier: Sequence[Finding],
     *,
     progress: Progress | None = None,
     is_trained: bool = False,
-) -> tuple[list[str], list[str]]:
+) -> tuple[list[Finding], list[str]]:
     """Compare the best version with its release: the rebuilt model on the data of the dry run's
     vehicle, and the files of a task's own export on that of up to 32 vehicles.
 
     Args:
         probe: the trial's task and vehicles.
         best: the best version.
-        earlier: the trial's warnings so far.
+        earlier: the trial's findings so far.
         progress: how far the dry run's vehicle has trained, if that is known.
         is_trained: whether the trial was long enough for its metrics to rank anything.
 
     Returns:
-        The warnings, in which these replace the dry run's on the same subject, and remarks.
+        The findings, in which these replace the dry run's on the same subject, and remarks.
     """
-    warnings, files = list(earlier), FileFindings()
+    found, files = list(earlier), FileFindings()
     with forked_rng(None):
         try:
             rebuilt, of_model = _inspect_model(probe, best, progress)
         except Exception as error:  # the user's code may raise anything
-            return warnings, [_sentence(f"{NOT_COMPARED}: {describe(error)}")]
+            return found, [_sentence(f"{NOT_COMPARED}: {describe(error)}")]
         kind, replaced = type(rebuilt.task), [OTHER_MODEL] * bool(of_model)
         if probe.settings.exports and kind.export is not Task.export:
             try:
                 files = _inspect_files(probe, rebuilt, is_trained=is_trained)
                 replaced.append(OTHER_FILE)
             except Exception as error:  # the user's code may raise anything
-                warnings.append(f"the best model could not be exported here: {describe(error)}")
-    warnings = [each for each in warnings if not each.startswith(tuple(replaced))]
-    for text, method in (*files.still_true(of_model), *((w, kind.export) for w in files.warnings)):
-        warnings.append(f"{text} ({place})" if (place := definition_of(method)) else text)
-    return warnings, [_sentence(each) for each in (*rebuilt.notes, *files.notes)]
+                text = f"the best model could not be exported here: {describe(error)}"
+                found.append(suspicion("export_failed", text))
+    new = [placed(*each) for each in files.merged(of_model, kind.export)]
+    # job create would repeat an error of the dry run, so only another error replaces it.
+    proven = {each.code for each in new if each.is_error}
+    kept = [
+        each
+        for each in found
+        if not each.text.startswith(tuple(replaced)) or (each.is_error and each.code not in proven)
+    ]
+    return kept + new, [_sentence(each) for each in (*rebuilt.notes, *files.notes)]
 
 
 def _sentence(note: str) -> str:
@@ -81,7 +89,7 @@ def _sentence(note: str) -> str:
 
 def _inspect_model(
     probe: Probe, best: Checkpoint, progress: Progress | None
-) -> tuple[Rebuilt, list[Finding]]:
+) -> tuple[Rebuilt, list[Located]]:
     fleet, real = probe.new_task(), RealCalls()
     trainer = fleet.trainer(probe.sound)
     trainer.load(best.vector, best.integers)
@@ -92,7 +100,9 @@ def _inspect_model(
         trainer.progress = progress
     inspection.finish_epoch(trainer, EPOCH_SECONDS_MAX)
     trainer.load(best.vector, best.integers)
-    rebuilt = Rebuilt(trainer, fleet.new_task(), real.calls, evaluates=True)
+    rebuilt = Rebuilt(
+        trainer, fleet.new_task(), real.calls, evaluates=True, exports=probe.settings.exports
+    )
     return rebuilt, rebuilt.inspect(values.learnt(fleet.new_task()))
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hetertrain.acceptance import Finding
 from hetertrain.text import printable
 
 if TYPE_CHECKING:
@@ -37,6 +38,9 @@ class TrialResult:
     """Whether the run is too short to rank the fleet, its baselines or compared values."""
     warnings: tuple[str, ...] = ()
     """What may be wrong with the task, its data or the run."""
+    errors: tuple[Finding, ...] = ()
+    """What is proven wrong, each with a ``code``, a ``text`` and a ``remedy``. Only the result of a
+    ``FindingsError`` has any."""
     details: dict[str, Any] = field(repr=False)
     """All that ``hetertrain try --json`` has as ``results``, such as ``forecast``."""
     _overview: Overview = field(repr=False)

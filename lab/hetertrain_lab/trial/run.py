@@ -17,6 +17,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from hetertrain.acceptance import Finding, sort_out, suspicion
 from hetertrain.cli.progress import track, working
 from hetertrain.text import printable
 from hetertrain.transport.mosquitto import raise_open_files_limit
@@ -71,7 +72,7 @@ from hetertrain_lab.trial.growth import growth_warnings
 from hetertrain_lab.trial.model_file import MODEL_FILE, check_model_file, write_model_file
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
 from hetertrain_lab.trial.probe import Probe, probe_task
-from hetertrain_lab.trial.rehearsal import library_warnings, rehearsal_warnings
+from hetertrain_lab.trial.rehearsal import HUB_FILES, library_findings, rehearsal_findings
 from hetertrain_lab.trial.release_check import check_release
 from hetertrain_lab.trial.result import TrialResult
 from hetertrain_lab.trial.settings import SIZES, TrialSettings, check_settings
@@ -84,14 +85,15 @@ OPEN_FILES = 10_240
 
 
 def conduct(asked: TrialSettings) -> TrialResult:
-    """Train the fleet and its baselines, and write the report and the best model.
+    """Train the fleet and its baselines, and write the report and the best model. The result has
+    the errors that were found.
 
     Raises:
         SettingsError, TaskError, TrainError: the data or the task cannot be used.
     """
     check_settings(settings := asked)
     raise_open_files_limit(OPEN_FILES)
-    warnings = library_warnings(asked.task)
+    findings = library_findings(asked.task)
     if asked.compare:
         settings = with_compared_option(asked)
     if settings.compare == SIZES:
@@ -114,9 +116,9 @@ def conduct(asked: TrialSettings) -> TrialResult:
         sys.stderr.writelines(f"{printable(line)}\n" for line in data.summary.splitlines())
         if privacy is not None:
             probe = probe_task(settings, data)
-            return _run_private(probe, data, privacy, warnings + _rehearse(probe, data), skipped)
+            return _run_private(probe, data, privacy, findings + _rehearse(probe, data), skipped)
         chosen, rehearsed = _train(settings, data)
-        return _conclude(asked, chosen, data, [*warnings, *rehearsed, *skipped()])
+        return _conclude(asked, chosen, data, [*findings, *rehearsed, *skipped()])
 
 
 def _find_folders(settings: TrialSettings) -> Folders | None:
@@ -133,25 +135,25 @@ def _check_schedule(settings: TrialSettings) -> None:
         parse_scenario({"name": "trial", "days": MONTH_DAYS, "vehicles": [group]})
 
 
-def _train(settings: TrialSettings, data: TrialData) -> tuple[Chosen, list[str]]:
-    """Run the fleets. Return the one to report, and the warnings of its dry run."""
+def _train(settings: TrialSettings, data: TrialData) -> tuple[Chosen, list[Finding]]:
+    """Run the fleets. Return the one to report, and the findings of its dry run."""
     if settings.compare not in ("", SIZES):
         chosen = compare_values(settings, data, _plan)
         return chosen, _rehearse(chosen.sample.probe, data)
     probe = probe_task(replace(settings, compare="", compare_values=()), data)
-    warnings = _rehearse(probe, data)
+    findings = _rehearse(probe, data)
     sample = run_fleet(probe, _plan([probe]))
     if settings.compare:
-        return compare_sizes(sample, settings.compare_values), warnings
-    return single_value(sample, data), warnings
+        return compare_sizes(sample, settings.compare_values), findings
+    return single_value(sample, data), findings
 
 
 def _run_private(
     probe: Probe,
     data: TrialData,
     privacy: PrivacyOptions,
-    warnings: list[str],
-    skipped: Callable[[], list[str]],
+    findings: list[Finding],
+    skipped: Callable[[], list[Finding]],
 ) -> TrialResult:
     settings = probe.settings
     with working("Loading the vehicles"):
@@ -159,14 +161,19 @@ def _run_private(
     cost = trial.compare(privacy, probe)
     run, name = cost.noisy, cost.headline.name
     assert run.model is not None, "the trial has set it"
-    warnings, notes = check_release(probe, run.model, warnings)
+    findings, notes = check_release(probe, run.model, findings)
+    errors, warnings = sort_out([*findings, *skipped()], settings.accept)
     sys.stderr.writelines(f"{printable(each)}\n" for each in notes)
-    cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *skipped(), *cost.warnings))))
+    cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *cost.warnings))))
     model, file = write_model_file(probe, run.model)
-    page = write_privacy_report(cost, settings.directory)
+    page = write_privacy_report(
+        replace(cost, warnings=_led_by(errors, cost.warnings)), settings.directory
+    )
     curves = _curves({name: list(run.curve.items())}, run.training)
     details: dict[str, Any] = (
-        cost.results() | _outputs(page, probe, data, None, cost.bounds) | {"curves": curves}
+        cost.results()
+        | _outputs(page, probe, data, findings, errors, None, cost.bounds)
+        | {"curves": curves}
     )
     return TrialResult(
         vehicles=details["vehicles"],
@@ -176,6 +183,7 @@ def _run_private(
         curves=curves,
         model=model,
         warnings=tuple(cost.all_warnings()),
+        errors=tuple(errors),
         details=details,
         _overview=privacy_overview(cost),
         _file=file,
@@ -183,20 +191,21 @@ def _run_private(
 
 
 @working("Starting dry run")
-def _rehearse(probe: Probe, data: TrialData) -> list[str]:
-    """Rehearse the task, and return the warnings about it and its data."""
+def _rehearse(probe: Probe, data: TrialData) -> list[Finding]:
+    """Rehearse the task, and return the findings about it and its data."""
     settings, sound = probe.settings, probe.sound
     original = data.originals.get(sound.id)
-    warnings = rehearsal_warnings(
+    findings = rehearsal_findings(
         settings.task, settings.parameters, sound, exports=settings.exports, original=original
     )
-    warnings += (*probe.warnings, *data.warnings)
+    findings += (*probe.findings, *(suspicion("sample_limited", text) for text in data.warnings))
     if settings.days is not None:
-        warnings += growth_warnings(probe)
+        findings += growth_warnings(probe)
     if probe.left_out:
         reasons = by_reason(probe.left_out, data.names)
-        warnings.append(f"{len(probe.left_out)} left out, unable to train: {reasons}")
-    return warnings
+        text = f"{len(probe.left_out)} left out, unable to train: {reasons}"
+        findings.append(suspicion("vehicles_left_out", text))
+    return findings
 
 
 def _plan(probes: Sequence[Probe]) -> Timing:
@@ -211,7 +220,7 @@ def _plan(probes: Sequence[Probe]) -> Timing:
 
 
 def _conclude(
-    asked: TrialSettings, chosen: Chosen, data: TrialData, warnings: list[str]
+    asked: TrialSettings, chosen: Chosen, data: TrialData, findings: list[Finding]
 ) -> TrialResult:
     """Add a forecast and baselines to a run, and write its report and its model."""
     run, sample, comparison = chosen.fleet, chosen.sample, chosen.comparison
@@ -220,9 +229,10 @@ def _conclude(
     if asked.days is not None and not run.is_in_turns:
         traffic = measured_traffic(run.scheduled, run.result)
         remarks.append(f"In the simulated fleet of {run.size}, {traffic.text}.")
-    warnings, notes = check_release(
-        run.probe, run.model, warnings, progress=sample.progress, is_trained=not run.too_short
+    findings, notes = check_release(
+        run.probe, run.model, findings, progress=sample.progress, is_trained=not run.too_short
     )
+    errors, warnings = sort_out(findings, asked.accept)
     remarks += notes
     references = references_of(run, SECONDS)
     found = _baselines(references, is_parallel=asked.is_parallel)
@@ -249,7 +259,8 @@ def _conclude(
         ranks=not too_short,
     )
     model, file = write_model_file(run.probe, run.model)
-    page, curves = write_report(report, asked.directory), _curves(run.curves, run.training)
+    page = write_report(replace(report, warnings=_led_by(errors, report.warnings)), asked.directory)
+    curves = _curves(run.curves, run.training)
     details: dict[str, Any] = _figures(report) | {
         "fleet_vehicles": run.size,
         "sample": sample.figure,
@@ -273,7 +284,7 @@ def _conclude(
         **run.timing.results(),
         **run.updates.results(),
         "comparison": None if comparison is None else comparison.results(),
-        **_outputs(page, run.probe, data, verdict.next_trial(asked)),
+        **_outputs(page, run.probe, data, findings, errors, verdict.next_trial(asked)),
         "curves": curves,
     }
     return TrialResult(
@@ -285,10 +296,16 @@ def _conclude(
         model=model,
         is_too_short=bool(too_short),
         warnings=report.warnings,
+        errors=tuple(errors),
         details=details,
         _overview=overview(report),
         _file=file,
     )
+
+
+def _led_by(errors: Sequence[Finding], warnings: Sequence[str]) -> tuple[str, ...]:
+    """Return the notices of the report's page."""
+    return (*(f"Error {each.code}: {each}" for each in errors), *warnings)
 
 
 def _report(chosen: Chosen, traffic: Traffic, warnings: list[str]) -> Report:
@@ -343,18 +360,24 @@ def _outputs(
     page: Path,
     probe: Probe,
     data: TrialData,
+    findings: Sequence[Finding],
+    errors: Sequence[Finding],
     following: TrialSettings | None,
     bounds: tuple[float, float] | None = None,
 ) -> dict[str, object]:
-    """Return the paths of the outputs, and the command for the ``following`` trial or the job."""
+    """Return the paths of the outputs, and the errors. Without any, add the command for the
+    ``following`` trial or the job.
+    """
     settings, sample = (
         probe.settings,
         data.originals.get(probe.sound.id, probe.sound.data_directory),
     )
+    job = job_command(settings, sample, bounds, hub_files=HUB_FILES in findings)
     return {
+        "errors": [asdict(each) for each in errors],
         "report": str(page.resolve()),
         "model": str((settings.directory / MODEL_FILE).resolve()),
-        "next": try_command(following) if following else job_command(settings, sample, bounds),
+        "next": None if errors else try_command(following) if following else job,
     }
 
 

@@ -66,6 +66,8 @@ class TrialSettings:
     """All vehicles have the same step time and link."""
     explains: bool = False
     """Run the controls that find out why the fleet is behind the pooled model."""
+    accept: tuple[str, ...] = ()
+    """The codes of the errors that do not fail the trial."""
     is_parallel: bool = True
     """Whether worker processes train the baselines."""
 

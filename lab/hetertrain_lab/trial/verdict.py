@@ -106,6 +106,7 @@ def try_command(settings: TrialSettings) -> str:
         "equal_hardware": settings.equal_hardware,
         "explain": settings.explains,
         "skip_export": not settings.exports,
+        "accept": settings.accept,
         "seed": settings.seed != usual.seed and str(settings.seed),
         "output": settings.directory != usual.directory and settings.directory,
     }
@@ -113,7 +114,11 @@ def try_command(settings: TrialSettings) -> str:
 
 
 def job_command(
-    settings: TrialSettings, sample: Path | None, bounds: tuple[float, float] | None = None
+    settings: TrialSettings,
+    sample: Path | None,
+    bounds: tuple[float, float] | None = None,
+    *,
+    hub_files: bool = False,
 ) -> str:
     """Return the command that starts a job from a trial's model, with one vehicle's data."""
     flags = {
@@ -121,6 +126,8 @@ def job_command(
         "set": settings.parameters,
         "sample": sample,
         "skip_export": not settings.exports,
+        "hub_files": hub_files,
+        "accept": settings.accept,
         # No privacy budget covers what a trial's model has learnt.
         "initial_model": not settings.privacy and settings.directory / MODEL_FILE,
         "bounds": bounds and f"{bounds[0]:g}:{bounds[1]:g}",
@@ -138,6 +145,8 @@ def _command(start: Iterable[str], flags: Mapping[str, object]) -> str:
         flag = f"--{name.replace('_', '-')}"
         if isinstance(value, Mapping):
             words += [word for key in value for word in (flag, f"{key}={value[key]}")]
+        elif isinstance(value, tuple):
+            words += [word for each in value for word in (flag, each)]
         elif str(value).startswith("-"):  # As a word of its own, it would be taken for a flag.
             words.append(f"{flag}={value}")
         elif value:

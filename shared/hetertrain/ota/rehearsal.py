@@ -15,6 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from hetertrain.acceptance import Finding, suspicion
 from hetertrain.bundles import own_bundle
 from hetertrain.core.results.names import Direction
 from hetertrain.errors import TaskError
@@ -95,16 +96,13 @@ class Rehearsed:
 
     task: str = ""
     """As ``module:Class``; empty: it failed before the export."""
-    warnings: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
     metrics: tuple[str, ...] | None = None
     """Those that ``evaluate`` returns; None: there was no data."""
     failure: str = ""
-    """The stage, the cause, the task's line and a remedy; empty: the task may be sent."""
-
-    @property
-    def trains(self) -> bool:
-        """Whether all stages before the export have passed."""
-        return bool(self.task)
+    """The stage, the cause, the task's line and a remedy, if it failed before the export."""
+    is_certain: bool = True
+    """Whether the failure is the task's, and not perhaps this machine's."""
 
 
 def show_stage(stage: str) -> None:
@@ -114,7 +112,7 @@ def show_stage(stage: str) -> None:
 
 def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) -> Rehearsed:
     """Run all stages in one process. An export that may fail only on this machine, for lack of a
-    library or of time, gives a warning instead of a failure.
+    library or of time, gives a warning instead of an error.
     """
     node, sandbox = plan.node, None
     data = None if node is None else node.data_directory
@@ -140,7 +138,8 @@ def _judge(plan: Rehearsal, outcome: stages.Outcome) -> Rehearsed:
     found, cause = Rehearsed(), printable(failure)
     if (answer := outcome.answer) is not None:
         metrics = None if answer["metrics"] is None else tuple(answer["metrics"])
-        found = Rehearsed(task=answer["task"], warnings=tuple(answer["warnings"]), metrics=metrics)
+        findings = tuple(Finding(**each) for each in answer["findings"])
+        found = Rehearsed(task=answer["task"], findings=findings, metrics=metrics)
         if (state := answer.get("state")) is not None:
             listed = printable(first_of(state, STATES_SHOWN)) or "none declared or found"
             sys.stderr.write(f"Dry run: lasting state beside the model: {listed}\n")
@@ -151,10 +150,16 @@ def _judge(plan: Rehearsal, outcome: stages.Outcome) -> Rehearsed:
         return found
     if advice := _left_out(plan, cause):
         cause = f"{without_remedy(cause)}. {advice}"
-    if found.trains and not (outcome.is_certain and outcome.stage == Stage.EXPORT):
-        warning = f"a release may fail: the dry run could not {outcome.stage} here: {cause}"
-        return replace(found, warnings=(*found.warnings, warning))
-    return replace(found, failure=f"the dry run failed to {outcome.stage or 'start'}: {cause}")
+    failure = f"the dry run failed to {outcome.stage or 'start'}: {cause}"
+    if not found.task:
+        return replace(found, failure=failure, is_certain=outcome.is_certain)
+    if outcome.is_certain and outcome.stage == Stage.EXPORT:
+        remedy = "To train it although it cannot be released, give --skip-export"
+        last = Finding("export_failed", failure, remedy)
+    else:
+        text = f"a release may fail: the dry run could not {outcome.stage} here: {cause}"
+        last = suspicion("export_failed", text)
+    return replace(found, findings=(*found.findings, last))
 
 
 def _offset_text(heads: Mapping[str, int]) -> str:

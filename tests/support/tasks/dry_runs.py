@@ -11,8 +11,12 @@ from hetertrain_vehicle.training.rehearsal import run_stages
 MODULE = "rehearsed_in_a_test"
 
 
-def dry_run(task_class, scratch, *, node=Node(id="car"), exports=False):  # noqa: B008
-    """Return the warnings of a dry run that passes."""
+def dry_run(task_class, scratch, **options):
+    """Return the findings of a dry run that passes, as text."""
+    return list(map(str, findings_of(task_class, scratch, **options)))
+
+
+def findings_of(task_class, scratch, *, node=Node(id="car"), exports=False):  # noqa: B008
     sys.modules[MODULE] = module = types.ModuleType(MODULE)
     module.Mine = task_class
     plan = Rehearsal(task=f"{MODULE}:Mine", code=None, scratch=scratch, node=node, exports=exports)
@@ -22,4 +26,4 @@ def dry_run(task_class, scratch, *, node=Node(id="car"), exports=False):  # noqa
     finally:
         del sys.modules[MODULE]
     assert not found.failure, found.failure
-    return list(found.warnings)
+    return list(found.findings)

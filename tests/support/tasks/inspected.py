@@ -7,7 +7,11 @@ from hetertrain_vehicle.training import inspection
 from hetertrain_vehicle.training.trainer import Trainer
 
 
-def warnings_of(task, node=None, *, is_private=False):
+def warnings_of(task, node=None, **options):
+    return list(map(str, findings_of(task, node, **options)))
+
+
+def findings_of(task, node=None, *, is_private=False):
     frozen = inspection.inspect_frozen(task, build_model(task, None), type(task))
     trainer = Trainer(task, node or Node(id="car"))
     for _ in range(2):
@@ -23,4 +27,4 @@ def warnings_of(task, node=None, *, is_private=False):
         return found
     assert inspection.finish_epoch(trainer, 0.1) is None
     rebuilt = inspection.Rebuilt(trainer, copy(task), (), evaluates=examples != 0)
-    return [text for text, _ in rebuilt.inspect(values.learnt(task))] + rebuilt.notes
+    return [finding for finding, _ in rebuilt.inspect(values.learnt(task))] + rebuilt.notes

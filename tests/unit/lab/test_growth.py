@@ -35,7 +35,8 @@ def warnings_of(tmp_path):
         table(2, levels=levels).to_csv(file := tmp_path / "data.csv", index=False)
         with restored_state(), importable(write_task(tmp_path, split, more)) as task:
             settings = TrialSettings(task=task, data=file, by="car", directory=tmp_path, days=3)
-            return growth_warnings(probe_task(settings, from_table(file, "car", 2, tmp_path / "d")))
+            probe = probe_task(settings, from_table(file, "car", 2, tmp_path / "d"))
+            return list(map(str, growth_warnings(probe)))
 
     return grown
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -14,6 +15,8 @@ from sklearn import preprocessing as sk
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.compose import make_column_transformer
 from sklearn.decomposition import PCA
+from sklearn.feature_extraction import DictVectorizer
+from sklearn.feature_extraction.text import CountVectorizer, TfidfVectorizer
 from sklearn.impute import SimpleImputer
 from sklearn.model_selection import GroupShuffleSplit, train_test_split
 from sklearn.pipeline import make_pipeline
@@ -21,7 +24,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hetertrain import Task, try_task
-from hetertrain.errors import TaskError
+from hetertrain.errors import FindingsError, TaskError
 from hetertrain_lab.trial import run
 from hetertrain_lab.trial.data import TrialData
 from hetertrain_lab.trial.probe import probe_task
@@ -83,13 +86,17 @@ def task_with(prepare, **attributes):
         def evaluate(self, model, _node):
             return {"loss": model(torch.ones(1)).abs().sum()}
 
-    return type("Prepared", (Prepared,), attributes)
+    return type("Prepared", (Prepared,), {"__module__": __name__, **attributes})
 
 
 def warnings_of(task):
+    return tuple(map(str, findings_of(task)))
+
+
+def findings_of(task):
     with restored_state(), importable(task) as reference:
         settings = TrialSettings(task=reference, directory=Path())
-        return probe_task(settings, TrialData(num_vehicles=3)).warnings
+        return probe_task(settings, TrialData(num_vehicles=3)).findings
 
 
 def standardised(values, **options):
@@ -167,6 +174,18 @@ ENCODERS = {
     "codes, of a Categorical": lambda rows: pd.Categorical(rows.state).codes,
     "unique": numbered,
     "unique, sorted": lambda rows: numbered(rows, sorted),
+    "unique, of NumPy": lambda rows: np.unique(rows.state, return_inverse=True)[1],
+    "unique, as a list": lambda rows: list(map(list(np.unique(rows.state)).index, rows.state)),
+    "sorted(set": lambda rows: list(map(sorted(set(rows.state)).index, rows.state)),
+    "sorted(set, of counts": lambda rows: list(map(sorted(Counter(rows.state)).index, rows.state)),
+    "sorted(set, one-hot": lambda rows: np.eye(4)[
+        [sorted({*rows.state}).index(rows.state[0])] * 99
+    ],
+    "CountVectorizer": lambda rows: CountVectorizer().fit_transform(rows.state).toarray(),
+    "TfidfVectorizer": lambda rows: TfidfVectorizer().fit_transform(rows.state + " now").toarray(),
+    "DictVectorizer": lambda rows: DictVectorizer(sparse=False).fit_transform(
+        [{state: 1} for state in rows.state]
+    ),
 }
 SCALERS = {
     "StandardScaler": lambda rows: sk.StandardScaler().fit_transform(rows[SIGNALS]),
@@ -213,6 +232,23 @@ HARMLESS = {
         abs(sk.StandardScaler().fit_transform(rows[["volts"]])[:, 0]) < 2
     ],
     "noise": noisy,
+    "trip by trip": lambda rows: pd.concat(
+        rows[ALIKE][rows.trip == trip] for trip in sorted(set(rows.trip))
+    ),
+    "integers, trip by trip": lambda rows: np.concatenate(
+        [
+            np.c_[rows.amperes[rows.trip == trip] // 9, range(20)]
+            for trip in np.unique(rows.trip)[:9]
+        ]
+    ),
+    "a sorted constant": lambda rows: list(map(sorted(set(STATES)).index, rows.state)),
+    "the number of classes": lambda rows: rows[ALIKE] / len(sorted(set(rows.state))),
+    "shares of the classes": lambda rows: (
+        rows[ALIKE] * np.unique(rows.state, return_counts=True)[1][0]
+    ),
+    "a fixed vocabulary": lambda rows: (
+        CountVectorizer(vocabulary=STATES).fit_transform(rows.state).toarray()
+    ),
     "each row": lambda rows: standardised(tensor(rows[SIGNALS]), dim=1, keepdim=True),
     "each window": lambda rows: np.concatenate(
         [standardised(each) for each in rows.volts.to_numpy().reshape(20, 10)]
@@ -222,15 +258,31 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize("name", ENCODERS)
-def test_an_encoder_with_other_classes_on_each_vehicle_is_named(name):
-    (warning,) = warnings_of(task_with(ENCODERS[name]))
-    assert name.partition(",")[0] in warning
-    assert all(each in warning for each in ("driving'", "test_own_fits.py:", "one fixed list"))
+def test_an_encoder_with_other_classes_on_each_vehicle_is_an_error(name):
+    (finding,) = findings_of(task_with(ENCODERS[name]))
+    assert (finding.code, finding.severity) == ("encoder_differs", "error")
+    assert name.partition(",")[0] in finding.text
+    assert all(each in str(finding) for each in ("driving'", "test_own_fits.py:", "one fixed list"))
+
+
+def test_the_codes_of_pytorch_are_an_error_too():
+    task = task_with(lambda rows: torch.tensor(rows.trip.to_numpy()).unique(return_inverse=True)[1])
+    assert [each.code for each in findings_of(task) if each.is_error] == ["encoder_differs"]
+
+
+def test_codes_that_only_tell_a_batchs_groups_apart_are_not_named():
+    def loss(_task, model, batch):
+        return ((model(batch[1]) - model(batch[1]).T) * (batch[0] == batch[0].T)).abs().mean()
+
+    for codes in (lambda rows: pd.factorize(rows.trip)[0], numbered):
+        assert findings_of(task_with(codes, loss=loss)) == ()
 
 
 @pytest.mark.parametrize("name", SCALERS)
 def test_a_scaler_with_other_statistics_on_each_vehicle_is_named(name):
-    (warning,) = warnings_of(task_with(SCALERS[name]))
+    (finding,) = findings_of(task_with(SCALERS[name]))
+    warning = str(finding)
+    assert not finding.is_error
     assert f"{name.partition(',')[0]} to its own data (test_own_fits.py:" in warning
     assert all(each in warning for each in (" becomes ", "--scaling", "statistics.md"))
 
@@ -257,14 +309,16 @@ def test_codes_that_a_batch_carries_but_the_loss_ignores_are_not_named():
     assert warnings_of(task_with(lambda rows: pd.factorize(rows.state)[0], loss=loss)) == ()
 
 
-def test_a_fit_behind_a_cache_is_named():
-    task = task_with(SCALERS["StandardScaler"])
+@pytest.mark.parametrize("fit", [SCALERS["StandardScaler"], ENCODERS["LabelEncoder"]])
+def test_a_fit_behind_a_cache_cannot_be_tested_and_is_a_warning(fit):
+    task = task_with(fit)
     load, nodes = cache(lambda key: task().train_batches(nodes[key])), {}
 
     def train_batches(_task, node):
         return load(nodes.setdefault(node.id, node).id)
 
-    assert len(warnings_of(type("Cached", (task,), {"train_batches": train_batches}))) == 1
+    (finding,) = findings_of(type("Cached", (task,), {"train_batches": train_batches}))
+    assert not finding.is_error
 
 
 def test_a_scaler_that_a_data_module_fits_and_its_hook_applies_is_named():
@@ -312,11 +366,16 @@ def test_the_libraries_are_left_as_they_were():
     assert "__getattribute__" not in vars(TransformerMixin)
 
 
-def test_the_result_of_a_trial_has_the_warning(monkeypatch):
+def test_a_trial_fails_with_its_result_unless_the_error_is_accepted(monkeypatch, tmp_path):
     monkeypatch.setattr(run, "forecast", no_forecast)
     options = {"vehicles": 2, "steps": 8, "step_seconds": 0.1, "skip_export": True}
-    result = try_task(task_with(ENCODERS["LabelEncoder"]), **options)
-    assert sum("fits LabelEncoder" in each for each in result.warnings) == 1
+    task = task_with(ENCODERS["LabelEncoder"])
+    with pytest.raises(FindingsError, match=r"(?s)LabelEncoder.*--accept encoder_differs") as error:
+        try_task(task, accept=["split_unstable"], output=tmp_path, **options)
+    assert error.value.result.metrics
+    assert "Error encoder_differs" in Path(error.value.result.details["report"]).read_text()
+    result = try_task(task, accept=["encoder_differs"], **options)
+    assert sum(each.startswith("accepted encoder_differs: ") for each in result.warnings) == 1
 
 
 LATE = """
@@ -339,7 +398,7 @@ class Late(Task):
 
 assert "sklearn" not in sys.modules
 settings = TrialSettings(task="__main__:Late", directory=pathlib.Path())
-print(probe_task(settings, TrialData(num_vehicles=2)).warnings)
+print(probe_task(settings, TrialData(num_vehicles=2)).findings)
 assert "__getattribute__" not in vars(sys.modules["sklearn.base"].TransformerMixin)
 """
 

@@ -9,8 +9,9 @@ import json
 import os
 import re
 import sys
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from math import isfinite
 from pathlib import Path
 from time import monotonic, process_time
@@ -18,6 +19,8 @@ from time import monotonic, process_time
 import numpy as np
 import torch
 
+from hetertrain import skipped
+from hetertrain.acceptance import Finding, suspicion
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.description import differing
 from hetertrain.core.layout import Integers, Vector
@@ -50,11 +53,11 @@ from hetertrain.task import (
     write_tensors,
 )
 from hetertrain.task.device import called_from_processor
-from hetertrain.task.failures import causes, definition_of, describe
+from hetertrain.task.failures import causes, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
 from hetertrain_vehicle.training import inspection
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
-from hetertrain_vehicle.training.inspection.rebuilt import NOT_COMPARED, Finding
+from hetertrain_vehicle.training.inspection.rebuilt import NOT_COMPARED, Located, placed
 from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.real_calls import RealCalls
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
@@ -88,13 +91,15 @@ REMEDIES = {
 class _Rehearsal:
     """The stages, and what each leaves to the next."""
 
-    def __init__(self, stages: Stages) -> None:
+    def __init__(self, stages: Stages, read: Mapping[str, skipped.Skipped]) -> None:
+        """``read`` collects the readers' latest report on each file."""
         self._stages, self._asked = stages, stages.asked
         self._scratch = Path(self._asked["scratch"])
         self._metrics: list[str] | None = None
         self._to_inspect: dict[str, float] = {}
         """The metrics, if they rest on examples and are quick to compute again."""
-        self._warnings: list[str] = []
+        self._findings: list[Finding] = []
+        self._read = read
         self._notes: list[str] = []
         self._began = process_time()
         self._state: list[str] | None = None
@@ -115,13 +120,14 @@ class _Rehearsal:
         if (file := self._asked["warm_start"]) is not None:
             start_warm(cloud.task, cloud.model, cloud.layout, Path(file))
         self._initial = self._evaluated = cloud.layout.flatten(read_tensors(cloud.model))
-        self._warnings += filter(None, [personal_warning(cloud.task, cloud.model)])
+        if text := personal_warning(cloud.task, cloud.model):
+            self._findings.append(suspicion("tensors_local", text))
 
     def run(self) -> None:
         """Run the stages after the first."""
         node, trainer, metadata = self._node(), None, {}
-        for text in inspection.inspect_frozen(self._cloud.task, self._cloud.model, self._new_task):
-            self._warn(text, self._class.model)
+        frozen = inspection.inspect_frozen(self._cloud.task, self._cloud.model, self._new_task)
+        self._add(frozen, self._class.model)
         if node is None:
             self._check_direction(self._cloud.task, [])
         else:
@@ -168,9 +174,9 @@ class _Rehearsal:
         self._stages.begin(stage, method, REMEDIES.get(stage, ""))
 
     def _answer(self) -> None:
-        warnings = list(dict.fromkeys(self._warnings))
+        of_data = skipped.findings(list(self._read.values()))
         found = {
-            "warnings": warnings,
+            "findings": [asdict(each) for each in dict.fromkeys((*self._findings, *of_data))],
             "notes": self._notes,
             "state": self._state,
             "heads": self._heads,
@@ -221,8 +227,8 @@ class _Rehearsal:
     def _check_state(self, trainer: Trainer) -> None:
         self._state = inspection.list_state(trainer)
         self._heads = trainer.classes.heads if self._offsets_classes else None
-        for text, method in inspection.inspect_state(trainer, self._rates):
-            self._warn(text, method)
+        for finding, method in inspection.inspect_state(trainer, self._rates):
+            self._add([finding], method)
 
     def _start(self, node: Node, state: TrainerState) -> Trainer:
         """Start as a vehicle does: with default parameters, until it hears the job's."""
@@ -269,10 +275,12 @@ class _Rehearsal:
         ):
             metrics, examples = evaluate(task, trainer.model, trainer.node)
         if trainer.schedules.state != schedules:
-            self._warn(
+            text = (
                 "evaluate steps the learning rate's schedule, but runs whenever the job asks, also "
-                "for old versions, and never on some vehicles. Step it in local_step",
-                task.evaluate,
+                "for old versions, and never on some vehicles"
+            )
+            self._add(
+                [Finding("schedule_in_evaluate", text, "Step it in local_step")], task.evaluate
             )
         if examples != 0 and monotonic() - began < EVALUATION_SECONDS_MAX:
             self._to_inspect = metrics
@@ -284,18 +292,16 @@ class _Rehearsal:
             )
         self._check_direction(task, [Result(node=trainer.node.id, metrics=metrics)])
         if bad := [name for name, value in metrics.items() if not isfinite(value)]:
-            self._warn(
-                f"evaluate returns no finite {bad[0]}, and such a value does not count: check the "
-                "held-out data",
-                task.evaluate,
+            text = f"evaluate returns no finite {bad[0]}, and such a value does not count"
+            self._add(
+                [suspicion("metric_not_finite", text, "Check the held-out data")], task.evaluate
             )
         if names := differing(trainer.frozen, frozen_of(cloud.task, cloud.model)):
-            self._warn(
+            text = (
                 f"model(node) builds other frozen tensors than model(None), which a release has: "
-                f"{', '.join(names)}. Such a vehicle's results do not count: build them without "
-                "its data",
-                task.model,
+                f"{', '.join(names)}. Such a vehicle's results do not count"
             )
+            self._add([Finding("frozen_differs", text, "Build them without its data")], task.model)
 
     def _check_direction(self, task: Task, results: list[Result]) -> None:
         """Refuse a headline without a direction, unless the job never evaluates."""
@@ -310,12 +316,12 @@ class _Rehearsal:
             task.headline_direction = direction  # The later stages judge by it.
 
     def _inspect(self, trainer: Trainer | None, *, is_private: bool) -> None:
-        """Warn of training that goes nowhere, as far as the data allows."""
+        """Find training that goes nowhere, as far as the data allows."""
         self._begin(Stage.INSPECT)
         if trainer is None:
-            cloud = self._cloud
-            for text in () if is_private else inspection.inspect_optimizer(cloud.task, cloud.model):
-                self._warn(text, self._class.optimizer)
+            if not is_private:
+                found = inspection.inspect_optimizer(self._cloud.task, self._cloud.model)
+                self._add(found, self._class.optimizer)
             return
         trainer.load(*self._evaluated)  # A task that caches its model has had it overwritten.
         of_evaluation = inspection.inspect_evaluation(trainer, self._to_inspect)
@@ -329,16 +335,18 @@ class _Rehearsal:
                         of_evaluation = (
                             inspection.inspect_evaluation(trainer, metrics) and of_evaluation
                         )
-        for text in of_evaluation:
-            self._warn(text, self._class.evaluate)
+        # The job may never evaluate, or go by another metric than the one that was inspected.
+        headline = self._asked["headline"]
+        is_used = headline is not None and headline[0] in (None, trainer.task.headline_metric)
+        self._add(
+            [e.proven_if(e.is_error and is_used) for e in of_evaluation], self._class.evaluate
+        )
         has_own_step = self._class.local_step is not Task.local_step
-        for text in of_steps:
-            self._warn(text, self._class.local_step if has_own_step else None)
-        self._warnings += self._split.inspect(trainer, self._asked["parameters"])
+        self._add(of_steps, self._class.local_step if has_own_step else None)
+        self._findings += self._split.inspect(trainer, self._asked["parameters"])
 
-    def _warn(self, text: str, method: object) -> None:
-        place = definition_of(method, self._stages.code)
-        self._warnings.append(f"{text} ({place})" if place else text)
+    def _add(self, findings: Iterable[Finding], method: object) -> None:
+        self._findings += [placed(each, method, self._stages.code) for each in findings]
 
     def _export(self, file: Path) -> tuple[Path, Verdict]:
         """Export a version as the cloud does; return the folder, and the cloud's verdict on it."""
@@ -381,15 +389,21 @@ class _Rehearsal:
     def _compare(self, trainer: Trainer | None, exported: tuple[Path, Verdict] | None) -> None:
         """Compare the vehicle's model with a release's, and that with the files of its export."""
         self._begin(Stage.COMPARE)
-        rebuilt, of_model = None, list[Finding]()
+        rebuilt, of_model = None, list[Located]()
         if trainer is not None:
             try:
                 trainer.load(*self._evaluated)
                 if error := inspection.finish_epoch(trainer, self._epoch_seconds()):
                     cause = describe(error, code=self._stages.code)
-                    self._warnings.append(f"training fails at the end of an epoch: {cause}")
+                    # The epoch was cut short, which may be the cause.
+                    text = f"training fails at the end of an epoch: {cause}"
+                    self._findings.append(suspicion("epoch_failed", text))
                 rebuilt = inspection.Rebuilt(
-                    trainer, self._new_task(), self._real.calls, evaluates=bool(self._to_inspect)
+                    trainer,
+                    self._new_task(),
+                    self._real.calls,
+                    evaluates=bool(self._to_inspect),
+                    exports=exported is not None,
                 )
                 of_model = rebuilt.inspect(self._values.learnt(self._new_task()))
                 rebuilt.load(*self._evaluated)
@@ -399,11 +413,9 @@ class _Rehearsal:
         if exported is not None and self._class.export is not Task.export:
             files = inspection.inspect_files(rebuilt, *exported, is_trained=False)
             self._notes += files.notes
-            of_model = files.still_true(of_model) + [
-                (w, self._class.export) for w in files.warnings
-            ]
-        for text, method in of_model:
-            self._warn(text, method)
+            of_model = files.merged(of_model, self._class.export)
+        for finding, method in of_model:
+            self._add([finding], method)
 
     def _epoch_seconds(self) -> float:
         return max(EPOCH_SHARE * (process_time() - self._began), EPOCH_SECONDS_MIN)
@@ -411,12 +423,14 @@ class _Rehearsal:
 
 def run_stages(stages: Stages) -> None:
     """Run the stages that the caller has asked for."""
-    if log := stages.asked.get("hub_log"):
-        hub_files.record(Path(log))
-        os.chdir(stages.asked["scratch"])
-        _Rehearsal(stages).visit()
-    else:
-        _Rehearsal(stages).run()
+    read: dict[str, skipped.Skipped] = {}
+    with skipped.listening(lambda report: read.update({report.path: report})):
+        if log := stages.asked.get("hub_log"):
+            hub_files.record(Path(log))
+            os.chdir(stages.asked["scratch"])
+            _Rehearsal(stages, read).visit()
+        else:
+            _Rehearsal(stages, read).run()
 
 
 if __name__ == "__main__":

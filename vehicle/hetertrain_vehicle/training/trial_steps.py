@@ -18,10 +18,11 @@ import torch
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.frames import Message, pack
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.errors import NoDataError
+from hetertrain.errors import NoDataError, TaskError
 from hetertrain.logs import cache_files
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import Stages, serve
+from hetertrain.skipped import Skipped, findings, listening
 from hetertrain.task import Node, find_task, job_layout_of, make_task
 from hetertrain.task.evaluating import not_finite
 from hetertrain.task.failures import code_of
@@ -89,7 +90,11 @@ def _serve(stages: Stages) -> None:
             said = replace(said, payload=b"")
         (scratch / name).write_bytes(pack(said))
 
-    with cache_files.using(scratch / cache_files.FOLDER, asked["cache_bytes"]):
+    read: dict[str, Skipped] = {}
+    with (
+        cache_files.using(scratch / cache_files.FOLDER, asked["cache_bytes"]),
+        listening(lambda report: read.update({report.path: report})),
+    ):
         try:
             trainer = load(asked["task"], node)
             stages.method = type(trainer.task).loss
@@ -99,6 +104,8 @@ def _serve(stages: Stages) -> None:
         except NoDataError as error:
             stages.answer(error.code)
             raise
+        if asked["is_brief"] and (errors := [e for e in findings([*read.values()]) if e.is_error]):
+            raise TaskError(str(errors[0]))
         _answer_peak(stages)
         stages.begin(Stage.EVALUATE)
         if asked["is_brief"]:

@@ -1,5 +1,5 @@
 """Finds the encoders and scalers that each vehicle of a trial fits to its own data.
 
 While a vehicle loads its data, ``libraries`` reports each fit to a ``watch``. ``differences``
-compares two vehicles' fits, and ``own_fits`` warns of a difference that reaches the model.
+compares two vehicles' fits, and ``own_fits`` finds a difference that reaches the model.
 """

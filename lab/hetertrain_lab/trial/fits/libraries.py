@@ -1,4 +1,4 @@
-"""Reports the fits of scikit-learn, pandas, NumPy and PyTorch to a ``Watch``.
+"""Reports the fits of scikit-learn, pandas, NumPy, PyTorch and plain Python to a ``Watch``.
 
 Scaling by hand shows in a call of ``std`` or ``max``, whose input gives the whole scaler.
 An altered result keeps the order and the grouping of values, so that rows stay where they were:
@@ -8,7 +8,7 @@ numbers and divisors are doubled, codes are raised by one, and dummy columns cha
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, KeysView
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from copy import deepcopy
@@ -22,13 +22,15 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
+from hetertrain.task.failures import code_of
 from hetertrain_lab.trial.fits.differences import Fit
-from hetertrain_lab.trial.fits.watch import Site, Watch
+from hetertrain_lab.trial.fits.watch import Site, Watch, is_installed
 
 SAMPLE_ROWS, VALUES_MAX, CLASSES_MAX = 256, 1 << 20, 1 << 16
 _METHODS = frozenset(("fit", "fit_transform", "partial_fit", "transform"))
 _COMPOSITES = frozenset(("transformers", "transformer_list"))
 """The parts of a ``ColumnTransformer`` or a ``FeatureUnion`` are watched one by one."""
+_DISTINCT = (set, frozenset, dict, KeysView)
 _current: ContextVar[Watch | None] = ContextVar("watch", default=None)
 """A module that is imported during a watch may keep a wrapper, which then only passes calls on."""
 
@@ -43,6 +45,7 @@ def watching(watch: Watch) -> Iterator[None]:
         undo.callback(_current.reset, _current.set(watch))
         patches = {
             "sklearn.base": _patch_sklearn,
+            "sklearn.feature_extraction.text": _patch_vectorizers,
             "pandas": _patch_pandas,
             "numpy._core._methods": _patch_numpy,
             "numpy.lib._nanfunctions_impl": _patch_numpy,
@@ -50,6 +53,8 @@ def watching(watch: Watch) -> Iterator[None]:
         for name in patches.keys() & sys.modules.keys():
             if sys.modules[name] is not None:
                 patches.pop(name)(undo, sys.modules[name])
+        _replace(undo, np, "unique", _watched(np.unique, "unique", _on_array_unique))
+        _patch_sorted(undo, watch.package)
         finder = _AfterImport({name: partial(each, undo) for name, each in patches.items()})
         sys.meta_path.insert(0, finder)
         undo.callback(sys.meta_path.remove, finder)
@@ -64,6 +69,8 @@ class TensorStatistics(TorchFunctionMode):
         name = getattr(func, "__name__", "")
         if name in ("std", "max", "amax") and not torch.compiler.is_compiling():
             func = _watched(func, name.removeprefix("a"), _on_statistic)
+        elif name == "unique":
+            func = _watched(func, name, _on_array_unique)
         return func(*args, **kwargs or {})
 
 
@@ -112,6 +119,21 @@ def _watched(function: Any, name: str, handle: Handler, *, is_explicit: bool = F
     return call
 
 
+def _patch_sorted(undo: ExitStack, package: str) -> None:
+    """Watch how the task's own modules sort a set, a dict's keys or a ``Counter``."""
+    watched, folder = _watched(sorted, "sorted(set(…))", _on_unique), f"{code_of(package)}/"
+
+    def own_sorted(values: Any, /, **options: Any) -> Any:
+        is_fit = not torch.compiler.is_compiling() and isinstance(values, _DISTINCT)
+        return (watched if is_fit else sorted)(values, **options)
+
+    for name, module in list(sys.modules.items()):
+        own = getattr(module, "__dict__", {})
+        is_beside = (file := str(own.get("__file__"))).startswith(folder) and not is_installed(file)
+        if own and "sorted" not in own and (is_beside or name.partition(".")[0] == package):
+            _replace(undo, module, "sorted", own_sorted)
+
+
 def _patch_numpy(undo: ExitStack, methods: Any) -> None:
     """An array's methods cannot be replaced, but they look these functions up in each call."""
     for function, name in (("_var", "var"), ("nanvar", "var"), ("umr_maximum", "max")):
@@ -138,6 +160,14 @@ def _patch_pandas(undo: ExitStack, pandas: Any) -> None:
 
 
 def _patch_sklearn(undo: ExitStack, base: Any) -> None:
+    _patch_estimators(undo, base.TransformerMixin)
+
+
+def _patch_vectorizers(undo: ExitStack, text: Any) -> None:
+    _patch_estimators(undo, text.CountVectorizer)
+
+
+def _patch_estimators(undo: ExitStack, kind: type) -> None:
     """Wrap the methods as they are looked up, which reaches classes that are defined later."""
 
     def look_up(estimator: Any, name: str) -> Any:
@@ -149,7 +179,7 @@ def _patch_sklearn(undo: ExitStack, base: Any) -> None:
             return value
         return wraps(value)(partial(_call_estimator, estimator, name, value))
 
-    _replace(undo, base.TransformerMixin, "__getattribute__", look_up)
+    _replace(undo, kind, "__getattribute__", look_up)
 
 
 def _call_estimator(
@@ -183,6 +213,8 @@ def _fit_of(estimator: Any, given: Any) -> Fit:
     classes: list[Any] = []
     if "encodings_" not in own:  # A target encoder gives numbers, which are compared as such.
         classes = [own["classes_"]] if "classes_" in own else own.get("categories_", [])
+    if words := own.get("vocabulary_"):
+        classes = [sorted(words, key=words.get)]
     if len(classes):
         return Fit(rows=rows, names=_names(given), classes=list(map(_listed, classes)))
     return Fit(
@@ -225,8 +257,20 @@ def _on_unique(watch: Watch, site: Site, result: Any, arguments: Any, _options: 
     _record_classes(watch, site, result, _names(arguments[0]))
     if site != watch.altered:
         return result
-    order = np.arange(len(result))
-    return result[np.roll(order, 1) if watch.wraps_codes else np.append(np.argmin(result), order)]
+    order = list(range(len(result)))
+    first = min(order, key=result.__getitem__)
+    order = order[-1:] + order[:-1] if watch.wraps_codes else [first, *order]
+    return [result[each] for each in order] if isinstance(result, list) else result[order]
+
+
+def _on_array_unique(watch: Watch, site: Site, result: Any, arguments: Any, options: Any) -> Any:
+    """With ``return_inverse``, NumPy and PyTorch return the codes too."""
+    if not isinstance(result, tuple):
+        return _on_unique(watch, site, result, arguments, options)
+    if not options.get("return_inverse") or options.get("return_index"):
+        return result
+    codes, classes = _on_factorize(watch, site, (result[1], result[0]), arguments, options)
+    return (classes, codes, *result[2:])
 
 
 def _record_classes(watch: Watch, site: Site, classes: Any, names: list[object]) -> None:
@@ -301,7 +345,10 @@ def _next_codes(codes: Any, count: int, watch: Watch) -> Any:
 
 
 def _listed(classes: Any) -> list[object]:
-    return [each.item() if isinstance(each, np.generic) else each for each in classes[:CLASSES_MAX]]
+    return [
+        each.item() if isinstance(each, np.generic | torch.Tensor) else each
+        for each in classes[:CLASSES_MAX]
+    ]
 
 
 def _names(given: Any) -> list[object]:

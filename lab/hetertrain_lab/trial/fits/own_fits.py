@@ -1,8 +1,11 @@
-"""Warns of an encoder or scaler that differs between vehicles, if it feeds the model.
+"""Finds an encoder or scaler that differs between vehicles, if it feeds the model.
 
 Many fits do not: they number trips for a split, or find outliers. So a vehicle loads its data again
 with the fit's result altered. The fit feeds the model if the same rows then have other values,
 and the first steps another outcome.
+
+Codes that are proven to feed the model are an error. A scaler is a warning, because a task may
+adapt to each vehicle's sensors on purpose, and its application may do the same.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
+from hetertrain.acceptance import Finding
 from hetertrain.core.layout import matches
 from hetertrain.errors import TaskError
 from hetertrain.task import Node
@@ -36,14 +40,14 @@ BATCHES, STEPS, VALUES_MAX = 4, 2, 1 << 12
 LOADS_MAX = 16
 """The tests together load a vehicle's data at most this often."""
 CLASSES = (
-    "The same code then means another class on each vehicle, also for the pooled baseline. Give "
-    "all vehicles one fixed list of classes"
+    "The same code then means another class on each vehicle, also for the pooled baseline",
+    "Give all vehicles one fixed list of classes",
 )
 NUMBERS = (
     "The same value then reaches the model differently on each vehicle, also for the pooled "
-    "baseline, and no release contains the fit. Use the same constants everywhere, inside the "
-    "model: `hetertrain stats` gives the fleet's statistics, and --scaling passes them to the task "
-    "(docs/how-to/statistics.md)"
+    "baseline, and no release contains the fit",
+    "Use the same constants everywhere, inside the model: `hetertrain stats` gives the fleet's "
+    "statistics, and --scaling passes them to the task (docs/how-to/statistics.md)",
 )
 _SHOWN_AS = {"var": "std", "codes": "the codes of categories"}
 
@@ -52,7 +56,7 @@ Rows = list[NDArray[np.float64]]
 
 
 @dataclass(frozen=True, slots=True)
-class _Finding:
+class _Suspect:
     node: Node
     is_of_classes: bool
     differences: list[Difference]
@@ -77,7 +81,7 @@ class OwnFits:
     """The fit that later ones are compared with, and its vehicle, by its site and call."""
     _calls: dict[Site, int] = field(default_factory=dict)
     _per_example: set[Site] = field(default_factory=set)
-    _findings: dict[Site, _Finding] = field(default_factory=dict)
+    _suspects: dict[Site, _Suspect] = field(default_factory=dict)
     _loads_left: int = LOADS_MAX
     _unaltered: dict[str, _Load | None] = field(default_factory=dict)
 
@@ -96,22 +100,22 @@ class OwnFits:
 
     def explain(self, error: TaskError) -> None:
         """Add to a vehicle's error the encoder that may have caused it, if there is one."""
-        for site, finding in self._findings.items():
-            if finding.is_of_classes and site.is_explicit and site not in self._per_example:
-                cause = _describe(site, finding, finding.differences[0])
+        for site, suspect in self._suspects.items():
+            if suspect.is_of_classes and site.is_explicit and site not in self._per_example:
+                cause = _describe(site, suspect, suspect.differences[0])
                 error.args = (f"{error}. A possible cause: {cause}",)
                 break
 
-    def warnings(self) -> tuple[str, ...]:
-        """Return a warning for each line whose fit differs between vehicles and feeds the model."""
-        found: dict[tuple[str, int, bool], str] = {}
-        for site in sorted(self._findings, key=lambda each: not each.is_explicit):
-            finding = self._findings[site]
-            line = site.file, site.line, finding.is_of_classes
+    def findings(self) -> tuple[Finding, ...]:
+        """Return a finding for each line whose fit differs between vehicles and feeds the model."""
+        found: dict[tuple[str, int, bool], Finding] = {}
+        for site in sorted(self._suspects, key=lambda each: not each.is_explicit):
+            suspect = self._suspects[site]
+            line = site.file, site.line, suspect.is_of_classes
             if site in self._per_example or line in found:
                 continue
-            if difference := self._fed_difference(site, finding):
-                found[line] = _describe(site, finding, difference)
+            if finding := self._test(site, suspect):
+                found[line] = finding
         return tuple(found.values())
 
     def _new_watch(self) -> Watch:
@@ -132,39 +136,41 @@ class OwnFits:
                 if usual is fit:
                     continue
                 found = sorted(differences(usual, fit, (other, name)), key=lambda d: -d.size)
-                known = self._findings.get(site)
+                known = self._suspects.get(site)
                 if found and (known is None or found[0].size > known.differences[0].size):
-                    self._findings[site] = _Finding(node, bool(fit.classes), found)
+                    self._suspects[site] = _Suspect(node, bool(fit.classes), found)
                 elif sum(map(len, fit.classes)) > sum(map(len, usual.classes)):
                     self._usual[site, call] = name, fit
 
-    def _fed_difference(self, site: Site, finding: _Finding) -> Difference | None:
-        """Return the largest of a site's differences that reaches the model, by bisection."""
-        usual, left = self._load_unaltered(finding.node), finding.differences
+    def _test(self, site: Site, suspect: _Suspect) -> Finding | None:
+        """Describe the largest of a site's differences that reaches the model, by bisection."""
+        usual, left = self._load_unaltered(suspect.node), suspect.differences
         if usual is None or site not in usual.sites:  # The batches are random, or cached.
-            return left[0] if site.is_explicit else None
-        if not self._feeds(site, finding, left, usual):
+            return _describe(site, suspect, left[0]).proven_if(False) if site.is_explicit else None
+        if not self._feeds(site, suspect, left, usual):
             return None
         count = 1  # The largest difference is usually among those that are fed.
         while len(left) > 1 and self._loads_left:
-            is_fed = self._feeds(site, finding, left[:count], usual)
+            is_fed = self._feeds(site, suspect, left[:count], usual)
             left = left[:count] if is_fed else left[count:]
             count = len(left) // 2
-        return left[0]
+        # Without a repeatable outcome, the batches may carry codes that the loss ignores.
+        is_proven = suspect.is_of_classes and usual.outcome is not None
+        return _describe(site, suspect, left[0]).proven_if(is_proven)
 
-    def _feeds(self, site: Site, finding: _Finding, among: list[Difference], usual: _Load) -> bool:
+    def _feeds(self, site: Site, suspect: _Suspect, among: list[Difference], usual: _Load) -> bool:
         columns = [each.column for each in among if each.column is not None]
-        for wraps_codes in (False, True)[: 1 + finding.is_of_classes]:
+        for wraps_codes in (False, True)[: 1 + suspect.is_of_classes]:
             watch = self._new_watch()
             watch.altered, watch.columns, watch.wraps_codes = site, columns or None, wraps_codes
-            if (altered := self._load(finding.node, watch)) is None:
+            if (altered := self._load(suspect.node, watch)) is None:
                 continue  # A raised code may be out of range.
             are_known = usual.outcome is not None and altered.outcome is not None
             if are_known and usual.outcome == altered.outcome:  # A batch may carry unused keys.
                 if site.is_explicit:
                     return False
             elif not _are_equal(usual.rows, altered.rows):
-                return _is_altered(usual.rows, altered.rows, site, finding.is_of_classes)
+                return _is_altered(usual.rows, altered.rows, site, suspect.is_of_classes)
             elif site.is_explicit and are_known:
                 return True  # The step applies the fit, as a transfer hook of Lightning does.
         return False
@@ -198,16 +204,16 @@ class OwnFits:
         return None
 
 
-def _describe(site: Site, finding: _Finding, difference: Difference) -> str:
-    name, remedy = (
-        _SHOWN_AS.get(site.name, site.name),
-        CLASSES if finding.is_of_classes else NUMBERS,
-    )
-    what = name if site.is_explicit or finding.is_of_classes else f"the scaling by {name}"
-    return printable(
+def _describe(site: Site, suspect: _Suspect, difference: Difference) -> Finding:
+    name = _SHOWN_AS.get(site.name, site.name)
+    effect, remedy = CLASSES if suspect.is_of_classes else NUMBERS
+    what = name if site.is_explicit or suspect.is_of_classes else f"the scaling by {name}"
+    text = (
         f"each vehicle fits {what} to its own data ({Path(site.file).name}:{site.line}): "
-        f"{difference.example}. {remedy}"
+        f"{difference.example}. {effect}"
     )
+    code = "encoder_differs" if suspect.is_of_classes else "scaler_differs"
+    return Finding(code, printable(text), remedy)
 
 
 def _has_own_classes(trainer: Trainer) -> bool:
@@ -250,11 +256,19 @@ def _is_altered(usual: Rows, altered: Rows, site: Site, is_of_classes: bool) -> 
     is_in_place = is_halved = False
     for before, after in zip(usual, altered, strict=True):
         changed = before != after
-        if is_of_classes and (np.mod(before[changed], 1).any() or np.mod(after[changed], 1).any()):
+        is_coded = is_of_classes and not site.name.endswith("Vectorizer")
+        if is_coded and (np.mod(before[changed], 1).any() or np.mod(after[changed], 1).any()):
             return False
+        if is_coded and not site.is_explicit and not _is_recoded(before[changed], after[changed]):
+            return False  # The classes have only ordered or selected the rows.
         one, other = before - before.mean(axis=0), after - after.mean(axis=0)
         size, other_size = np.linalg.norm(one, axis=0), np.linalg.norm(other, axis=0)
         is_alike = np.abs((one * other).sum(axis=0)) > 0.999 * size * other_size
         is_in_place |= bool(is_alike.any())
         is_halved |= bool((is_alike & (np.abs(size - 2 * other_size) < 0.05 * size)).any())
     return is_in_place if site.is_explicit or is_of_classes else is_halved
+
+
+def _is_recoded(before: NDArray[np.float64], after: NDArray[np.float64]) -> bool:
+    """Tell whether each old value has become one new value."""
+    return len(set(zip(before, after, strict=True))) == len(set(before))

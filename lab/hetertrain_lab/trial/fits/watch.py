@@ -17,7 +17,14 @@ from hetertrain_lab.trial.fits.differences import Fit
 
 CALLS_MAX = 256
 """A line that fits more often does so for each example, which is the same rule on all vehicles."""
-_PASSED_THROUGH = ("hetertrain_lab.trial.fits.", "numpy.", "torch.overrides", "torch._tensor")
+_PASSED_THROUGH = (
+    "hetertrain_lab.trial.fits.",
+    "numpy.",
+    "torch.overrides",
+    "torch._tensor",
+    "torch.functional",
+    "torch._jit_internal",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +74,8 @@ class Watch:
             module = str(frame.f_globals.get("__name__"))
             if not module.startswith(_PASSED_THROUGH):
                 top = module.partition(".")[0]
-                is_installed = _is_installed(frame.f_code.co_filename)
-                if not top.startswith("hetertrain") and (top == self.package or not is_installed):
+                is_library = is_installed(frame.f_code.co_filename)
+                if not top.startswith("hetertrain") and (top == self.package or not is_library):
                     return frame
                 if is_direct:
                     return None
@@ -88,6 +95,7 @@ class Watch:
 
 
 @cache
-def _is_installed(file: str) -> bool:
+def is_installed(file: str) -> bool:
+    """Tell whether a file belongs to Python or to an installed library."""
     is_standard = file.startswith(("<frozen ", sysconfig.get_path("stdlib")))
     return is_standard or not {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)

@@ -13,14 +13,14 @@ from dataclasses import replace
 import pytest
 from safetensors.numpy import load_file
 
-from hetertrain.errors import TaskError
+from hetertrain.errors import FindingsError, TaskError
 from hetertrain.ota import stages
 from hetertrain.ota.rehearsal import Rehearsal, Stage, rehearse
 from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.task import Node
 from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator import job_requests, publishers
-from hetertrain_lab.trial.rehearsal import rehearsal_warnings
+from hetertrain_lab.trial.rehearsal import rehearsal_findings
 from tests.support.cloud.clients import stub_client
 from tests.support.kernels import at_python_start, needs_sandbox
 
@@ -162,11 +162,12 @@ def test_a_token_in_the_code_is_not_sent_with_hub_files(plan, create):
         create(Cloud(), made, hub_files=True)
 
 
-def test_a_folder_is_not_sent_with_its_sample(plan, create, tmp_path):
+@pytest.mark.parametrize("file", ["task.py", "__init__.py"])
+def test_a_folder_is_not_sent_with_its_sample(plan, create, tmp_path, file):
     made, _ = plan("pass")
-    (tmp_path / "task.py").touch()
+    (tmp_path / file).touch()
     (made.node.data_directory / "trip.csv").touch()
-    with pytest.raises(TaskError, match="move the data out"):
+    with pytest.raises(TaskError, match=r"(?s)Move the data out.*--accept sample_sent"):
         create(Cloud(), made, task=str(tmp_path), sample=made.node.data_directory)
 
 
@@ -180,13 +181,17 @@ def test_more_than_a_gibibyte_is_refused_before_any_code_runs(plan, create):
 
 @slow
 @pytest.mark.forks_tasks
-def test_wrong_inputs_and_a_rate_of_zero_are_warned_of_without_data(plan, create, capsys):
+def test_without_data_wrong_inputs_are_refused_and_a_rate_of_zero_is_warned_of(
+    plan, create, capsys
+):
     resting = "def optimizer(self, model):\n    return torch.optim.SGD(model.parameters(), 0)"
     made, place = plan(TOO_WIDE + resting)
-    assert create(Cloud(), made)["specification"]["task"] == "mine:Mine"
+    with pytest.raises(FindingsError, match="--accept export_failed"):
+        create(Cloud(), made, accept=["split_unstable"])
+    assert create(Cloud(), made, accept=["export_failed"])["specification"]["task"] == "mine:Mine"
     said = capsys.readouterr().err
     assert "warning: the learning rate of weight, bias was 0" in said
-    assert "warning: no release will work" in said
+    assert "warning: accepted export_failed: the dry run failed to export" in said
     assert "warning: without --sample, the task was not tried on any data" in said
     assert place in said
 
@@ -212,13 +217,24 @@ def test_a_release_metric_that_the_sample_does_not_give_is_refused(plan, create,
     assert cloud.sent == []
 
 
+def test_a_private_job_can_need_only_its_headline_metric_in_a_release():
+    def check(names, **options):
+        wanted = {"release_metrics": names, **options}
+        job_requests._check_release_metrics(wanted, None, is_private=True)
+
+    check(["error"])
+    check(["error"], headline_metric="error")
+    for names, options in ((["error", "bias"], {}), (["bias"], {"headline_metric": "error"})):
+        with pytest.raises(TaskError, match="name no other"):
+            check(names, **options)
+
+
 @slow
 @pytest.mark.forks_tasks
-def test_a_task_that_cannot_be_exported_is_sent_on_request_with_a_warning(plan, create, capsys):
+def test_a_task_that_cannot_be_exported_is_sent_on_request(plan, create):
     made, _ = plan(TOO_WIDE)
     job = create(Cloud(), made, sample=made.node.data_directory, skip_export=True)
     assert job["specification"]["task"] == "mine:Mine"
-    assert "warning: the export was not checked" in capsys.readouterr().err
 
 
 @slow
@@ -236,7 +252,7 @@ def inputs(self):
 """)
     shown = []
     found = rehearse(replace(made, private_origin="origin"), shown.append)
-    assert (found.failure, found.warnings, found.metrics) == ("", (), ("error",))
+    assert (found.failure, found.findings, found.metrics) == ("", (), ("error",))
     assert shown == list(Stage)
     assert (load_file(made.scratch / INITIAL_MODEL)["weight"] == 1).all()
 
@@ -257,16 +273,14 @@ def model(self, node):  # here
     return model
 """)
     found = rehearse(replace(made, private_origin="origin"))
-    (warning,) = found.warnings
+    (warning,) = map(str, found.findings)
     assert (found.failure, found.metrics) == ("", ("error",))
     assert warning.endswith(f"have the shapes of model(None) {place}")
 
 
 @slow
 @pytest.mark.forks_tasks
-def test_job_create_shows_each_phase_and_only_warns_of_training_that_goes_nowhere(
-    plan, create, capsys
-):
+def test_job_create_shows_each_phase_and_only_warns_of_what_it_cannot_prove(plan, create, capsys):
     made, place = plan("""
 shared = ("1.*",)
 
@@ -329,7 +343,8 @@ def local_step(self, model, optimizer, batches, step):
 def test_a_failure_names_its_stage_the_tasks_line_and_a_remedy(plan, stage):
     body, cause, remedy = FAULTS[stage]
     made, place = plan(body)
-    failure = rehearse(made).failure
+    found = rehearse(made)
+    failure = found.failure or found.findings[-1].text
     assert failure.startswith(f"the dry run failed to {stage}: ")
     assert all(part in failure for part in (cause, place, remedy)), failure
 
@@ -354,7 +369,9 @@ def loss(self, model, batch):
 def inputs(self):
     return torch.zeros(2, 3)
 """)
-    assert "on real inputs from the task's batches, output 'output'" in rehearse(made).failure
+    last = rehearse(made).findings[-1]
+    assert (last.code, last.severity) == ("export_failed", "error")
+    assert "on real inputs from the task's batches, output 'output'" in last.text
 
 
 @slow
@@ -398,7 +415,7 @@ def export(self, model, directory):
 """)
     found = rehearse(made)
     assert not found.failure
-    assert all(part in found.warnings[0] for part in ("differs by up to 5", place))
+    assert all(part in str(found.findings[0]) for part in ("differs by up to 5", place))
 
 
 @slow
@@ -408,8 +425,8 @@ def test_a_machine_without_the_export_libraries_gets_a_warning(plan, monkeypatch
     at_python_start(monkeypatch, tmp_path, "import sys; sys.modules['onnx_ir'] = None")
     found = rehearse(made)
     assert (found.task, found.failure) == ("mine:Mine", "")
-    assert "a release may fail" in found.warnings[0]
-    assert "onnx_ir is missing" in found.warnings[0]
+    assert re.match("a release may fail.*onnx_ir is missing", found.findings[0].text)
+    assert not found.findings[0].is_error
 
 
 @slow
@@ -418,9 +435,9 @@ def test_try_goes_on_with_data_outside_the_sandbox_and_still_checks_the_export(p
     (outside := tmp_path / "rows.txt").write_text("32")
     reads = f"def examples(self, node):\n    return int(open({str(outside)!r}).read())  # here"
     made, place = plan(reads + TOO_WIDE)
-    sandbox, export = rehearsal_warnings(f"{made.code}/mine.py:Mine", {}, made.node)
-    assert all(part in sandbox for part in ("only outside a sandbox", place, "data_directory"))
-    assert "job create would refuse this task: the dry run failed to export" in export
+    sandbox, export = rehearsal_findings(f"{made.code}/mine.py:Mine", {}, made.node)
+    assert all(part in sandbox.text for part in ("only outside a sandbox", place, "data_directory"))
+    assert (export.code, export.severity) == ("export_failed", "error")
 
 
 @pytest.mark.parametrize(
@@ -466,7 +483,9 @@ def test_a_file_that_needs_its_neighbour_is_told_to_pass_the_folder(tmp_path, li
     (tmp_path / "task.py").write_text(f"{imports}; {line}")
     (tmp_path / "car.dbc").touch()
     (tmp_path / "frames.py").touch()
-    (warning,) = rehearsal_warnings(str(tmp_path / "task.py"), {}, Node(id="car"))
+    (finding,) = rehearsal_findings(str(tmp_path / "task.py"), {}, Node(id="car"))
+    warning = finding.text
+    assert finding.is_error
     assert f"pass the folder {tmp_path} instead" in warning
     assert "__file__" not in warning
 
@@ -496,7 +515,7 @@ def optimizer(self, model):
 @pytest.mark.forks_tasks
 def test_a_counter_that_restarts_the_schedule_at_each_ignition_is_named(plan):
     made, place = plan(COUNTS, exports=False)
-    (warning,) = rehearse(made).warnings
+    (warning,) = (str(each) for each in rehearse(made).findings if not each.is_error)
     assert "restarts at each ignition" in warning
     assert warning.endswith(place)
 
@@ -505,7 +524,7 @@ def test_a_counter_that_restarts_the_schedule_at_each_ignition_is_named(plan):
 @pytest.mark.forks_tasks
 def test_the_dry_run_lists_the_state_that_was_declared_or_found(plan, capsys):
     found = rehearse(plan(COUNTS + DECLARES, exports=False)[0])
-    assert (found.failure, found.warnings) == ("", ())
+    assert (found.failure, found.findings) == ("", ())
     assert "count (declared), task.decay (StepLR, found)" in capsys.readouterr().err
 
 
@@ -516,7 +535,7 @@ def test_an_optimizer_method_that_returns_a_dict_is_named_with_its_line(plan, ch
     body = "def optimizer(self, model):  # here\n    return {'optimizer': super().optimizer(model)}"
     made, place = plan(body, exports=False, **changes)
     found = rehearse(made)
-    text = found.warnings[0] if changes else found.failure
+    text = found.findings[0].text if changes else found.failure
     assert "optimizer returned dict" in text
     assert place in text
 
@@ -541,7 +560,7 @@ def evaluate(self, model, node):
 def export(self, model, directory):  # here
     super().export(self.average, directory)
 """)
-    schedule, export = rehearse(made).warnings
+    schedule, export = (str(each) for each in rehearse(made).findings if each.is_error)
     assert schedule.startswith("evaluate steps the learning rate's schedule")
     assert export.startswith("export writes untrained weights")
     assert export.endswith(place)

@@ -66,6 +66,22 @@ def test_only_a_missing_module_is_blamed_on_the_path(tmp_path: Path, text: str, 
     assert ("PYTHONPATH" in found.advice) == ("missing" in cause)
 
 
+@pytest.mark.parametrize("is_ambiguous", [False, True])
+def test_an_ambiguous_file_fails_the_task_and_a_damaged_one_does_not(
+    tmp_path: Path, is_ambiguous: bool
+) -> None:
+    reads = f"""
+    def train_batches(self, node):
+        from hetertrain.skipped import Skipped, report
+        report(Skipped("b.csv", reason="give decimal", is_ambiguous={is_ambiguous}))
+        return [torch.ones(1)]
+"""
+    (tmp_path / "reads.py").write_text(WHOLE + reads)
+    found = finding("task", tmp_path, task=str(tmp_path / "reads.py"))
+    assert found.status is (Status.FAILED if is_ambiguous else Status.OK)
+    assert ("give decimal" in found.found) == is_ambiguous
+
+
 @pytest.mark.parametrize("name", ["", "Half"])
 def test_an_incomplete_task_is_a_typed_error_that_names_the_methods(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str

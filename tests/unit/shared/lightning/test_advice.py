@@ -111,7 +111,7 @@ def test_a_module_may_have_an_attribute_should_stop_of_its_own():
 
 def test_a_dry_run_without_data_names_a_second_optimiser():
     task = task_of(**REFUSED["2 optimisers"])
-    assert "2 optimisers" in inspect_optimizer(task, build_model(task, None))[0]
+    assert "2 optimisers" in inspect_optimizer(task, build_model(task, None))[0].text
 
 
 def test_an_empty_loader_makes_the_vehicle_wait():

@@ -15,7 +15,7 @@ from hetertrain.ota.package_outline import Distribution, Libraries
 from hetertrain.ota.packages import files_of
 from hetertrain.ota.requirements import declared_libraries
 from hetertrain.ota.task_imports import export_libraries
-from hetertrain_lab.trial.rehearsal import library_warnings
+from hetertrain_lab.trial.rehearsal import library_findings
 
 FOREIGN, MACHINE = "bundle-linux-s390x", platform.machine()
 EXTRAS = """Provides-Extra: all
@@ -80,7 +80,7 @@ def test_a_file_is_read_as_people_write_it(task, encoding, newline):
 )
 def test_a_requirement_is_met_or_named(task, line, text):
     (task / "requirements.txt").write_text(line)
-    assert [text in each for each in library_warnings(str(task))] == [True] * bool(text)
+    assert [text in each.text for each in library_findings(str(task))] == [True] * bool(text)
 
 
 @pytest.mark.parametrize("folder", ["", own_bundle()])

@@ -269,6 +269,6 @@ def test_the_dry_run_warns_of_optimisers_that_keep_each_vehicles_scale(name, ste
     kind = type("Renamed", (getattr(torch.optim, name),), {})
     trainer = start(optimizer=lambda _, model: kind(model.parameters(), 0.01), local_step=step)
     for found in (inspect_steps(trainer), inspect_optimizer(trainer.task, trainer.model)):
-        assert [text.split()[0] for text in found] == [name] * (name not in ("Adam", "SGD"))
-        assert all("Use Adam" in text and "or SGD" in text for text in found)
+        assert [each.text.split()[0] for each in found] == [name] * (name not in ("Adam", "SGD"))
+        assert all("Use Adam" in each.remedy and not each.is_error for each in found)
     assert not inspect_steps(trainer, is_private=True)

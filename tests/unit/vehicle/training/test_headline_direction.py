@@ -60,5 +60,5 @@ def test_the_task_or_the_job_must_give_the_direction(tmp_path, task, has_data, o
         exports=False,
     )
     found = rehearse_here(plan, run_stages)
-    assert found.trains != is_refused
+    assert bool(found.task) != is_refused
     assert ("headline_direction" in found.failure) == is_refused

@@ -8,11 +8,12 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from hetertrain import Node, Task
+from hetertrain.acceptance import TASK_REFUSALS
 from hetertrain.task import build_model, read_tensors
 from hetertrain_vehicle.training import inspection
 from hetertrain_vehicle.training.inspection import steps
 from hetertrain_vehicle.training.trainer import Trainer
-from tests.support.tasks.inspected import warnings_of
+from tests.support.tasks.inspected import findings_of, warnings_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 
@@ -257,6 +258,10 @@ MISTAKES = {
         f"found no gradient for {ALL}",
     ),
     "no backward": (task(local_step=lambda *_: 1.0), f"{ALL} got no gradient"),
+    "steps without backward": (
+        task(local_step=lambda _s, _m, optimizer, *_: optimizer.step() or 1.0),
+        f"{ALL} got no gradient",
+    ),
     "optimises a part": (task(optimizer(of=lambda m: m.body)), f"no optimiser updated {HEAD} in"),
     "optimises a copy": (task(optimizer(of=copy.deepcopy)), f"no optimiser updated {ALL}"),
     "trains a copy": (
@@ -337,11 +342,55 @@ IDIOMS = {
 }
 
 
+PROVEN = {
+    *("accumulates over 2 calls", "accumulates by hand", "never steps", "clears before the step"),
+    *("zeroes before a step that decays", "optimises a copy", "trains a copy", "evaluates a twin"),
+    *("evaluates a checkpoint", "steps without backward"),
+}
+
+
+def clears_the_head(_self, model, optimizer, _step):
+    model.head.zero_grad()
+    optimizer.step()
+
+
+def without_labels(_self, _model, _batch):
+    return torch.zeros((), requires_grad=True)
+
+
+DELIBERATE = {
+    "holds its last layer still": task(after_backward(clears_the_head)),
+    "freezes a part by leaving it out": task(optimizer(of=lambda model: model.head)),
+    "freezes everything by its rate": task(optimizer(0.0)),
+    "warms up by epochs": task(rate(lambda step: 0.01 * (step.total // 1000))),
+    "first only measures gradients": task(
+        after_backward(lambda _s, _m, o, step: step.total > 25 and o.step())
+    ),
+    "first fills a replay buffer": task(local_step=lambda *_: 1.0),
+    "has a sample without labels": task(loss=without_labels),
+    "has a sample of one class": task(metrics(lambda *_: {"auc": 0.5})),
+    "counts its evaluations": task(
+        {"calls": iter(range(7, 999))},
+        metrics(lambda s, m: {"accuracy": accuracy(m), "calls": next(s.calls)}),
+    ),
+    "compares all pairs": task(
+        loss=lambda _, m, b: nn.functional.mse_loss(m(b[0])[:, None], b[0][None, :, :3])
+    ),
+}
+
+
 @pytest.mark.parametrize("name", MISTAKES)
-def test_a_mistake_gets_one_warning_that_names_it(name):
+def test_a_mistake_gets_one_finding_which_is_an_error_if_it_is_proven(name):
     mistaken, text = MISTAKES[name]
-    (warning,) = warnings_of(mistaken)
-    assert text in warning
+    (finding,) = findings_of(mistaken)
+    assert text in str(finding)
+    assert finding.is_error == (name in PROVEN)
+    assert finding.code in TASK_REFUSALS or not finding.is_error
+
+
+@pytest.mark.parametrize("name", DELIBERATE)
+def test_what_a_task_may_do_on_purpose_is_only_a_warning(name):
+    assert [each.severity for each in findings_of(DELIBERATE[name])] == ["warning"]
 
 
 @pytest.mark.parametrize("name", IDIOMS)
@@ -358,7 +407,7 @@ def test_a_sound_task_takes_two_steps_and_a_slow_one_no_more_than_its_time(monke
     sound, slow = (Trainer(each, Node(id="car")) for each in (task(), task(every(32))))
     monkeypatch.setattr(steps, "monotonic", lambda: 6.5 * slow.num_steps)
     assert inspection.inspect_steps(sound) == []
-    assert inspection.inspect_steps(slow)[0].startswith("5 of 5 steps")
+    assert inspection.inspect_steps(slow)[0].text.startswith("5 of 5 steps")
     assert sound.num_steps == 2
 
 
@@ -373,8 +422,8 @@ def test_the_model_keeps_its_values():
 @pytest.mark.parametrize("name", ["optimises a part", "optimises a copy", "bfloat16"])
 def test_without_data_the_optimiser_of_the_default_step_is_judged(name):
     mistaken, text = MISTAKES[name]
-    (warning,) = inspection.inspect_optimizer(mistaken, build_model(mistaken, None))
-    assert text in warning
+    (finding,) = inspection.inspect_optimizer(mistaken, build_model(mistaken, None))
+    assert (text in finding.text, finding.is_error) == (True, name in PROVEN)
 
 
 @pytest.mark.parametrize("name", ["two optimisers", "a frozen body", "sparse", "a teacher"])
@@ -413,6 +462,5 @@ def test_a_loss_that_broadcasts_outputs_against_targets_is_named(shape, is_named
         return nn.functional.mse_loss(model(batch[0]).sum(1, keepdim=True), torch.ones(shape))
 
     found = inspection.inspect_steps(Trainer(task(loss=loss), Node(id="car")))
-    assert ["shape [29, 1] with targets of shape [29]" in text for text in found] == [
-        True
-    ] * is_named
+    text = "shape [29, 1] with targets of shape [29]"
+    assert [text in each.text and each.is_error for each in found] == [True] * is_named

@@ -12,9 +12,10 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hetertrain import Task, try_task
+from hetertrain.errors import FindingsError
 from hetertrain.export import GRAPH, WEIGHTS
 from tests.support.tasks.detectors import Listed
-from tests.support.tasks.dry_runs import dry_run
+from tests.support.tasks.dry_runs import dry_run, findings_of
 from tests.support.tasks.own_exports import Wrapped, quantise, write_graph
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -226,7 +227,7 @@ def test_changed_weights_are_named_with_both_figures(warned):
     assert figures_in(text)[1] < figures_in(text)[0]
 
 
-def test_a_graph_that_does_a_transfer_hook_s_work_gets_no_warning(warned):
+def test_a_graph_that_does_a_transfer_hook_s_work_gets_no_warning(warned, tmp_path):
     import lightning.pytorch as pl
 
     from hetertrain import LightningTask
@@ -262,6 +263,7 @@ def test_a_graph_that_does_a_transfer_hook_s_work_gets_no_warning(warned):
 
     with_hook = exporting(lambda m, path: float32(Wrapped(m.net, lambda x: x / 255), path), Hooked)
     assert warned(with_hook) == []
+    assert [each.severity for each in findings_of(with_hook, tmp_path / "unchecked")] == ["warning"]
     (text,) = warned(exporting(lambda model, path: float32(model.net, path), Hooked))
     assert "on_after_batch_transfer changes the model's inputs" in text
 
@@ -316,9 +318,9 @@ def test_try_names_an_attribute_that_only_a_late_epoch_sets(tmp_path, capsys):
 
         inputs = Task.inputs
 
-    result = tried(Late, tmp_path)
+    with pytest.raises(FindingsError, match=r"(?s)the attribute offset,.*--accept release_differs"):
+        tried(Late, tmp_path)
     assert "a release" not in capsys.readouterr().err
-    assert [each for each in result.warnings if "the attribute offset," in each]
 
 
 class Detects(Segments):

@@ -49,7 +49,7 @@ def warnings_of(tmp_path, monkeypatch):
             plan = Rehearsal(task=task, code=None, scratch=tmp_path / "s", node=node, exports=False)
             found = rehearse_here(plan, run_stages)
         assert not found.failure
-        return found.warnings
+        return found.findings
 
     return dry_run
 
@@ -72,9 +72,10 @@ CHANGING = {
 @pytest.mark.parametrize("case", CHANGING)
 def test_a_split_that_leaks_held_out_rows_is_named_with_its_remedy(case, warnings_of):
     split, more, cause = CHANGING[case]
-    (warning,) = warnings_of(split, more)
-    assert cause in warning
-    assert re.search(r"\d+ of (its )?100 .*is_held_out", warning)
+    (finding,) = warnings_of(split, more)
+    assert cause in str(finding)
+    assert re.search(r"\d+ of (its )?100 .*is_held_out", str(finding))
+    assert finding.is_error == (case != "augmented")  # Its rows cannot be recognised.
 
 
 WINDOWS = "[part[np.random.default_rng().integers(len(part), size=90)] for part in cut(rows)]"

@@ -1,8 +1,9 @@
 """Finds the mistakes with which a task runs without an error, but learns little or nothing, or
 releases something else than it evaluates.
 
-The rehearsal reports them as warnings. An inspection never raises: what it cannot examine, it does
-not judge. A sound task costs two more evaluations, and the steps of a short epoch.
+A finding is an error only if no sound task explains the evidence. An inspection never raises: what
+it cannot examine, it does not judge. A sound task costs two more evaluations, and the steps of a
+short epoch.
 """
 
 from hetertrain_vehicle.training.inspection.attributes import TaskValues

@@ -25,6 +25,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree
 
+from hetertrain.acceptance import Finding
 from hetertrain.core.layout import FLOATS, Integers, ParameterLayout, Role, Vector
 from hetertrain.core.results.evaluation import Result, headline_name
 from hetertrain.task import Node, evaluate
@@ -47,8 +48,8 @@ _Mark = tuple[torch.Size, tuple[float, ...]]
 """A parameter's shape and its first values."""
 
 
-def inspect_evaluation(trainer: Trainer, metrics: Mapping[str, float]) -> list[str]:
-    """Return the warnings about ``evaluate``, which has just returned ``metrics`` for the trainer's
+def inspect_evaluation(trainer: Trainer, metrics: Mapping[str, float]) -> list[Finding]:
+    """Return the findings about ``evaluate``, which has just returned ``metrics`` for the trainer's
     model.
     """
     # To fail on other weights is to depend on them.
@@ -56,27 +57,26 @@ def inspect_evaluation(trainer: Trainer, metrics: Mapping[str, float]) -> list[s
         task, result = trainer.task, Result(node=trainer.node.id, metrics=dict(metrics))
         name = headline_name([result], task.headline_metric)
         value = None if name is None else result.value(name)
-        if name and value is not None and _is_ignored(trainer, version, name, value):
-            return [
-                f"evaluate returns the same {name} ({value:.4g}) for other weights, so "
-                "that metric cannot choose the best version. Compute it from the argument 'model', "
-                "not from an averaged copy, an attribute, a checkpoint or a cache. If it is a "
-                'baseline, set another headline_metric; without held-out data, return {"examples": '
-                "0}"
-            ]
-        if value is not None and (changes := _remembered(trainer, version, metrics)):
-            return [
-                f"evaluate depends on earlier evaluations: for the same weights, {changes} after "
-                "other weights were evaluated. Versions and releases would show wrong metrics. "
-                "Reset all sums, meters and hidden states at the start of evaluate"
-            ]
+        if name and value is not None:
+            if (is_proven := _is_ignored(trainer, version, name, value)) is not None:
+                ignored = Finding(
+                    "evaluation_ignores_model",
+                    f"evaluate returns the same {name} ({value:.4g}) for other weights, so that "
+                    "metric cannot choose the best version",
+                    "Compute it from the argument 'model', not from an averaged copy, an "
+                    "attribute, a checkpoint or a cache. If it is a baseline, set another "
+                    'headline_metric; without held-out data, return {"examples": 0}',
+                )
+                return [ignored.proven_if(is_proven)]
+            return _remembered(trainer, version, metrics, name)
     return []
 
 
 def _remembered(
-    trainer: Trainer, version: tuple[Vector, Integers], first: Mapping[str, float]
-) -> str:
-    """Describe the metrics that depend on earlier evaluations, or return "" if none does.
+    trainer: Trainer, version: tuple[Vector, Integers], first: Mapping[str, float], headline: str
+) -> list[Finding]:
+    """Find the metrics that depend on earlier evaluations. Only the headline makes that an error,
+    because another metric may be a counter.
 
     ``first`` is the result for ``version``. The trainer has just evaluated other weights.
     """
@@ -98,17 +98,25 @@ def _remembered(
         alone += results(version)
         names = [n for n in names if not {_sign(a[n], b[n]) for a, b in pairwise(alone)} >= {-1, 1}]
     if not names:
-        return ""
+        return []
     results(*[other] * repeats)
     mixed = results(*[other, version] * repeats)[1::2]
-    changes = []
+    changes, is_proven = [], False
     for name in names:
         signs = {_sign(a[name], b[name]) for a in alone[1:] for b in mixed}
         # A running maximum changes only once.
         is_stuck = signs == {0} and not (_is_coarse(first[name]) or _is_coarse(first[name] / 100))
         if signs in ({1}, {-1}) or is_stuck:
             changes.append(f"{name} went from {first[name]:.6g} to {again[name]:.6g}")
-    return first_of(changes, NAMES_SHOWN)
+            is_proven |= name == headline and repeats == REPEATS and not is_stuck
+    found = Finding(
+        "evaluation_remembers",
+        "evaluate depends on earlier evaluations: for the same weights, "
+        f"{first_of(changes, NAMES_SHOWN)} after other weights were evaluated. Versions and "
+        "releases would show wrong metrics",
+        "Reset all sums, meters and hidden states at the start of evaluate",
+    )
+    return [found.proven_if(is_proven)] if changes else []
 
 
 def _sign(before: float, after: float) -> int:
@@ -118,8 +126,14 @@ def _sign(before: float, after: float) -> int:
 
 def _is_ignored(
     trainer: Trainer, version: tuple[Vector, Integers], name: str, value: float
-) -> bool:
+) -> bool | None:
+    """Return whether it is proven that a metric ignores the weights; None if nothing suggests it.
+
+    The proof is a precise value without the given weights, or any value from only other weights.
+    A coarse value without any weights may be the answer to a sample that is too small.
+    """
     give_up_at, (vector, integers) = monotonic() + SECONDS_MAX, version
+    is_precise = not (_is_coarse(value) or _is_coarse(value / 100))
     is_compiled = any(
         isinstance(each, torch.jit.ScriptModule)
         or any(getattr(each, key, None) is not None for key in ("_orig_mod", "_compiled_call_impl"))
@@ -134,12 +148,13 @@ def _is_ignored(
         values.append(_evaluate(trainer, watcher)[name])
         reads += [watcher.marks] if watcher else []
         if values[0] != value or len(set(values[1:])) > 1:
-            return False
-        if len(reads) > 2 and _has_others(reads):
-            return True
-        if monotonic() > give_up_at:
-            return len(reads) > 1 and _has_others(reads)
-    return not (_is_coarse(value) or _is_coarse(value / 100))
+            return None
+        is_late = monotonic() > give_up_at
+        if len(reads) > 2 - is_late and _has_others(reads):
+            return reads[0] == reads[-1] and (is_precise or bool(reads[0]))
+        if is_late:
+            return None
+    return False if is_precise else None
 
 
 def disturbed(

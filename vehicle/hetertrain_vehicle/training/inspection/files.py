@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from math import isfinite, isnan, nan
 from pathlib import Path
 
+from hetertrain.acceptance import Finding, suspicion
 from hetertrain.errors import TaskError
 from hetertrain.export import GRAPH, GRAPHS, WEIGHTS
 from hetertrain.export.shipped import ShippedGraph
@@ -21,7 +22,7 @@ from hetertrain.export.verdict import (
 )
 from hetertrain.lightning.transfer import UndoneTransfers
 from hetertrain.ota.file_comparison import NO_OUTPUTS, REAL_CALLS, Comparer, Comparison, on_calls
-from hetertrain.ota.file_figures import CAUSES, can_run, worsening
+from hetertrain.ota.file_figures import CAUSES, UNMEASURED, WORSE, can_run, worsening
 from hetertrain.ota.scoring import (
     Score,
     differing,
@@ -30,11 +31,11 @@ from hetertrain.ota.scoring import (
 )
 from hetertrain.task import Task
 from hetertrain.task.failures import cause_of
-from hetertrain_vehicle.training.inspection.rebuilt import Finding, Rebuilt
+from hetertrain_vehicle.training.inspection.rebuilt import Located, Rebuilt
 from hetertrain_vehicle.training.inspection.release import inspect_release
 
 OTHER_FILE = "a release's file may not have the stated metrics"
-"""How each warning about a compared file begins."""
+"""How each finding about a compared file begins."""
 NEAR_SHARE, FAR_SHARE = 0.1, 0.25
 """Of a file's ``Deviation``. Below the first, an untrained model's metric changes only by chance.
 Above the second, a file is named without a worse metric. In dry runs of three image networks, sound
@@ -45,15 +46,16 @@ int8 files had up to 0.2, and those calibrated on zeros at least 0.3."""
 class FileFindings:
     """What the files of a release have shown."""
 
-    warnings: list[str] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     """The figures of files that differ harmlessly, and what a release of them will need."""
     exported_hooks: list[object] = field(default_factory=list)
     """The transfer hooks whose work the graph does itself."""
 
-    def still_true(self, findings: list[Finding]) -> list[Finding]:
-        """Return the warnings about the rebuilt model that the files have not refuted."""
-        return [each for each in findings if each[1] not in self.exported_hooks]
+    def merged(self, of_model: list[Located], export: object) -> list[Located]:
+        """Return the findings about the model that the files have not refuted, and the files'."""
+        kept = [each for each in of_model if each[1] not in self.exported_hooks]
+        return kept + [(each, export) for each in self.findings]
 
 
 def inspect_files(
@@ -69,18 +71,20 @@ def inspect_files(
     """
     found = FileFindings()
     if other := sorted(e.name for e in folder.iterdir() if e.is_symlink() or not e.is_file()):
-        found.warnings.append(
+        text = (
             f"{OTHER_FILE}: export writes {other[0]}, which is not a plain file, so the cloud "
-            "will refuse the release. Write each file directly into export's directory"
+            "will refuse the release"
         )
+        remedy = "Write each file directly into export's directory"
+        found.findings.append(Finding("export_failed", text, remedy))
     elif rebuilt is not None:
         try:
-            found.warnings += inspect_release(rebuilt.task, rebuilt.model, folder)
-            if not found.warnings:
+            found.findings += inspect_release(rebuilt.task, rebuilt.model, folder)
+            if not found.findings:
                 _Files(rebuilt, found, is_trained).inspect(folder, verdict)
         except (Exception, SystemExit) as error:  # the user's code may raise anything
             text = f"its files cannot be compared with the model on the sample ({cause_of(error)})"
-            found.warnings.append(f"{OTHER_FILE}: {text}")
+            found.findings.append(suspicion(UNMEASURED, f"{OTHER_FILE}: {text}"))
     for name, why in verdict.doubts.items():
         need = "measure it on held-out data" if can_run(name) else "need --shadow"
         found.notes.append(f"{name} is not verified ({why}), so release create will {need}")
@@ -125,12 +129,13 @@ class _Files:
                     f"what {path.name} scores"
                 )
             elif path.name in verdict.doubts and (path.name == GRAPH or not fitting):
-                self.found.warnings.append(
-                    f"{OTHER_FILE}: {path.name} cannot be compared with the model on "
-                    f"the sample, because {comparison.obstacle}. Let the file take and return what "
-                    "forward does, and define inputs()"
+                text = (
+                    f"{OTHER_FILE}: {path.name} cannot be compared with the model on the sample, "
+                    f"because {comparison.obstacle}"
                 )
-        if WEIGHTS in verdict.doubts and not self.found.warnings:
+                remedy = "Let the file take and return what forward does, and define inputs()"
+                self.found.findings.append(suspicion(UNMEASURED, text, remedy))
+        if WEIGHTS in verdict.doubts and not self.found.findings:
             scored = self.rebuilt.evaluates and self.comparer.with_weights(folder / WEIGHTS)
             self._judge(WEIGHTS, Comparison(scored=scored or None), "")
 
@@ -181,7 +186,8 @@ class _Files:
         text = f"for {name} on the sample, {'; '.join(filter(None, evidence))}"
         is_worse = loss > 1 and (self.is_trained or not rounding or share >= NEAR_SHARE)
         if is_worse or (share > FAR_SHARE and not (self.is_trained and abs(loss) <= 1)):
-            self.found.warnings.append(f"{OTHER_FILE}: {text}. {CAUSES[rounding]}")
+            worse = Finding(WORSE, f"{OTHER_FILE}: {text}", CAUSES[rounding])
+            self.found.findings.append(worse.proven_if(is_worse and self.is_trained))
         else:
             self.found.notes.append(text)
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from torch import nn
 
+from hetertrain.acceptance import Finding, suspicion
 from hetertrain.core.layout import matches
 from hetertrain.task import COMPILED, MODEL_SEED, Task, build_model
 from hetertrain.task.tensors import state_of
@@ -20,15 +21,19 @@ from hetertrain.text import first_of
 NAMES_SHOWN = 4
 
 
-def inspect_frozen(task: Task, model: nn.Module, new_task: Callable[[], Task]) -> list[str]:
+def inspect_frozen(task: Task, model: nn.Module, new_task: Callable[[], Task]) -> list[Finding]:
     """Return the warnings about a model that its task has just built. This needs no data."""
     with suppress(Exception):  # the user's code may raise anything
         if names := _forgotten(task, model, new_task):
-            return [
+            text = (
                 f"'shared' leaves out the trainable tensors {first_of(names, NAMES_SHOWN)}, so "
-                "they keep their initial values. Name them in 'shared' or 'local', as a new head "
-                "needs, or freeze them with requires_grad_(False) if that is intended"
-            ]
+                "they keep their initial values"
+            )
+            remedy = (
+                "Name them in 'shared' or 'local', as a new head needs, or freeze them with "
+                "requires_grad_(False) if that is intended"
+            )
+            return [suspicion("tensors_left_out", text, remedy)]
     return []
 
 

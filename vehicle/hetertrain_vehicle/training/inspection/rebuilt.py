@@ -10,13 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import cache
+from pathlib import Path
 from time import monotonic
 from typing import Any
 
 import numpy as np
 from torch import nn
 
+from hetertrain.acceptance import Finding
 from hetertrain.core.layout import Integers, Vector
 from hetertrain.export.check import difference_between, run_model
 from hetertrain.export.inputs import Example
@@ -40,7 +43,7 @@ from hetertrain.ota.task_process import example_of, personal_warning
 from hetertrain.task import Task, build_model, write_tensors
 from hetertrain.task.attributes import AttributeCopy
 from hetertrain.task.device import forked_rng, uncompiled
-from hetertrain.task.failures import cause_of
+from hetertrain.task.failures import cause_of, definition_of
 from hetertrain.text import first_of
 from hetertrain_vehicle.training.inspection.attributes import (
     Attribute,
@@ -54,15 +57,24 @@ from hetertrain_vehicle.training.inspection.steps import NAMES_SHOWN, restored
 from hetertrain_vehicle.training.trainer import Trainer
 
 OTHER_MODEL = "a release would not be the model that the vehicle evaluates"
-"""How each of these warnings begins."""
+"""How each of these findings begins."""
 NOT_COMPARED = "the model of a release could not be compared with the vehicle's"
 SEARCH_SECONDS_MAX = 30.0
 """No further attribute is tried as the cause after this time."""
 REAL_CALLS, REPEAT_TOLERANCE = 2, 1e-6
 _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 """Lightning would call these before a model's first loss, and they would set attributes again."""
-Finding = tuple[str, object]
-"""A warning, and the task's method that it concerns."""
+Located = tuple[Finding, object]
+"""A finding, and the task's method that it concerns."""
+
+
+def placed(finding: Finding, method: object, code: Path | None = None) -> Finding:
+    """End a finding with the file and line of the method that it concerns, if those are known."""
+    if not (place := definition_of(method, code)):
+        return finding
+    if finding.remedy:
+        return replace(finding, remedy=f"{finding.remedy} ({place})")
+    return replace(finding, text=f"{finding.text} ({place})")
 
 
 def rebuild(trainer: Trainer, task: Task) -> nn.Module:
@@ -76,7 +88,13 @@ class Rebuilt:
     """The version that a trainer holds, as a release rebuilds it."""
 
     def __init__(
-        self, trainer: Trainer, task: Task, calls: Sequence[Call], *, evaluates: bool
+        self,
+        trainer: Trainer,
+        task: Task,
+        calls: Sequence[Call],
+        *,
+        evaluates: bool,
+        exports: bool = True,
     ) -> None:
         """Build the model.
 
@@ -85,7 +103,9 @@ class Rebuilt:
             task: a new task object.
             calls: calls of the trainer's model on real data.
             evaluates: whether there is held-out data, and time to evaluate it again.
+            exports: whether the files of the task's own export will be inspected too.
         """
+        self._sees_files = exports or type(task).export is Task.export
         self.trainer, self.task, self.calls, self.evaluates = trainer, task, calls, evaluates
         with forked_rng(trainer.model):
             self.model, self.inputs = rebuild(trainer, task), example_of(task)
@@ -117,24 +137,25 @@ class Rebuilt:
             else scores[0]
         )
 
-    def inspect(self, learnt: Sequence[Attribute]) -> list[Finding]:
-        """Return the warnings, given the task's attributes that training has changed."""
+    def inspect(self, learnt: Sequence[Attribute]) -> list[Located]:
+        """Return the findings, given the task's attributes that training has changed."""
         self._attributes += learnt
         self._lent += learnt
-        found: list[Finding] = []
+        found: list[Located] = []
         for check in (self._lost_values, self._transfer_hooks, self._other_part):
             try:
-                found += [(f"{OTHER_MODEL}: {text}", method) for text, method in check()]
+                found += check()
             except (Exception, SystemExit) as error:  # the user's code may raise anything
                 self.notes.append(f"{NOT_COMPARED}: {cause_of(error)}")
         return found
 
-    def _lost_values(self) -> Iterator[Finding]:
+    def _lost_values(self) -> Iterator[Located]:
         trainer = self.trainer
         if personal_warning(trainer.task, trainer.model):
             return
         if trainer.has_own_shapes:  # The example input need not fit the vehicle's model.
-            yield "its 'local' tensors have the shapes of model(None)", self.task.model
+            text = "its 'local' tensors have the shapes of model(None)"
+            yield _other_model(text).proven_if(False), self.task.model
             return
         output, stated, rebuilt = self._output_difference([]), Score(), Score()
         suspects = [each for each in self._attributes if each.is_suspect]
@@ -165,7 +186,11 @@ class Rebuilt:
             figures(self.task, names, stated, rebuilt, where),
             output and f"its output {output}",
         )
-        yield f"{'; '.join(filter(None, evidence))}. {_advice(causes)}", self.task.model
+        found = _other_model("; ".join(filter(None, evidence)), _advice(causes))
+        # Outputs alone may differ by a hidden state that each sequence resets, and an evaluation
+        # alone may fail for lack of a mere aid.
+        is_measured = names or not stated.has_outputs_of(rebuilt)
+        yield found.proven_if(is_measured and (output or not rebuilt.failure)), self.task.model
 
     def _score_stand_ins(self) -> Score:
         stand_ins = [with_stand_in(each) for each in self._attributes if each not in self._lent]
@@ -249,7 +274,7 @@ class Rebuilt:
         finally:
             self._lent.pop()
 
-    def _transfer_hooks(self) -> Iterator[Finding]:
+    def _transfer_hooks(self) -> Iterator[Located]:
         task = self.trainer.task
         if not isinstance(task, LightningTask) or not self.evaluates:
             return
@@ -263,12 +288,18 @@ class Rebuilt:
         shown = figures(task, names, hooked, without, ("with it", "on the loader's own values"))
         text = (
             f"{first_of(list(undone.hooks), NAMES_SHOWN)} changes the model's inputs, and a "
-            f"release has only forward{shown and f'. Here, {shown}'}. Move that change into "
-            "forward, or into the data set if the application makes it too"
+            f"release has only forward{shown and f'. Here, {shown}'}"
         )
-        yield text, next(iter(undone.hooks.values()))
+        remedy = (
+            "Move that change into forward, or into the data set if the application makes it too"
+        )
+        # An export of the task's own may do the hook's work.
+        yield (
+            _other_model(text, remedy).proven_if(names and self._sees_files),
+            next(iter(undone.hooks.values())),
+        )
 
-    def _other_part(self) -> Iterator[Finding]:
+    def _other_part(self) -> Iterator[Located]:
         """Find an evaluation that calls only parts which ``forward`` does not, as an average."""
         if self.inputs is None or not self.evaluates or type(self.task).export is not Task.export:
             return
@@ -290,10 +321,14 @@ class Rebuilt:
         if called and WHOLE not in called and exported.isdisjoint(_parameters(parts, called)):
             text = (
                 f"evaluate calls {first_of(called, NAMES_SHOWN)}, but forward and so the ONNX file "
-                f"use {first_of(sorted(used), NAMES_SHOWN)}. Let forward use the evaluated part in "
-                "eval mode"
+                f"use {first_of(sorted(used), NAMES_SHOWN)}"
             )
-            yield text, self.task.evaluate
+            remedy = "Let forward use the evaluated part in eval mode"
+            yield _other_model(text, remedy), self.task.evaluate
+
+
+def _other_model(text: str, remedy: str = "") -> Finding:
+    return Finding("release_differs", f"{OTHER_MODEL}: {text}", remedy)
 
 
 def _parameters(parts: Mapping[str, nn.Module], names: Iterable[str]) -> set[int]:

@@ -10,14 +10,15 @@ from pathlib import Path
 from safetensors.torch import load_file
 from torch import nn
 
+from hetertrain.acceptance import Finding
 from hetertrain.core.layout import Array
 from hetertrain.export import WEIGHTS
 from hetertrain.task import Task, build_model, read_tensors
 from hetertrain.task.tensors import StateArrays
 
 
-def inspect_release(task: Task, version: nn.Module, folder: Path) -> list[str]:
-    """Return the warnings about the files in ``folder``, which were exported from ``version``.
+def inspect_release(task: Task, version: nn.Module, folder: Path) -> list[Finding]:
+    """Return the findings about the files in ``folder``, which were exported from ``version``.
 
     ``task`` is a new task object, with which the untrained model is built.
     """
@@ -28,10 +29,12 @@ def inspect_release(task: Task, version: nn.Module, folder: Path) -> list[str]:
         trained = _digests(read_tensors(version))
         untrained = _digests(read_tensors(build_model(task, None)))
         if written & (untrained - trained) and not written & (trained - untrained):
-            return [
+            text = (
                 "export writes untrained weights, so a release would not have the metrics that it "
-                "states. Export the argument 'model', and keep an averaged copy as its submodule"
-            ]
+                "states"
+            )
+            remedy = "Export the argument 'model', and keep an averaged copy as its submodule"
+            return [Finding("release_differs", text, remedy)]
     return []
 
 

@@ -145,22 +145,22 @@ def read_held_out(trainer: Trainer, is_enough: Callable[[Rows], bool] = lambda _
     return rows
 
 
-def count_moved(earlier: Split, later: Split) -> int:
+def count_moved(earlier: Split, later: Split) -> tuple[int, bool]:
     """Count the later split's held-out rows that the earlier one has trained on.
 
-    The result is 0 if copies of rows can explain them, and an estimate if the training rows are
-    randomly augmented.
+    The count is 0 if copies of rows can explain them. The second value is False if it is only an
+    estimate, because the training rows are randomly augmented.
     """
     parts = earlier.training, earlier.held_out, later.training, later.held_out
     if (name := common_module(*parts)) is None:
-        return 0
+        return 0, True
     digests = [part.digests[name] for part in parts]
     moved = _moved(digests, earlier.examples)
     if moved is None and (unscaled := _unscaled([part.values[name] for part in parts])):
         moved = _moved(unscaled, earlier.examples)
     if moved is None and later.is_repeatable:
-        moved = _estimated(digests[1], digests[3], earlier.examples, later.examples)
-    return moved or 0
+        return _estimated(digests[1], digests[3], earlier.examples, later.examples), False
+    return moved or 0, True
 
 
 def _moved(parts: list[list[int]], examples: int) -> int | None:

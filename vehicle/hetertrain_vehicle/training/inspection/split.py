@@ -16,6 +16,7 @@ from typing import Any
 
 from torch import nn
 
+from hetertrain.acceptance import Finding
 from hetertrain.task import Task, find_task, make_task
 from hetertrain.task.failures import code_of
 from hetertrain_vehicle.training.inspection.entropy import EntropyWatch
@@ -58,8 +59,8 @@ class SplitCheck:
         with self.entropy.applied(), self._evaluated.recorded(model):
             yield
 
-    def inspect(self, trainer: Trainer, parameters: Mapping[str, Any]) -> list[str]:
-        """Return the warnings about the rehearsal's last trainer, which has these parameters."""
+    def inspect(self, trainer: Trainer, parameters: Mapping[str, Any]) -> list[Finding]:
+        """Return the findings about the rehearsal's last trainer, which has these parameters."""
         kind = type(trainer.task)
         unseeded = _own(self.entropy.modules, kind)
 
@@ -87,8 +88,9 @@ class SplitCheck:
             with started(2) as second:
                 later = read_split(second)
             del second
-            if count := count_moved(earlier, later):
-                return [_changed(count, later)]
+            count, is_exact = count_moved(earlier, later)
+            if count:
+                return [_changed(count, later).proven_if(is_exact)]
             if count := _trained_on(later):
                 if not later.is_repeatable:
                     return [_changed(count, later)]
@@ -141,15 +143,16 @@ def _own(names: set[str], kind: type[Task]) -> list[str]:
     return list(filter(is_own, names))
 
 
-def _changed(count: int, later: Split) -> str:
+def _changed(count: int, later: Split) -> Finding:
     cause = "the split is not the same after a restart"
     if not later.is_repeatable:
         cause = "evaluate draws a new split at each call"
-    return (
+    return Finding(
+        "split_unstable",
         f"{cause}: with the same data, {count} of {len(later.held_out)} held-out rows were "
-        f"training rows before, so the metrics would be too good. {BY_KEY}, or seed the split with "
-        "node.seed. Do not draw it from an unseeded generator, the time, a UUID or "
-        "node.order_seed, or in a train_batches that yields"
+        "training rows before, so the metrics would be too good",
+        f"{BY_KEY}, or seed the split with node.seed. Do not draw it from an unseeded generator, "
+        "the time, a UUID or node.order_seed, or in a train_batches that yields",
     )
 
 
@@ -163,11 +166,12 @@ def _trained_on(split: Split) -> int:
     return count if is_most and _are_distinct(training) and _are_distinct(held_out) else 0
 
 
-def _drawn_twice(count: int, held_out: int) -> str:
-    return (
+def _drawn_twice(count: int, held_out: int) -> Finding:
+    return Finding(
+        "split_unstable",
         f"evaluate draws another split than training does: {count} of its {held_out} rows are in "
-        f"the training batches, so the metrics would be too good. {BY_KEY}, or draw the split "
-        "once and keep it, but not in a train_batches that yields"
+        "the training batches, so the metrics would be too good",
+        f"{BY_KEY}, or draw the split once and keep it, but not in a train_batches that yields",
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from hetertrain.acceptance import Finding, suspicion
 from hetertrain.task import Task
 from hetertrain.text import many
 from hetertrain_vehicle.training.trainer import Trainer
@@ -22,8 +23,10 @@ def list_state(trainer: Trainer) -> list[str]:
 
 def inspect_state(
     trainer: Trainer, rates: Sequence[Sequence[list[float]]]
-) -> Iterator[tuple[str, object]]:
-    """Yield each warning about state that is lost, with the task's method that it concerns.
+) -> Iterator[tuple[Finding, object]]:
+    """Yield each finding about state that is lost, with the task's method that it concerns.
+
+    A schedule may restart on purpose, or be stepped only at an epoch's end, so those are warnings.
 
     Args:
         trainer: the trainer, after some steps.
@@ -32,24 +35,26 @@ def inspect_state(
     """
     kind, (first, *later) = type(trainer.task), rates
     if problem := trainer.declared.problem:
-        yield f"the task's declared state does not last, because {problem}", kind.state_dict
+        text = f"the task's declared state does not last, because {problem}"
+        remedy = "Let state_dict return tensors and plain values that load_state_dict accepts"
+        yield Finding("state_lost", text, remedy), kind.state_dict
     if trainer.has_hidden_scheduler:
         text = (
             "the optimiser's scheduler restarts at each synchronisation: build it in optimizer, "
             "and keep it as an attribute of the task"
         )
-        yield text, kind.optimizer
+        yield suspicion("schedule_restarts", text), kind.optimizer
     elif first[0] != first[-1] and first in later:
         event = "synchronisation" if first == later[0] else "ignition"
         text = (
             f"the learning rate's schedule restarts at each {event}: compute the rate from "
             "step.total, or declare its counter in the task's state_dict and load_state_dict"
         )
-        yield text, kind.local_step
+        yield suspicion("schedule_restarts", text), kind.local_step
     states = trainer.progress.schedulers.values()
     if kind.local_step is Task.local_step and any(s.is_replayable and not s.steps for s in states):
         text = (
             "nothing steps the scheduler, so the learning rate stays at its first value: call its "
             "step() in local_step"
         )
-        yield text, kind.optimizer
+        yield suspicion("schedule_idle", text), kind.optimizer

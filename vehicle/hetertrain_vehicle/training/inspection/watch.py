@@ -100,6 +100,8 @@ class Watch:
         }
         self.steps = self.lost_steps = self.idle_steps = 0
         """``idle_steps`` counts those since the last update, whose fate is still open."""
+        self.losses = 0
+        """How many updates have come after lost steps."""
         self.has_loss = self.has_updated = self.has_overflowed = self._carries = False
         self.foreign_values = 0
         """How many values outside the model an optimiser has trained, as master weights are."""
@@ -129,6 +131,7 @@ class Watch:
             by_hand = not self._is_stepped and any(is_changed for _, is_changed in graded.values())
             self._carries |= self.idle_steps > 0 and (self._is_fed or by_hand)
             self.lost_steps += 0 if self._carries else self.idle_steps
+            self.losses += self.idle_steps > 0 and not self._carries
             self.idle_steps = 0
         elif graded and not self.has_overflowed and not self._carries:
             self.idle_steps += 1
