@@ -11,7 +11,8 @@ node is left out of the fleet's value.
 
 Where targets are classes, -1, -100 and 255 are *void*: they are left out, however many they are.
 255 is a class if the outputs have a score for it. Without scores for each class, it is one if a
-node predicts it, or meets another class from 200 on.
+node predicts it, or meets another class from 200 on. If an evaluation has only the labels 0
+and 255, or 1 and -1, they may be two classes, and the metric raises ``TrainError``.
 
 Example:
     >>> from hetertrain import metrics
@@ -23,12 +24,13 @@ Example:
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import copy
 from math import inf, nan
 from typing import Any, Literal
 
 import numpy as np
 
-from hetertrain.core.results import average_precision, boxes, pooling
+from hetertrain.core.results import ambiguities, average_precision, box_conventions, boxes, pooling
 from hetertrain.core.results import masks as pixels
 from hetertrain.core.results.metrics import Poolable, Reading
 from hetertrain.core.results.pooling import Floats, Kind, Statistic
@@ -47,7 +49,11 @@ class Metric(Poolable):
     ``a + b`` and ``sum`` combine batches of the same metric, and ``float`` gives the exact value.
     Return the object itself from ``Task.evaluate``, since a float cannot be pooled. The object
     holds one or two numbers for each example and column, but an IoU or mAP has a bounded size.
+
+    Some ambiguities show only in all batches together, so ``float`` may raise ``TrainError`` too.
     """
+
+    _is_whole = True
 
     def __init__(self, kind: Kind, argument: float, *batches: Floats) -> None:
         """Use the functions of this module instead."""
@@ -67,7 +73,13 @@ class Metric(Poolable):
     __radd__ = __add__
 
     def _joined(self, other: Any) -> Metric:
-        return Metric(self._kind, self._argument, *self._batches, *other._batches)
+        return type(self)(self._kind, self._argument, *self._batches, *other._batches)
+
+    def _as_part(self) -> Metric:
+        """Return a copy whose value is not judged as that of a whole evaluation."""
+        part = copy(self)
+        part._is_whole = False
+        return part
 
     def __float__(self) -> float:
         return float(self.reading())
@@ -76,7 +88,7 @@ class Metric(Poolable):
         return format(float(self), specification)
 
     def __repr__(self) -> str:
-        return f"<{self._kind.name.lower()} {float(self):.6g}>"
+        return f"<{self._kind.name.lower()} {float(self._as_part()):.6g}>"
 
     @property
     def bytes_max(self) -> int:
@@ -103,25 +115,14 @@ class Metric(Poolable):
 
     def _rows(self) -> Floats:
         """Return the examples that count. Infinity marks a bad target, and NaN a bad prediction."""
-        rows = np.concatenate(self._batches)
-        if self._kind in (Kind.F1, Kind.MACRO_F1, Kind.AUC) and not np.isnan(rows).any():
-            rows = self._without_void(rows)
+        rows = self._all_rows()
         is_unlabelled = np.isinf(rows).any(tuple(range(1, rows.ndim)))
         if np.isnan(rows).any() or is_unlabelled.sum() > _UNLABELLED_SHARE_MAX * len(rows):
             return np.where(np.isinf(rows), nan, rows)
         return np.compress(~is_unlabelled, rows, 0)
 
-    def _without_void(self, rows: Floats) -> Floats:
-        predicted, targets = rows.T
-        is_macro = self._kind is Kind.MACRO_F1
-        if not is_macro and np.array_equal(np.unique(targets), (-1, 1)):
-            raise TrainError(
-                f"{self._kind.name.lower()} takes the targets 0 and 1, and -1 is void: if -1 is "
-                "the negative class, pass targets > 0"
-            ).data_free()
-        is_class = is_macro and pixels.has_void_class(predicted, targets)
-        is_void = np.isin(targets, pixels.NEGATIVE_VOIDS if is_class else pixels.VOID_LABELS)
-        return np.compress(~is_void, rows, 0)
+    def _all_rows(self) -> Floats:
+        return np.concatenate(self._batches)
 
     def _statistic(self, rows: Floats) -> Statistic:
         kind, argument, sizes = self._kind, self._argument, None
@@ -136,25 +137,102 @@ class Metric(Poolable):
         elif kind is Kind.QUANTILE:
             numbers, sizes = np.sort(rows), np.ones(len(rows))
         elif kind is Kind.AUC:
-            scores, labels = rows.T
-            numbers = scores[np.lexsort((scores, labels))]
-            argument, sizes = float(labels.sum()), np.ones(len(rows))
+            scores, targets = rows.T
+            numbers = scores[np.lexsort((scores, targets))]
+            argument, sizes = float(targets.sum()), np.ones(len(rows))
         else:
             classes = rows.astype(np.int64)
-            is_right, size = classes[:, 0] == classes[:, 1], max(classes.max() + 1, 2)
+            is_right, size = classes[:, 0] == classes[:, 1], classes.max(initial=1) + 1
             found = (classes[is_right, 0], classes[~is_right].ravel())
             counts = np.column_stack([np.bincount(each, minlength=size) for each in found])
             numbers = (counts[1] if kind is Kind.F1 else counts.ravel()).astype(np.float64)
         return Statistic(kind, len(rows), argument, numbers, sizes)
 
 
+class _OfClasses(Metric):
+    """An F1 or AUC. A batch has its arguments' shape, and a last axis of outputs and targets."""
+
+    @property
+    def bytes_max(self) -> int:
+        # Other data in the same shape may have labels.
+        widths = {each.shape[1] for each in self._batches if each.ndim == 3}
+        if self._kind is Kind.AUC and (width := max(widths, default=0)):
+            return pooling.bytes_max(Kind.LABEL_AUC, min(width, pooling.AUC_LABELS_MAX))
+        return super().bytes_max
+
+    @property
+    def examples(self) -> int:
+        if len(rows := self._rows()) and self._num_labels(rows):
+            return int(np.isin(np.concatenate(self._batches)[..., 1], (0, 1)).any(1).sum())
+        return len(rows)
+
+    def reading(self) -> float:
+        rows = self._rows()
+        if not len(rows) or np.isnan(rows).any() or not self._num_labels(rows):
+            return super().reading()
+        one = Metric(Kind.AUC if self._kind is Kind.AUC else Kind.F1, 0)
+        columns = np.concatenate(self._batches).swapaxes(0, 1)
+        parts = [one._statistic(each[np.isin(each[:, 1], (0, 1))]) for each in columns]
+        whole = Statistic.of_labels(self.examples, parts)
+        value, content = pooling.pool([whole]).value(), whole.to_bytes()
+        # Scores that differ only beyond float32 cannot be pooled.
+        return Reading(value, content) if Statistic.from_bytes(content).admits(value) else value
+
+    def _num_labels(self, rows: Floats) -> int:
+        """Return the length of the axis of labels, or 0 if all values are of one label."""
+        batches = [each for each in self._batches if len(each)]
+        shape, *others = {each.shape[1:-1] for each in batches}
+        if others or not shape or (self._kind is Kind.MACRO_F1 and (rows > 1).any()):
+            return 0
+        if self._kind is Kind.AUC:
+            return ambiguities.num_labels("auc", shape, pooling.AUC_LABELS_MAX)
+        if self._kind is Kind.MACRO_F1:
+            return ambiguities.num_labels("f1", shape, pooling.CLASSES_MAX)
+        targets = np.concatenate(batches)[..., 1]
+        has_enough = self._is_whole and len(targets) >= ambiguities.ONE_HOT_EXAMPLES_MIN
+        if has_enough and (targets.sum(1) == 1).all():
+            raise TrainError(
+                "f1 got one-hot targets, whose binary F1 would be the accuracy. Pass argmax(1) of "
+                'both arguments, or set average="macro". If that axis is time, flatten both'
+            ).data_free()
+        return 0
+
+    def _all_rows(self) -> Floats:
+        """Return a row for each value that is not void."""
+        rows = np.concatenate([each.reshape(-1, 2) for each in self._batches])
+        predicted, targets = rows.T
+        if np.isnan(rows).any():
+            return rows
+        name, is_macro = "auc" if self._kind is Kind.AUC else "f1", self._kind is Kind.MACRO_F1
+        if not is_macro and np.array_equal(np.unique(targets), (-1, 1)):
+            raise TrainError(
+                f"{name} takes the targets 0 and 1, and -1 is void: if -1 is the negative class, "
+                "pass targets > 0"
+            ).data_free()
+        is_class = is_macro and pixels.has_void_class(predicted, targets)
+        is_void = np.isin(targets, pixels.NEGATIVE_VOIDS if is_class else pixels.VOID_LABELS)
+        if self._is_whole and is_void.any() and not (is_macro and (predicted > 1).any()):
+            voids = {void: int((targets == void).sum()) for void in ambiguities.TWO_CLASS_CODES}
+            ambiguities.check_voids(
+                name, np.unique(targets[~is_void & np.isfinite(targets)]), voids
+            )
+        return np.compress(~is_void, rows, 0)
+
+
 class _OfFrames(Metric):
     """An IoU, whose one batch has counts, or an mAP, whose batches are tables of detections."""
 
-    def __init__(self, kind: Kind, argument: float, sizes: Floats, *batches: Floats) -> None:
-        """``sizes`` counts the frames, the targets, and the targets that are not finite."""
+    def __init__(
+        self, kind: Kind, argument: float, sizes: Floats, sample: Floats, *batches: Floats
+    ) -> None:
+        """Join the batches with what shows whether they can be believed.
+
+        ``sizes`` counts the frames, the targets, and the targets that are not finite. It then has
+        an mAP's objects and those without an area, or an IoU's batches and those with channels.
+        ``sample`` has an mAP's boxes for ``box_conventions``.
+        """
         super().__init__(kind, argument, *batches)
-        self._sizes = sizes
+        self._sizes, self._sample = sizes, sample
 
     def _joined(self, other: Any) -> Metric:
         batches = *self._batches, *other._batches
@@ -163,7 +241,8 @@ class _OfFrames(Metric):
         elif len(batches) > _BATCHES_MAX or sum(map(len, batches)) > _ROWS_MAX:
             table = average_precision.ordered(np.concatenate(batches))
             batches = (average_precision.compacted(table, _ROWS_MAX // 2),)
-        return _OfFrames(self._kind, self._argument, self._sizes + other._sizes, *batches)
+        sample = np.concatenate([self._sample, other._sample])[: box_conventions.FRAMES_MAX]
+        return _OfFrames(self._kind, self._argument, self._sizes + other._sizes, sample, *batches)
 
     def __float__(self) -> float:
         return self._value(self._whole())
@@ -188,10 +267,14 @@ class _OfFrames(Metric):
 
     def _whole(self) -> Statistic | None:
         """Return the statistic before it is thinned out, or None without usable examples."""
-        _, targets, unlabelled = self._sizes
+        _, targets, unlabelled, parts, doubtful = self._sizes
         if not self.examples or not unlabelled <= _UNLABELLED_SHARE_MAX * targets:
             return None
         numbers = np.concatenate(self._batches)
+        if self._is_whole and self._kind is Kind.IOU:
+            pixels.check(numbers, has_channels=doubtful == parts)
+        elif self._is_whole:
+            box_conventions.check(self._sample, parts, doubtful)
         if self._kind is Kind.IOU:
             numbers = pixels.hits_and_mistakes(numbers)
             size = np.flatnonzero(numbers.any(1)).max(initial=0) + 1
@@ -244,25 +327,27 @@ def f1(predicted: Any, targets: Any, average: Literal["binary", "macro"] = "bina
 
     Args:
         predicted: each example's predicted class, such as ``scores > 0.5`` or ``logits.argmax(1)``.
-        targets: each example's true class, in the same shape.
-        average: ``"binary"`` scores class 1 against class 0. ``"macro"`` is the mean over those of
-            the classes 0 to 255 that occur or are predicted.
+        targets: each example's true class, in the same shape. A matrix of 0 and 1 has a column for
+            each of up to 256 labels. Flatten both arguments if its columns are time steps.
+        average: ``"binary"`` scores class 1 against class 0 over all values, which is the micro
+            average of several labels. ``"macro"`` is the mean over all labels, as in scikit-learn,
+            or over those of the classes 0 to 255 that occur or are predicted.
 
     Raises:
         TrainError: the shapes differ, a value is not a valid class, or ``average`` is unknown.
     """
     if average not in ("binary", "macro"):
         raise TrainError(f'the average of f1 is "binary" or "macro", not {average!r}')
-    rows = np.column_stack([each.ravel() for each in _pair("f1", predicted, targets)])
+    rows = _stacked("f1", predicted, targets)
     if average == "binary":
         text = 'f1 takes 0 and 1, as scores > 0.5, or else average="macro"'
-        _check_classes(rows[:, 0], 2, text)
-        _check_classes(rows[:, 1], 2, text, pixels.VOID_LABELS)
-        return Metric(Kind.F1, 0, rows)
+        _check_classes(rows[..., 0], 2, text)
+        _check_classes(rows[..., 1], 2, text, pixels.VOID_LABELS)
+        return _OfClasses(Kind.F1, 0, rows)
     text = f"f1 takes classes from 0 to {pooling.CLASSES_MAX - 1}, as logits.argmax(1)"
-    _check_classes(rows[:, 0], pooling.CLASSES_MAX, text)
-    _check_classes(rows[:, 1], pooling.CLASSES_MAX, text, pixels.VOID_LABELS)
-    return Metric(Kind.MACRO_F1, 0, rows)
+    _check_classes(rows[..., 0], pooling.CLASSES_MAX, text)
+    _check_classes(rows[..., 1], pooling.CLASSES_MAX, text, pixels.VOID_LABELS)
+    return _OfClasses(Kind.MACRO_F1, 0, rows)
 
 
 def iou(outputs: Any, masks: Any, average: Literal["binary", "macro"] = "macro") -> Metric:
@@ -292,8 +377,11 @@ def iou(outputs: Any, masks: Any, average: Literal["binary", "macro"] = "macro")
     predicted, true = pixels.aligned(_array("iou", outputs), _array("iou", masks))
     counts, unlabelled = pixels.count(predicted, true)
     frames = len(true) if true.ndim > 2 else min(true.size, 1)
-    sizes = np.array([frames, true.size, nan if np.isnan(counts).any() else unlabelled], float)
-    return _OfFrames(Kind.IOU, average == "binary", sizes, counts)
+    has_channels = predicted.ndim == true.ndim and sum(size > 1 for size in true.shape[1:]) > 2
+    if has_channels and average == "binary":  # Without a class of background, no axis matters.
+        has_channels = any((true.sum(axis) == 1).all() for axis in (1, -1))
+    sizes = [frames, true.size, nan if np.isnan(counts).any() else unlabelled, 1, has_channels]
+    return _OfFrames(Kind.IOU, average == "binary", np.array(sizes, float), np.zeros(0), counts)
 
 
 def mean_average_precision(detections: Any, targets: Any, threshold: float | None = None) -> Metric:
@@ -309,8 +397,8 @@ def mean_average_precision(detections: Any, targets: Any, threshold: float | Non
             ``boxes`` has x1, y1, x2 and y2 in the shape (boxes, 4), ``scores`` has any scale, and
             ``labels`` has classes from 0 to 4095. A single dict may also have a first axis of
             frames, with the label -1 for padding.
-        targets: the same for the true objects, without ``scores``. Detections within a box whose
-            optional ``iscrowd`` is 1 count neither way.
+        targets: the same for the true objects, in the same scale and without ``scores``. Detections
+            within a box whose optional ``iscrowd`` is 1 count neither way.
         threshold: the IoU from which a detection finds an object, such as 0.5. By default, the
             value is the mean for 0.5, 0.55, … 0.95.
 
@@ -329,30 +417,36 @@ def mean_average_precision(detections: Any, targets: Any, threshold: float | Non
     thresholds = average_precision.thresholds_of(argument)
     tables = [np.zeros((0, average_precision.width_of(argument)))]
     is_sound = all(map(_is_finite, found))
-    pairs = zip(found, true, strict=True)
-    tables += [boxes.match(*pair, thresholds) for pair in pairs if is_sound and _is_finite(pair[1])]
-    frames = len(tables) - 1 if is_sound else len(true)
-    sizes = np.array([frames, len(true), len(true) - frames if is_sound else nan], float)
-    return _OfFrames(Kind.MAP, argument, sizes, np.concatenate(tables))
+    pairs = [pair for pair in zip(found, true, strict=True) if is_sound and _is_finite(pair[1])]
+    tables += [boxes.match(*pair, thresholds) for pair in pairs]
+    frames = len(pairs) if is_sound else len(true)
+    sizes = [frames, len(true), len(true) - frames if is_sound else nan]
+    sizes.append(sum(len(objects.labels) for _, objects in pairs))
+    sizes.append(sum(box_conventions.num_empty(objects) for _, objects in pairs))
+    sample = box_conventions.sample_of(pairs)
+    return _OfFrames(Kind.MAP, argument, np.array(sizes, float), sample, np.concatenate(tables))
 
 
 def auc(scores: Any, targets: Any) -> Metric:
     """Return the area under the ROC curve, as a ``Metric`` that the fleet pools.
 
-    The fleet's value is accurate to 0.01. The area is NaN while only one class occurs.
+    For up to 20 labels, the fleet's value is accurate to 0.01. The area is NaN while a label has
+    only one class.
 
     Args:
         scores: each example's score, on any scale, where higher means class 1.
-        targets: each example's true class, 0 or 1, in the same shape.
+        targets: each example's true class, 0 or 1, in the same shape. A matrix has a column for
+            each of up to 64 labels, and gives the mean of their areas, as in scikit-learn. Flatten
+            both arguments if its columns are time steps.
 
     Raises:
         TrainError: the shapes differ, or a target is neither 0 nor 1.
     """
-    rows = np.column_stack([each.ravel() for each in _pair("auc", scores, targets)])
+    rows = _stacked("auc", scores, targets)
     _check_classes(
-        rows[:, 1], 2, "auc takes scores, and then targets of 0 and 1", pixels.VOID_LABELS
+        rows[..., 1], 2, "auc takes scores, and then targets of 0 and 1", pixels.VOID_LABELS
     )
-    return Metric(Kind.AUC, 0, rows)
+    return _OfClasses(Kind.AUC, 0, rows)
 
 
 def quantile(values: Any, level: float) -> Metric:
@@ -442,16 +536,23 @@ def _numbers(name: str, values: Any, unusable: float = nan) -> Floats:
 
 
 def _pair(name: str, outputs: Any, targets: Any) -> tuple[Floats, Floats]:
-    """Return both with a row for each example. Nothing is broadcast."""
+    """Return both with a row for each example."""
+    rows = _stacked(name, outputs, targets)
+    rows = rows.reshape(len(rows), int(np.prod(rows.shape[1:-1])), 2)
+    return rows[..., 0], rows[..., 1]
+
+
+def _stacked(name: str, outputs: Any, targets: Any) -> Floats:
+    """Join both along a last axis, without inner axes of length 1. Nothing is broadcast."""
     first, second = _numbers(name, outputs), _numbers(name, targets, inf)
     if len(first) != len(second) or first.squeeze().shape != second.squeeze().shape:
         raise TrainError(
             f"{name} takes two arguments of the same shape, not {first.shape} and {second.shape}"
         )
-    shape = len(first), max(int(np.prod(first.shape[1:])), 1)
-    if first.size != shape[0] * shape[1]:
+    if len(first) and not first.size:
         raise TrainError(f"{name} takes examples with values, not the shape {first.shape}")
-    return first.reshape(shape), second.reshape(shape)
+    shape = len(first), *(size for size in first.shape[1:] if size > 1)
+    return np.stack([first.reshape(shape), second.reshape(shape)], -1)
 
 
 def _check_classes(values: Floats, count: int, problem: str, void: tuple[int, ...] = ()) -> None:

@@ -7,7 +7,7 @@ error comes from gaps in the truth. It is never raised, because a release may ha
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -96,22 +96,31 @@ class Scorer:
             return Result(None, Loss.MISFIT, str(error), is_excused)
         if not is_excused and has_gaps(truth):
             with suppress(Exception):  # Then the gaps were not the cause.
-                with_counts(self._metrics(outputs, without_gaps(truth)))
+                _numbers(self._metrics(outputs, without_gaps(truth)))
                 self._fitting.add(digest)
                 is_excused = True
         reason = f"the metrics function failed: {error!r:.300}"
         return Result(None, Loss.METRICS_FAILED, reason, is_excused)
 
 
+def _numbers(score: Score) -> dict[str, float]:
+    """Return one prediction's metrics as numbers. Only a report has enough to judge its labels."""
+    if isinstance(score, Mapping):
+        score = {
+            n: each._as_part() if isinstance(each, Metric) else each for n, each in score.items()
+        }
+    return with_counts(score)
+
+
 def _by_function(metrics: Metrics, outputs: Arrays, truth: Any, subject: Subject) -> Score | None:
     """Leave out what gaps in the truth have made NaN, which would read as the model's failure."""
-    numbers = with_counts(given := metrics(outputs, truth))
+    numbers = _numbers(given := metrics(outputs, truth))
     score = numbers | {name: each for name, each in given.items() if isinstance(each, Metric)}
     undefined = {name for name, each in numbers.items() if not math.isfinite(each)}
     if not (undefined and has_gaps(truth)):
         return score
     with suppress(Exception):  # The function may not take the filled truth.
-        filled = with_counts(metrics(outputs, without_gaps(truth)))
+        filled = _numbers(metrics(outputs, without_gaps(truth)))
         undefined = {name for name in undefined if math.isfinite(filled[name])}
     rest = {name: each for name, each in score.items() if name not in undefined}
     has_watched = undefined.isdisjoint(subject.watched) or rest.keys() >= set(COUNTS)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
-from hetertrain.core.results import masks
+from hetertrain.core.results import ambiguities, masks
 from hetertrain.core.results.names import is_placeholder
 from hetertrain.errors import SettingsError
 from hetertrain.inference.background import Warnings
@@ -38,6 +39,18 @@ class History:
     class_axis: int | None = None
     classes: set[int] = field(default_factory=set)
     """The ``VOID_LABELS`` that a model has predicted, and that are therefore not void."""
+    truths: Counter[int] = field(default_factory=Counter)
+    """How often each label was true, until two classes have shown that ``VOID_LABELS`` are none."""
+
+    def is_ambiguous(self, truth: Any, warn: Warnings) -> bool:
+        """Count a binary classifier's true labels, and tell whether a void one may be a class."""
+        if len(self.truths.keys() - VOID_LABELS) < 2:
+            values, counts = np.unique(truth, return_counts=True)
+            self.truths.update(dict(zip(values.tolist(), counts.tolist(), strict=True)))
+        void = ambiguities.swallowing_void(self.truths.keys() - VOID_LABELS, self.truths)
+        if void is not None:
+            warn("void_ambiguous", f"nothing is reported while {ambiguities.swallowing_text(void)}")
+        return void is not None
 
 
 def truth_array(truth: Any) -> Any:
@@ -80,8 +93,13 @@ def default_score(
         # A widened output must not pass for a classifier's whenever the truth is 0 or 1.
         if is_regression or (history.is_regression and not _watches_classes(watched)):
             raise ValueError(misfit)
-        return _by_class_scores(output, truth, known, misfit, history)
+        score = _by_class_scores(output, truth, known, misfit, history)
+        is_binary = output.size == 2 * truth.size
+        return None if is_binary and history.is_ambiguous(truth[known], warn) else score
     output, truth = output[known], truth[known]
+    is_binary = output.dtype.kind == "b" or (output.dtype.kind == "f" and _watches_classes(watched))
+    if is_binary and history.is_ambiguous(truth, warn):
+        return None
     if not is_regression and (void := _void_labels(output, truth, watched, history)):
         known = ~np.isin(truth, list(void))
         output, truth = output[known], truth[known]

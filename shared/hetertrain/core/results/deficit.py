@@ -25,7 +25,7 @@ from hetertrain.core.results.evaluation import (
     statistics_by_node,
 )
 from hetertrain.core.results.influence import num_trimmed
-from hetertrain.core.results.pooling import Kind
+from hetertrain.core.results.pooling import COUNTED, Kind
 
 TOLERANCE, GROUP_TOLERANCE = 1.1, 1.25
 """This multiple of the old error is never clearly worse. Retraining commonly moves some error from
@@ -254,11 +254,11 @@ def _trials(name: str, results: Mapping[str, Result]) -> dict[str, float]:
     """Return how many examples decide each node's score. Of rare events, only these do."""
     found = {node: _examples(each) * _deciding_share(name) for node, each in results.items()}
     for node, part in statistics_by_node(name, results.values()).items():
-        if part.kind in (Kind.F1, Kind.MACRO_F1):
+        if part.kind in COUNTED:
             # The error of an F1 is its mistakes over these, in which each hit counts twice.
             found[node] = min(part.count, float(part.numbers.sum() + part.numbers[::2].sum()))
-        elif part.kind is Kind.AUC:
-            found[node] = min(part.argument, part.count - part.argument)
+        elif part.kind in (Kind.AUC, Kind.LABEL_AUC):
+            found[node] = min(min(e.argument, e.count - e.argument) for e in part.labels or [part])
         elif part.kind is Kind.MAP:
             found[node] = part.count
     return found

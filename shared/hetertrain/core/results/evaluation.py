@@ -33,7 +33,7 @@ from hetertrain.core.results.names import (
     words,
 )
 from hetertrain.core.results.names import Direction as Direction
-from hetertrain.core.results.pooling import Statistic, pool
+from hetertrain.core.results.pooling import Kind, Statistic, pool
 from hetertrain.core.results.sample import Sample
 from hetertrain.errors import TaskError
 
@@ -346,6 +346,9 @@ def statistics_by_node(name: str, results: Iterable[Result]) -> dict[str, Statis
         if content := result.statistic(name):
             with suppress(ValueError):  # Damaged on the disk.
                 parts[result.node] = Statistic.from_bytes(content)
+    # A matrix of classes in time looks like one of labels on a node that has only 0 and 1.
+    if speak_for(sum(each.kind is Kind.MACRO_F1 for each in parts.values()), len(parts)):
+        parts = {node: each.as_classes() for node, each in parts.items()}
     form = median_low(each.form for each in parts.values()) if parts else None
     return {node: each for node, each in parts.items() if each.form == form}
 

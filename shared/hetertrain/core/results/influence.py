@@ -17,7 +17,7 @@ alarms, and their statistics cannot tell an event from a broken sensor.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from math import nan
 from typing import TypeVar
@@ -30,7 +30,7 @@ from hetertrain.core.results.pooling import Floats, Kind, Statistic, hit_weight,
 
 Flags = NDArray[np.bool_]
 Load = TypeVar("Load", int, float)
-SCORES = frozenset({Kind.F1, Kind.MACRO_F1, Kind.AUC, Kind.R2, Kind.IOU, Kind.MAP})
+SCORES = frozenset(Kind) - {Kind.RMSE, Kind.QUANTILE}
 WEIGHT_MEDIANS_MAX = 4
 """In a comparison, a node counts up to this many times the median node."""
 NODES_PER_TRIMMED = 50
@@ -51,6 +51,7 @@ class BoundedPool:
 
     def __init__(self, *models: Sequence[Statistic]) -> None:
         tables: dict[Kind, type[_Table]] = {Kind.AUC: _Auc, Kind.R2: _R2, Kind.MAP: _Map}
+        tables[Kind.LABEL_AUC] = _LabelAuc
         self._table = table = tables.get(models[0][0].kind, _F1)(models)
         examples, witnesses = table.counts.max(0), table.witnesses
         weights = _within(examples, WEIGHT_MEDIANS_MAX * _median(examples[:, 0]))
@@ -311,4 +312,28 @@ class _Auc(_Table):
         if not totals.all():
             return np.full(len(totals), nan)
         found: Floats = 1 - (weights * self.errors(weights)).sum(1)[:, 1] / totals[:, 1]
+        return found
+
+
+class _LabelAuc(_Table):
+    """Each label has the two columns of an AUC."""
+
+    unit = _Auc.unit
+
+    def __init__(self, models: Sequence[Sequence[Statistic]]) -> None:
+        super().__init__(models)
+        labels = range(len(models[0][0].labels))
+        self._tables = [_Auc([[p.labels[n] for p in parts] for parts in models]) for n in labels]
+        self.events = np.hstack([each.events for each in self._tables])
+        self.witnesses = np.hstack([each.witnesses for each in self._tables])
+        self.columns_min = self.events.shape[1]
+
+    def _each(self, weights: Floats) -> Iterator[tuple[_Auc, Floats]]:
+        return zip(self._tables, np.hsplit(weights, len(self._tables)), strict=True)
+
+    def errors(self, weights: Floats) -> Floats:
+        return np.concatenate([table.errors(own) for table, own in self._each(weights)], axis=2)
+
+    def values(self, weights: Floats) -> Floats:
+        found: Floats = np.mean([table.values(own) for table, own in self._each(weights)], axis=0)
         return found

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.core.results import ambiguities
 from hetertrain.core.results.pooling import CLASSES_MAX, Floats
 from hetertrain.errors import TrainError
 
@@ -18,9 +19,9 @@ VOID_LABELS = (VOID, *NEGATIVE_VOIDS)
 MANY_CLASSES = 200
 """Beside a class from this one on, ``VOID`` is an ordinary class."""
 PIECE_VALUES = 1 << 17
-HITS, PREDICTED, TRUE, ON_VOID, KNOWN = range(5)
-"""The rows of the counts. The fourth has the predictions for ``VOID``, which the first three leave
-out. The last is positive for the classes for which the model has a score."""
+HITS, PREDICTED, TRUE, ON_VOID, ON_MINUS_ONE, KNOWN = range(6)
+"""The rows of the counts. The fourth and fifth have the predictions for ``VOID`` and for -1, which
+the first three leave out. The last is positive for the classes for which the model has a score."""
 
 
 def has_void_class(predicted: Array, true: Array) -> bool:
@@ -65,6 +66,7 @@ def count(outputs: Array, masks: Array) -> tuple[Floats, int]:
         predicted = _classes(output.argmax(-1) if num_scores else output)
         is_finite = np.isfinite(mask)
         unlabelled += mask.size - int(is_finite.sum())
+        counts[ON_MINUS_ONE] += np.bincount(predicted[mask == -1], minlength=CLASSES_MAX)
         is_kept = is_finite & ~np.isin(mask, NEGATIVE_VOIDS)
         predicted, true = predicted[is_kept], _classes(mask[is_kept])
         is_void = true == VOID
@@ -80,11 +82,39 @@ def count(outputs: Array, masks: Array) -> tuple[Floats, int]:
     return counts, unlabelled
 
 
+def check(counts: Floats, *, has_channels: bool) -> None:
+    """Refuse an evaluation's counts if its masks are ambiguous.
+
+    Args:
+        counts: the sums of ``count``.
+        has_channels: whether the masks have an axis more than frames of pixels have.
+
+    Raises:
+        TrainError: that axis may hold classes, or a void label may be one of two classes.
+    """
+    classes = np.flatnonzero(counts[TRUE]).tolist()
+    is_binary = not counts[PREDICTED : TRUE + 1, 2:].any()
+    if has_channels and is_binary:
+        raise TrainError(
+            "iou got masks of 0 and 1 with an axis more than (frames, height, width). If it has a "
+            "channel for each class, pass argmax(1) of both. If the classes overlap, return "
+            'iou(outputs[:, n], masks[:, n], "binary") for each. If it is time or depth, pass '
+            "flatten(0, 1) of both"
+        ).data_free()
+    if not _is_void_a_class(counts):
+        voids = {VOID: counts[ON_VOID].sum(), -1: counts[ON_MINUS_ONE].sum() * is_binary}
+        ambiguities.check_voids("iou", classes, voids)
+
+
+def _is_void_a_class(counts: Floats) -> bool:
+    seen = np.flatnonzero(counts[PREDICTED] + counts[ON_VOID]), np.flatnonzero(counts[TRUE])
+    return bool(counts[KNOWN, VOID]) if counts[KNOWN].any() else has_void_class(*seen)
+
+
 def hits_and_mistakes(counts: Floats) -> Floats:
     """Return each class's intersection, and the rest of its union, in two columns."""
-    hits, predicted, true, on_void, known = counts.copy()
-    seen = np.flatnonzero(predicted + on_void), np.flatnonzero(true)
-    if known[VOID] if known.any() else has_void_class(*seen):
+    hits, predicted, true, on_void, *_ = counts.copy()
+    if _is_void_a_class(counts):
         hits[VOID], true[VOID] = on_void[VOID], on_void.sum()
         predicted += on_void
     return np.column_stack([hits, predicted + true - 2 * hits])

@@ -30,6 +30,8 @@ TAIL_MIN = 1e-4
 """A quantile's level is at least this far from 0 and 1."""
 AUC_GROUPS = 200
 """For each class. The AUC is off by at most twice its inverse."""
+LABEL_GROUPS, AUC_LABELS_MAX = 400, 64
+"""The labels of an AUC share so many groups of each class."""
 TAIL_STEP, GROUP_SHARE_MAX = 0.025, 0.01
 """A quantile's group holds this share of the examples beyond it, or of those beyond the level if
 these are more; and at most the second share of all."""
@@ -38,6 +40,7 @@ PIXELS_BYTES = 5
 MAP_SLACK = 0.05
 """A node's own mAP is at most this far from that of the table that it sends."""
 _HEAD = struct.Struct("<BId")
+_LABEL_HEAD = struct.Struct("<II")
 _NOBODY = -1
 
 
@@ -74,6 +77,17 @@ class Kind(IntEnum):
     below the bits 0x7FFFFFFF; the objects; the detections; the hits at each threshold; and the
     detections in crowds at each. The last two are changes d from the previous threshold, beginning
     from the detections and from 0, and are written as 2d - 1 if d > 0, and else as -2d."""
+    LABEL_F1 = 9
+    """The mean F1 of several labels. The argument is their number, from 2 to 256, and each has the
+    two numbers of a binary F1. The count is that of all labels' known targets together."""
+    LABEL_AUC = 10
+    """The mean AUC of several labels. The argument is their number n, from 2 to 64. Each has its
+    examples and its positives as uint32, and then float32 scores as for an AUC, with 400 // n
+    groups of each class in place of 200."""
+
+
+COUNTED = frozenset({Kind.F1, Kind.MACRO_F1, Kind.LABEL_F1})
+"""The kinds whose numbers count examples."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +108,7 @@ class Statistic:
     count: int
     """Of examples, at least 1."""
     argument: float
-    """A quantile's level, the positives of an AUC, or the columns of an R²; else 0."""
+    """A quantile's level, the positives of an AUC, the columns of an R², or the labels; else 0."""
     numbers: Floats
     """RMSE: the sum of the examples' mean squared errors. R²: for each column the targets' mean,
     their squared deviations and the squared errors. F1: for each class its true positives and its
@@ -102,6 +116,17 @@ class Statistic:
     as for F1, in pixels. mAP: the rows of a table of ``average_precision``."""
     sizes: Floats | None = None
     """How many examples each score stands for; None: the numbers are sums."""
+    labels: tuple[Statistic, ...] = ()
+    """For the AUC of several labels, that of each. Its own count may be 0."""
+
+    @classmethod
+    def of_labels(cls, count: int, labels: Sequence[Statistic]) -> Statistic:
+        """Join the binary F1 or the AUC of each label of ``count`` examples."""
+        numbers = np.concatenate([each.numbers for each in labels])
+        if labels[0].kind is Kind.F1:
+            return cls(Kind.LABEL_F1, sum(each.count for each in labels), len(labels), numbers)
+        sizes = np.concatenate(list(map(sizes_of, labels)))
+        return cls(Kind.LABEL_AUC, count, len(labels), numbers, sizes, tuple(labels))
 
     @property
     def form(self) -> tuple[Kind, float]:
@@ -122,9 +147,11 @@ class Statistic:
         if self.kind is Kind.IOU:
             digits = self.numbers.astype("<u8").view(np.uint8).reshape(-1, 8)
             return head + digits[:, :PIXELS_BYTES].tobytes()
-        numbers, dtype = self.numbers, "<u4" if self.kind in (Kind.F1, Kind.MACRO_F1) else "<f8"
+        if self.kind is Kind.LABEL_AUC:
+            return head + b"".join(_label_bytes(each, len(self.labels)) for each in self.labels)
+        numbers, dtype = self.numbers, "<u4" if self.kind in COUNTED else "<f8"
         if (sizes := _sizes(self.kind, self.count, self.argument)) is not None:
-            numbers = numbers[(np.cumsum(sizes) - sizes // 2 - 1).astype(np.int64)]
+            numbers = _medians(numbers, sizes)
             with np.errstate(over="ignore"):
                 dtype = "<f4" if np.array_equal(numbers.astype("<f4"), numbers) else dtype
         return head + numbers.astype(dtype).tobytes()
@@ -151,8 +178,10 @@ class Statistic:
             )
             digits = np.frombuffer(body, np.uint8).reshape(-1, PIXELS_BYTES)
             return cls(kind, count, argument, digits @ 256.0 ** np.arange(PIXELS_BYTES))
+        if kind is Kind.LABEL_AUC:
+            return cls.of_labels(count, _labels_in(body, count, int(argument)))
         sizes = _sizes(kind, count, argument)
-        dtype = "<u4" if kind in (Kind.F1, Kind.MACRO_F1) else "<f8"
+        dtype = "<u4" if kind in COUNTED else "<f8"
         if sizes is not None and len(body) == 4 * len(sizes):
             dtype = "<f4"
         with np.errstate(invalid="ignore"):
@@ -164,7 +193,10 @@ class Statistic:
     def _is_possible(self) -> bool:
         numbers, squares_max = self.numbers, 4 * self.count * MAGNITUDE_MAX**2
         if self.sizes is not None:
-            if len(numbers) != len(self.sizes) or not np.abs(numbers).max() <= MAGNITUDE_MAX:
+            if (
+                len(numbers) != len(self.sizes)
+                or not np.abs(numbers).max(initial=0) <= MAGNITUDE_MAX
+            ):
                 return False
             falls = np.flatnonzero(numbers[1:] < numbers[:-1])
             # The positives' scores begin again.
@@ -180,17 +212,28 @@ class Statistic:
                 abs(mean) <= MAGNITUDE_MAX and 0 <= spread <= squares_max >= errors >= 0
                 for mean, spread, errors in numbers.reshape(-1, 3).tolist()
             )
-        if self.kind is Kind.F1:
-            return len(numbers) == 2 and bool(numbers.sum() <= self.count)
+        if self.kind in (Kind.F1, Kind.LABEL_F1):
+            is_whole = len(numbers) == 2 * (self.argument or 1)
+            return is_whole and bool(numbers.sum() <= self.count)
         # A wrong answer is a mistake of two classes.
         is_whole = numbers[::2].sum() + numbers[1::2].sum() / 2 == self.count
         return len(numbers) in range(2, 2 * CLASSES_MAX + 1, 2) and bool(is_whole)
+
+    def as_classes(self) -> Statistic:
+        """Read an F1 of labels as one of the classes 0 and 1. Return any other statistic itself."""
+        if self.kind is not Kind.LABEL_F1:
+            return self
+        hits, mistakes = self.numbers.reshape(-1, 2).sum(0)
+        numbers = np.array([self.count - hits - mistakes, mistakes, hits, mistakes])
+        return Statistic(Kind.MACRO_F1, self.count, 0.0, numbers)
 
     def scaled_to(self, count: int) -> Statistic:
         """Return the statistic of a smaller ``count`` of such examples, to be pooled."""
         if count == self.count:
             return self
         share = count / self.count
+        if self.labels:
+            return self.of_labels(count, [e.scaled_to(round(share * e.count)) for e in self.labels])
         if self.sizes is None:
             numbers = share * self.numbers
             if self.kind is Kind.R2:
@@ -213,6 +256,7 @@ class Statistic:
             return bool(scores[first] <= value <= scores[last + 2])
         own = pool([self]).value()
         slack = {Kind.AUC: 2 / AUC_GROUPS, Kind.MAP: MAP_SLACK}.get(self.kind, 0.0)
+        slack = 2 / (LABEL_GROUPS // len(self.labels)) if self.labels else slack
         return isclose(own, value, abs_tol=slack + 1e-12) or (isnan(own) and isnan(value))
 
 
@@ -221,12 +265,41 @@ def _require(holds: bool, problem: str) -> None:
         raise ValueError(problem)
 
 
+def _medians(scores: Floats, sizes: Floats) -> Floats:
+    return scores[(np.cumsum(sizes) - sizes // 2 - 1).astype(np.int64)]
+
+
+def _label_bytes(label: Statistic, num_labels: int) -> bytes:
+    sizes = _auc_sizes(label.count, label.argument, LABEL_GROUPS // num_labels)
+    largest = np.finfo(np.float32).max
+    scores = _medians(label.numbers, sizes).clip(-largest, largest).astype("<f4")
+    return _LABEL_HEAD.pack(label.count, int(label.argument)) + scores.tobytes()
+
+
+def _labels_in(body: bytes, count: int, num_labels: int) -> list[Statistic]:
+    labels = []
+    for _ in range(num_labels):
+        _require(len(body) >= _LABEL_HEAD.size, "they are cut short")
+        examples, positives = _LABEL_HEAD.unpack_from(body)
+        _require(positives <= examples <= count, "the count is out of range")
+        sizes = _auc_sizes(examples, positives, LABEL_GROUPS // num_labels)
+        end = _LABEL_HEAD.size + 4 * len(sizes)
+        with np.errstate(invalid="ignore"):
+            scores = np.frombuffer(body[_LABEL_HEAD.size : end], "<f4").astype(np.float64)
+        labels.append(Statistic(Kind.AUC, examples, positives, scores, sizes))
+        _require(labels[-1]._is_possible(), "the numbers are impossible")
+        body = body[end:]
+    _require(not body, "the length is wrong")
+    return labels
+
+
 def _is_argument(kind: Kind, count: int, argument: float) -> bool:
     if kind is Kind.QUANTILE:
         return TAIL_MIN <= argument <= 1 - TAIL_MIN
     if kind is Kind.MAP:
         return 0 <= argument <= 1
     ranges = {Kind.AUC: (0, count), Kind.R2: (1, COLUMNS_MAX), Kind.IOU: (0, 1)}
+    ranges |= {Kind.LABEL_F1: (2, CLASSES_MAX), Kind.LABEL_AUC: (2, AUC_LABELS_MAX)}
     least, most = ranges.get(kind, (0, 0))
     return least <= argument <= most and argument.is_integer()
 
@@ -240,14 +313,13 @@ def bytes_max(kind: Kind, argument: float) -> int:
     if kind is Kind.IOU:
         return _HEAD.size + 2 * PIXELS_BYTES * (1 if argument else CLASSES_MAX)
     numbers = {Kind.R2: 3 * int(argument), Kind.MACRO_F1: CLASSES_MAX, Kind.AUC: 2 * AUC_GROUPS}
+    numbers |= {Kind.LABEL_F1: int(argument), Kind.LABEL_AUC: int(argument) + LABEL_GROUPS}
     return _HEAD.size + 8 * numbers.get(kind, 1)
 
 
 @lru_cache(maxsize=16)
-def _edges(level: float | None) -> Floats:
-    """Return the shares of sorted scores at which groups meet, for a quantile or else an AUC."""
-    if level is None:
-        return np.arange(AUC_GROUPS + 1) / AUC_GROUPS
+def _edges(level: float) -> Floats:
+    """Return the shares of sorted scores at which the groups of a quantile meet."""
     edges, tail = [0.0], min(level, 1 - level)
     while edges[-1] < 1:
         edges.append(min(edges[-1] + min(TAIL_STEP * max(edges[-1], tail), GROUP_SHARE_MAX), 1.0))
@@ -257,13 +329,17 @@ def _edges(level: float | None) -> Floats:
 def _sizes(kind: Kind, count: int, argument: float) -> Floats | None:
     """Return how many examples each group of scores has; None: the kind has no scores."""
     if kind is Kind.QUANTILE:
-        ends = np.rint(count * _edges(argument))
-    elif kind is Kind.AUC:
-        negatives = count - argument
-        ends = np.rint(np.append(negatives * _edges(None), negatives + argument * _edges(None)))
-    else:
-        return None
-    sizes: Floats = ends[1:] - ends[:-1]
+        return _between(count * _edges(argument))
+    return _auc_sizes(count, argument, AUC_GROUPS) if kind is Kind.AUC else None
+
+
+def _auc_sizes(count: int, positives: float, groups: int) -> Floats:
+    negatives, edges = count - positives, np.arange(groups + 1) / groups
+    return _between(np.append(negatives * edges, negatives + positives * edges))
+
+
+def _between(ends: Floats) -> Floats:
+    sizes: Floats = np.diff(np.rint(ends))
     return sizes[sizes > 0]
 
 
@@ -290,7 +366,7 @@ class Pool(ABC):
 def pool(parts: Sequence[Statistic]) -> Pool:
     """Put together one or more statistics of the same ``form``."""
     pools: dict[Kind, type[Pool]] = {Kind.AUC: _Auc, Kind.QUANTILE: _Quantile, Kind.MAP: _Map}
-    return pools.get(parts[0].kind, _Sums)(parts)
+    return (_Labels if parts[0].labels else pools.get(parts[0].kind, _Sums))(parts)
 
 
 class _Sums(Pool):
@@ -311,7 +387,9 @@ class _Sums(Pool):
                 return float(1 - (errors / spread).mean()) if spread.all() else nan
         hits, mistakes = hit_weight(self._kind) * rows[:, ::2].sum(0), rows[:, 1::2].sum(0)
         seen = hits + mistakes > 0
-        return float((hits[seen] / (hits + mistakes)[seen]).mean()) if seen.any() else nan
+        # As in scikit-learn, a label that nobody has or predicts scores 0.
+        num = len(seen) if self._kind is Kind.LABEL_F1 else seen.sum()
+        return float((hits[seen] / (hits + mistakes)[seen]).sum() / num) if seen.any() else nan
 
     @staticmethod
     def _spreads(counts: Floats, rows: Floats) -> Floats:
@@ -431,6 +509,20 @@ class _Auc(Pool):
         wrong = (self._wrong_positives, self._wrong_negatives)
         shares = (wrong[0] + wrong[1], *wrong, self._positives, self._negatives)
         return [int(each.argmax()) for each in shares]
+
+
+class _Labels(Pool):
+    def __init__(self, parts: Sequence[Statistic]) -> None:
+        super().__init__(parts)
+        self._pools = list(map(_Auc, zip(*(part.labels for part in parts), strict=True)))
+
+    def value(self, without: int = _NOBODY) -> float:
+        return float(np.mean([each.value(without) for each in self._pools]))
+
+    def suspects(self) -> list[int]:
+        """Return the nodes that are a suspect for most labels."""
+        votes = np.array([each.suspects() for each in self._pools])
+        return [int(np.bincount(each).argmax()) for each in votes.T]
 
 
 def hit_weight(kind: Kind) -> int:
