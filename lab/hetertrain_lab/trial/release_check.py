@@ -13,6 +13,7 @@ from pathlib import Path
 from hetertrain.acceptance import Finding, suspicion
 from hetertrain.cli.progress import working
 from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.export.processor import on_processor
 from hetertrain.export.verification import Verification
 from hetertrain.ota.task_process import judge_export
 from hetertrain.task import Task
@@ -114,7 +115,7 @@ def _inspect_files(probe: Probe, rebuilt: Rebuilt, *, is_trained: bool) -> FileF
     task = fleet.new_task()
     model, verification = rebuild(rebuilt.trainer, task), Verification(refuses_extremes=False)
     with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as name, exporter_silenced():
-        with verification.applied():
+        with verification.applied(), on_processor(model):
             task.export(model, folder := Path(name))
         verdict = judge_export(task, lambda: rebuilt.model, folder, verification)
         return inspection.inspect_files(rebuilt, folder, verdict, is_trained=is_trained)

@@ -45,6 +45,7 @@ def export_model(
 
     from hetertrain.export.check import check_inputs
     from hetertrain.export.inputs import COMPILED, Example
+    from hetertrain.export.processor import on_processor
 
     model = getattr(model.eval(), COMPILED.rstrip("."), model)
     # Tied weights have a copy for each name: the format has no other way.
@@ -55,7 +56,9 @@ def export_model(
     }
     save_file(state, directory / WEIGHTS)
     del state
-    if inputs is not None:
+    if inputs is None:
+        return
+    with on_processor(model):
         check_inputs(model, Example.of(model, inputs))  # That needs no ONNX library.
         os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # Read when onnxruntime is imported.
         from hetertrain.export.graph import GraphExport

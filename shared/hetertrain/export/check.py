@@ -28,6 +28,7 @@ from torch.utils import _pytree
 
 from hetertrain.errors import TaskError
 from hetertrain.export.inputs import BATCH, Axis, Example
+from hetertrain.export.processor import on_processor
 from hetertrain.export.ties import Ties
 from hetertrain.export.verification import Call, current_verification
 
@@ -51,6 +52,10 @@ class InputsError(TaskError):
 
 class ValuesError(TaskError):
     """A file agrees with its model near the example, but not on real or extreme values."""
+
+
+class ConditionError(TaskError):
+    """A file agrees with its model only at the sizes that take the example's branch."""
 
 
 def run_model(model: nn.Module, example: Example) -> list[tuple[Any, Any]]:
@@ -101,8 +106,9 @@ def difference_between(model: nn.Module, other: nn.Module, probes: Iterable[Exam
         outputs = []
         for each in (model, other):
             torch.manual_seed(0)  # A model may draw random numbers in eval mode too.
-            found = (out for out in outputs_for(each, probe) if isinstance(out, torch.Tensor))
-            outputs.append([out.double().numpy() for out in found])
+            with on_processor(each):
+                found = outputs_for(each, probe)
+            outputs.append([out.double().numpy() for out in found if isinstance(out, torch.Tensor)])
         for ours, theirs in zip(*outputs, strict=False):
             if difference := _difference(ours, theirs, tolerance):
                 return f"{difference} for {probe}"
@@ -132,12 +138,17 @@ def verify(
     *,
     axes: Mapping[Axis, str],
     tolerance: tuple[float, float],
+    beyond: Iterable[tuple[str, Example]] = (),
 ) -> None:
     """Compare a file whose free axes are ``axes``; ``tolerance`` is relative and absolute.
+
+    ``beyond`` has the conditions on sizes under which the model was traced, each with an input
+    that breaks it.
 
     Raises:
         TaskError: the file fails or differs, or the model only returns NaN.
         ValuesError: it does so only on real or extreme values.
+        ConditionError: it does so only beyond a condition.
     """
     session = open_session(path)
     is_half = any(t.dtype == torch.float16 for t in (*model.parameters(), *example.tensors))
@@ -152,11 +163,20 @@ def verify(
             f"its output {min(unverified)!r} is empty, or follows from tied scores, for every "
             "generated input. Return a real frame with objects from inputs()"
         )
+    for condition, probe in beyond:
+        if fault := _fault(model, session, probe, tolerance, NUDGE):
+            raise ConditionError(f"its trace holds only while {condition}, and {fault}")
     for probe in _real(model, example, axes, verification.calls, rows):
         if fault := _fault(model, session, probe, tolerance, NUDGE):
             raise ValuesError(f"on real inputs from the task's batches, {fault}")
-    if is_half:  # PyTorch overflows or loses all digits where onnxruntime computes in float32.
-        return
+    if not is_half:  # PyTorch overflows or loses all digits where onnxruntime computes in float32.
+        _verify_extremes(model, session, example, axes, rows)
+
+
+def _verify_extremes(
+    model: nn.Module, session: Any, example: Example, axes: Mapping[Axis, str], rows: int
+) -> None:
+    verification = current_verification()
     many = example.resized({axis: rows for axis in axes if axes[axis] == BATCH})
     for kind, probe in (many if outputs_for(model, many) else example).extremes():
         if fault := _fault(model, session, probe, (EXTREME_TOLERANCE,) * 2, EXTREME_NUDGE):

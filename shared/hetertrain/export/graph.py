@@ -20,10 +20,12 @@ from typing import Any
 import onnx_ir as ir
 import torch
 from torch import nn
+from torch.export import ExportedProgram
 
 from hetertrain.errors import TaskError
 from hetertrain.export import torchscript
 from hetertrain.export.check import (
+    ConditionError,
     ValuesError,
     check_axes,
     outputs_for,
@@ -31,6 +33,7 @@ from hetertrain.export.check import (
     run_model,
     verify,
 )
+from hetertrain.export.conditions import beyond_conditions, trace_arguments
 from hetertrain.export.inputs import COMPILED, Axis, DynamicAxes, Example, parameter_names
 from hetertrain.export.operators import TRANSLATIONS
 from hetertrain.export.simplify import simplified
@@ -79,13 +82,25 @@ class GraphExport:
                 if attempt.is_scripted and is_traceable:
                     break
                 try:
-                    graph = self._graph(attempt, example, outputs, names)
+                    graph, program = self._graph(attempt, example, outputs, names)
                     is_traceable |= not attempt.is_scripted
                     _refer(graph, self.weights)
                     axes = _name_axes(graph.graph, attempt, example, declared)
                     _strip(graph)
                     ir.save(graph, self.path)
-                    verify(self.model, example, self.path, axes=axes, tolerance=self.tolerance)
+                    beyond = (
+                        beyond_conditions(self.model, attempt.example, axes, program)
+                        if program
+                        else ()
+                    )
+                    verify(
+                        self.model,
+                        example,
+                        self.path,
+                        axes=axes,
+                        tolerance=self.tolerance,
+                        beyond=beyond,
+                    )
                 except Exception as error:  # the exporter's errors are of many kinds
                     errors.append(error)
                     self.path.unlink(missing_ok=True)
@@ -99,23 +114,25 @@ class GraphExport:
 
     def _graph(
         self, attempt: _Attempt, example: Example, given: Sequence[str], names: Sequence[str]
-    ) -> ir.Model:
+    ) -> tuple[ir.Model, ExportedProgram | None]:
         if attempt.is_scripted:
             if not given and all(each.startswith(_FIRST_ITEM) for each in names):
                 short = [each.removeprefix(_FIRST_ITEM) for each in names]
                 names = names if {*short} & {*example.names} else short
             graph = torchscript.trace(self.model, attempt.example, attempt.axes, names, OPSET)
             graph.ir_version = IR_VERSION
-            return graph
+            return graph, None
         # A failed trace prints all of its graph, although a later attempt may succeed.
         with (
             _free_recurrence(),
+            # The choice of a convolution's kernel would add conditions on large batches.
+            torch.backends.nnpack.flags(enabled=False),
             _plain_signature(self.model, attempt) as plain,
             redirect_stderr(io.StringIO()),
         ):
-            graph = _trace(self.model, plain)
+            graph, program = _trace(self.model, plain)
         _name_values(graph.graph, example, names)
-        return graph
+        return graph, program
 
     def _attempts(self, example: Example, declared: Mapping[Axis, str]) -> Iterator[_Attempt]:
         batch = example.batch_axes(declared)
@@ -149,6 +166,11 @@ class GraphExport:
             advice = (
                 "clamp the inputs in forward, or replace the operation that overflows or is "
                 "undefined there, such as log(sigmoid(x)) with logsigmoid(x)"
+            )
+        if isinstance(error, ConditionError):
+            advice = (
+                "write it without an if or a loop on a size, as in x[:, -200:], or use torch.cond, "
+                "or declare no such dynamic axis"
             )
         if "data-dependent" in reason.lower():
             reason = "its control flow or a shape depends on the values of a tensor"
@@ -222,13 +244,8 @@ def _output_names(model: nn.Module, example: Example, given: Sequence[str]) -> l
     return names
 
 
-def _trace(model: nn.Module, attempt: _Attempt) -> ir.Model:
-    tensors = attempt.example.copies()
-    args, kwargs = attempt.example.arguments(tensors)
-    collection: Any = torch.export.ShapesCollection()  # type: ignore[no-untyped-call]  # torch's
-    for index, tensor in enumerate(tensors):
-        collection[tensor] = {each: torch.export.Dim.AUTO for i, each in attempt.axes if i == index}
-    shapes = collection.dynamic_shapes(model, args, kwargs)
+def _trace(model: nn.Module, attempt: _Attempt) -> tuple[ir.Model, ExportedProgram | None]:
+    args, kwargs, shapes = trace_arguments(model, attempt.example, attempt.axes)
     to_onnx = partial(
         torch.onnx.export,
         dynamo=True,
@@ -250,7 +267,7 @@ def _trace(model: nn.Module, attempt: _Attempt) -> ir.Model:
     if (opset := graph.opset_imports.get("", OPSET)) != OPSET:  # A failed conversion only warns.
         raise TaskError(f"it needs opset {opset}, and releases have opset {OPSET}")
     graph.ir_version = IR_VERSION
-    return graph
+    return graph, program.exported_program
 
 
 def _name_values(graph: ir.Graph, example: Example, outputs: Sequence[str]) -> None:

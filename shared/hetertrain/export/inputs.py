@@ -58,7 +58,7 @@ class Example:
                     "return a tensor, or a tuple or dict of tensors or of lists of tensors"
                 )
         names = tuple(_name_of(path) for path, _ in leaves)
-        return cls(tuple(leaf for _, leaf in leaves), names, passed_as, structure)
+        return cls(tuple(leaf.cpu() for _, leaf in leaves), names, passed_as, structure)
 
     def taken_from(self, model: nn.Module, call: Call) -> Example | None:
         """Return these inputs with the values of another call of the model, without its further

@@ -24,7 +24,9 @@ from torch import nn
 from hetertrain.errors import TaskError
 from hetertrain.export import ABSOLUTE, GRAPH, GRAPHS, HALVED, QUANTISED, RELATIVE, TENSORS
 from hetertrain.export.check import has_ties, reason_of, run_model, verify, without_fast_path
+from hetertrain.export.conditions import beyond_conditions
 from hetertrain.export.inputs import COMPILED, Example
+from hetertrain.export.processor import on_processor
 from hetertrain.export.shipped import Deviation, ShippedGraph, pair_outputs
 from hetertrain.export.verification import Verification, digest_of
 
@@ -79,7 +81,8 @@ def judge_files(folder: Path, model: nn.Module, inputs: Any, inner: Verification
     graphs = [each for each in files if each.suffix.lower() in GRAPHS]
     weights = [each for each in files if each.suffix.lower() == TENSORS]
     graphs.sort(key=lambda each: each.name != GRAPH)
-    doubts = {each.name: _graph_doubt(each, model, inputs, inner) for each in graphs}
+    with on_processor(model):
+        doubts = {each.name: _graph_doubt(each, model, inputs, inner) for each in graphs}
     doubts |= {each.name: _weights_doubt(each, model) for each in weights}
     for each in _other_models(files, graphs, has_known=bool(doubts)):
         doubts.setdefault(each.name, "the cloud cannot run this format")
@@ -182,7 +185,8 @@ def _verify(graph: ShippedGraph, model: _AsFile, inner: Verification) -> str:
     """
     with (own := Verification(refuses_extremes=not inner.warning)).applied():
         axes, tolerance = graph.free_axes, (RELATIVE, ABSOLUTE)
-        verify(model, model.example, graph.path, axes=axes, tolerance=tolerance)
+        beyond = beyond_conditions(model, model.example, axes)
+        verify(model, model.example, graph.path, axes=axes, tolerance=tolerance, beyond=beyond)
     return own.doubt
 
 

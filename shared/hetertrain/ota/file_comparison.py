@@ -20,6 +20,7 @@ from torch.utils import _pytree
 from hetertrain.errors import TaskError
 from hetertrain.export.check import reason_of, run_model, without_fast_path
 from hetertrain.export.inputs import Example, tensors_of
+from hetertrain.export.processor import on_processor
 from hetertrain.export.shipped import Deviation, ShippedGraph
 from hetertrain.export.verdict import in_float32
 from hetertrain.export.verification import Call
@@ -124,7 +125,7 @@ def on_calls(
     model, found = in_float32(model), Comparison()
     try:
         for probe in _probes(graph, model, inputs, calls):
-            with without_fast_path():
+            with without_fast_path(), on_processor(model):
                 leaves = run_model(model, probe)
             found.deviation.add(
                 graph.run(dict(zip(probe.names, probe.tensors, strict=True))), leaves

@@ -248,12 +248,15 @@ def _measure(plan: Measuring) -> dict[str, Any] | str:
 
 def export(stages: Stages, task: Task, model: Any) -> Path:
     """Have a task write a release's files; return their folder."""
+    from hetertrain.export.processor import on_processor
+
     stages.method = task.inputs if type(task).export is Task.export else task.export
     folder = Path(stages.asked["scratch"]) / EXPORTED
     folder.mkdir(parents=True)
     if type(task).export is Task.export and type(task).inputs is not Task.inputs:
         stages.preload("torch._dynamo", "torch.onnx", "onnxscript")
-    task.export(model, folder)
+    with on_processor(model):
+        task.export(model, folder)
     if (declared := declared_input(task)) is not None and (folder / GRAPH).exists():
         from hetertrain.export.windows import check_windows
 

@@ -23,6 +23,7 @@ from hetertrain.acceptance import Finding
 from hetertrain.core.layout import Integers, Vector
 from hetertrain.export.check import difference_between, run_model
 from hetertrain.export.inputs import Example
+from hetertrain.export.processor import on_processor
 from hetertrain.export.verification import Call
 from hetertrain.lightning.fit import without_late_setup
 from hetertrain.lightning.task import LightningTask
@@ -310,7 +311,7 @@ class Rebuilt:
             used.add(name)
             return forward(*call[0], **call[1])
 
-        with uncompiled(), intercepted(parts, note):
+        with uncompiled(), on_processor(whole), intercepted(parts, note):
             run_model(whole, Example.of(whole, self.inputs))
         exported = _parameters(parts, used)
         unused = sum(each.numel() for each in whole.parameters() if id(each) not in exported)
