@@ -146,12 +146,13 @@ def worsening(
     if not (isfinite(before) and isfinite(after)):
         return inf
     margin = max(_margin(headline, before, examples or EXAMPLES_ASSUMED), 1e-12)
-    count = before * examples
-    if examples and 0 <= before <= 1 and isclose(count, round(count), abs_tol=1e-3):
-        margin = max(margin, 1.5 / examples)  # A single example proves nothing.
-    elif headline.direction == "max" and 0 <= before <= 1:
+    unit = ErrorScale.of(headline, [(before, examples)]).perfect or 1.0  # It is 100 for per cent.
+    count = before / unit * examples
+    if examples and 0 <= before <= unit and isclose(count, round(count), abs_tol=1e-3):
+        margin = max(margin, 1.5 * unit / examples)  # A single example proves nothing.
+    elif headline.direction == "max" and 0 <= before <= unit:
         # A score such as an mAP counts no examples, so their number overstates its noise.
-        margin = min(margin, max(GRADED_SHARE * before, GRADED_POINTS))
+        margin = min(margin, max(GRADED_SHARE * before, GRADED_POINTS * unit))
     return (headline.score(before) - headline.score(after)) / margin
 
 
