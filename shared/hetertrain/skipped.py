@@ -30,7 +30,7 @@ class Skipped:
     reason: str = ""
     """Why the whole file was skipped. The text is empty if the file was read."""
     warnings: tuple[str, ...] = ()
-    """Sentences about what can harm training unnoticed, such as a doubtful unit of time."""
+    """Sentences about what can harm training unnoticed, such as a coarse clock."""
     frames: int = 0
     """The number of camera frames that are damaged, deleted or without a time."""
     is_ambiguous: bool = False

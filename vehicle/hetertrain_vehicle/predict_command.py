@@ -36,6 +36,13 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--dbc", type=Path, metavar="FILE", help="a DBC file in place of the vehicle's")
     add("--calibrate", action="store_true", help="fit a scale and an offset for this vehicle")
     add_table_arguments(parser)
+    add(
+        "--stored-unit",
+        action="append",
+        nargs=2,
+        metavar=("NAME", "UNIT"),
+        help="unit of a signal whose log states none that is usable; may be repeated",
+    )
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -44,6 +51,8 @@ def _run(arguments: argparse.Namespace) -> int:
 
     names = ("config", "folder", "signals", "replay", "dbc", "calibrate", *TABLE_OPTIONS)
     options = {name: value for name in names if (value := getattr(arguments, name)) is not None}
+    if arguments.stored_unit:
+        options["stored_units"] = dict(arguments.stored_unit)
     await_reader, reason = None if arguments.replay else _reader_of_pipe(), ""
     with closing(predictions(arguments.job, **options)) as stream:
         for each in stream:

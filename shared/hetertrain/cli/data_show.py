@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
@@ -98,6 +98,8 @@ def _survey_all(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str], 
     survey, skipped, failure = Survey(), dict[str, str](), None
     try:
         survey, skipped = _survey(arguments)
+        if qualified := survey.rival_names():
+            survey, skipped = _survey(arguments, qualified)
     except LogError as error:
         failure = error
     # Without --signal, the most frequent signal stands for the labels. A ROS image has a header.
@@ -111,9 +113,15 @@ def _survey_all(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str], 
     return survey, skipped, camera
 
 
-def _survey(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str]]:
-    """Read all logs; return what they hold, and why each of the others was skipped."""
+def _survey(
+    arguments: argparse.Namespace, qualified: Sequence[str] = ()
+) -> tuple[Survey, dict[str, str]]:
+    """Read all logs; return what they hold, and why each of the others was skipped.
+
+    A signal is shown under one of the ``qualified`` names if that fits its file.
+    """
     from hetertrain.cli.progress import track
+    from hetertrain.logs.file_names import log_files, read_qualified
     from hetertrain.logs.files import dbc_paths, read_log
     from hetertrain.logs.survey import Survey
     from hetertrain.logs.table_options import TABLE_OPTIONS, TableOptions
@@ -126,11 +134,16 @@ def _survey(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str]]:
     missing = list(wanted or ())
     survey = Survey(points=0 if arguments.plot is None else max(POINTS // len(paths), 2))
     names, errors = set[str](), []
+    files = {p: p.name if p == root else p.relative_to(root).as_posix() for p in paths}
+    pairs = zip(log_files(files, wanted or ()), log_files(files, qualified), strict=True)
+
+    def read(path: Path, signals: Sequence[str]) -> Log:
+        return read_log(path, signals or None, dbc=dbc, **table.arguments_for(path))
+
     with track("reads logs", len(paths)) as on_progress:
-        for done, path in enumerate(paths, 1):
-            name = path.name if path == root else path.relative_to(root).as_posix()
+        for done, (file, (path, name, qualifiers)) in enumerate(pairs, 1):
             try:
-                log = read_log(path, wanted, dbc=dbc, **table.arguments_for(path))
+                log = read_qualified(file, wanted or (), read)
             except SignalError:
                 raise
             except (TableError, SettingsError) as error:
@@ -139,15 +152,17 @@ def _survey(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str]]:
             else:
                 names.update(log.names())
                 missing = [each for each in missing if not log.matches(each)]
-                survey.add(name, log, _shown_signals(log, wanted))
+                ordered = sorted(qualifiers, key=len)
+                new = {each.removeprefix(f"{qualifiers[each]}."): each for each in ordered}
+                shown = _shown_signals(log, wanted)
+                survey.add(name, log, {new.get(key, key): each for key, each in shown.items()})
             if len(paths) > 1:
                 on_progress(done)
     if not survey.files:
         raise errors[0]
     if missing:
-        for column, reason in survey.left_out:
-            if column == missing[0]:
-                raise SignalError(f"there is no signal {column!r}: {reason}")
+        if reason := dict(list(survey.left_out)).get(missing[0]):
+            raise SignalError(f"there is no signal {missing[0]!r}: {reason}")
         raise SignalError(unknown_signal(missing[0], names))
     return survey, skipped
 

@@ -55,7 +55,8 @@ def predictions(
         calibrate: fit a scale and an offset for this vehicle to the declared target, and apply them
             to its output while they lower the error. They stay on the vehicle's disk. With
             ``signals``, ``replay`` or ``dbc``, the fit starts afresh and is not saved.
-        table: with ``replay``, the arguments of ``read_log`` for tables, such as ``time_unit``.
+        table: with ``replay``, the arguments of ``read_log`` for tables, such as ``time_unit``,
+            and ``stored_units`` and ``files_are_drives`` of ``read_trips``.
 
     Raises:
         PlatformError: this system is not Linux.
@@ -76,7 +77,7 @@ def predictions(
     check_name("job", job)
     if signals is not None and replay is not None:
         raise SettingsError("give either signals or replay: each replaces the vehicle's source")
-    if unknown := table.keys() - TABLE_OPTIONS:
+    if unknown := table.keys() - {*TABLE_OPTIONS, "stored_units", "files_are_drives"}:
         raise SettingsError(f"predictions has no argument {min(unknown)}")
     if table and replay is None:
         raise SettingsError(f"{min(table)} needs replay")

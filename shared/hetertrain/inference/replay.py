@@ -44,12 +44,14 @@ def replay_logs(folder: Path, logs: Path, **reader: Any) -> Generator[Prediction
 
 
 def _read(logs: Path, declared: SignalInput, names: Sequence[str], **reader: Any) -> Trips:
+    stored = reader.pop("stored_units", None) or {}
     return read_trips(
         logs,
         {name: unit for name, unit in declared.columns.items() if name in names},
         rate=declared.rate,
         hold_seconds={name: each for name, each in declared.hold_seconds.items() if name in names},
         offsets={name: each for name, each in declared.offsets.items() if name in names},
+        stored_units={name: each for name, each in stored.items() if name in names},
         **reader,
     )
 

@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from hetertrain.logs import cache_files
 from hetertrain.logs.log import Rows
 
-FORMAT = 7
+FORMAT = 8
 """Raise it when a file would be decoded differently."""
 FREE_BYTES_MIN = 256 << 20
 """The cache leaves this much of a disk to others."""
@@ -60,15 +60,15 @@ class Cache:
         with suppress(OSError):
             cache_files.sweep(self._folder, sources)
 
-    def get(self, source: Path, decode: Callable[[Path], Decoded]) -> Decoded:
-        """Return what ``decode`` gave for a file as it is.
+    def get(self, source: Path, decode: Callable[[Path], Decoded], context: str = "") -> Decoded:
+        """Return what ``decode`` gave for a file as it is, and in this ``context`` of other files.
 
         Raises:
             OSError: the file is gone, or may not be read.
         """
-        os.close(os.open(source, os.O_RDONLY | os.O_NONBLOCK))  # No entry replaces that right.
-        found = source.stat()
-        stamp = f"{found.st_size} {found.st_mtime_ns} {found.st_ino}"
+        stamp, found = stamp_of(source), source.stat()
+        if context:
+            stamp += f" {hashlib.sha256(ascii(context).encode()).hexdigest()}"
         path = self._folder / (cache_files.prefix_of(source) + self._suffix)
         content = _in_use.get((path, stamp))
         if content is None:
@@ -121,6 +121,13 @@ class Cache:
         if fits := size <= min(free, self._bytes_max - self._used):
             self._used += size
         return fits
+
+
+def stamp_of(source: Path) -> str:
+    """Return a text that changes with a file; raises ``OSError`` as ``Cache.get`` does."""
+    os.close(os.open(source, os.O_RDONLY | os.O_NONBLOCK))  # No entry replaces that right.
+    found = source.stat()
+    return f"{found.st_size} {found.st_mtime_ns} {found.st_ino}"
 
 
 def _encode(source: Path, stamp: str, facts: dict[str, Any], rows: Rows) -> list[Any]:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 DAY_SECONDS = 86_400
@@ -44,6 +45,7 @@ _CLOCK = re.compile(
 _CLOCK_WITHOUT_COLONS = re.compile(r"(?<=\d[ T_])(\d\d?)([-._])(\d\d)\2(\d\d)")
 _DOTTED_CLOCK = re.compile(r"([01]?\d|2[0-3])[.-][0-5]\d[.-]([0-5]\d)(?:[.,]\d+)?")
 _NUMERIC_DATE = re.compile(r"(?:[^\W\d]+\.?,? )?(\d{1,4})([-/._]) ?(\d\d?)\2 ?(\d{1,4})\.?")
+_FRACTION = re.compile(r"(?<=\d:\d\d[.,])\d+")
 _DAYS = re.compile(r"(\d+) days?")
 _CHARACTERS_MAX = 80
 
@@ -82,6 +84,28 @@ def are_dotted_clocks(cells: list[str]) -> bool:
     lasts = {int(each[2]) for each in matches if each}
     is_last_running = len(lasts) > len({each[1] for each in matches if each})
     return len(matches) == len(cells) and is_last_running and not lasts <= set(range(1, 32))
+
+
+def with_leading_zeros(cells: Sequence[str]) -> list[str]:
+    """Repair times in which a logger writes 45 ms as ``.45``. Other times give an empty list.
+
+    As decimals, such fractions would run back within a second, or end in 0 although they vary in
+    length.
+    """
+    found = []
+    for cell in cells:
+        if fraction := _FRACTION.search(cell):
+            if len(digits := fraction[0]) > 3 or re.match(r"0\d", digits):
+                return []
+            found.append((cell[: fraction.start()], digits))
+    steps = [(a, b) for (one, a), (two, b) in pairwise(found) if one == two]
+    written = {digits for _, digits in found} - {"0"}
+    is_count = any(a > b for a, b in steps) or any(each.endswith("0") for each in written)
+    if not is_count or len(set(map(len, written))) < 2 or max(map(len, written)) < 3:
+        return []
+    if any(int(a) > int(b) for a, b in steps):
+        return []
+    return [_FRACTION.sub(lambda fraction: fraction[0].zfill(3), cell) for cell in cells]
 
 
 def _with_clock(date: str, clock: re.Match[str]) -> Moment | None:

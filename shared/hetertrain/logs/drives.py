@@ -55,6 +55,8 @@ class Part(NamedTuple):
     """Identifies the first samples, so it stays the same when the file is copied or grows."""
     clock_start: float
     """The value of ``Log.clock_start``."""
+    is_qualified: bool = False
+    """The value of ``Log.is_qualified``. The files of other sensors begin a little apart."""
 
 
 @dataclass(slots=True, eq=False)
@@ -103,14 +105,15 @@ def _links(parts: Sequence[tuple[str, Part]]) -> list[_Link]:
     own = {}
     for index in sorted(range(len(parts)), key=lambda n: _order(parts[n][0], names)):
         name, part = parts[index]
-        key = trip_key(name, part.began)
+        key = trip_key(name, round(part.began / 60) * 60 if part.is_qualified else part.began)
         identity = index if recording_date(name) is None else name
         link = own[index] = links.setdefault(identity, _Link(name, part, key, len(links)))
         link.part = link.part._replace(ended=max(link.part.ended, part.ended))
     return [own[index] for index in range(len(parts))]
 
 
-def _split_name(name: str) -> tuple[str, ...]:
+def split_name(name: str) -> tuple[str, ...]:
+    """Return a file's stem with its folders, its format's suffix and its rotation number."""
     found = _NAME.fullmatch(name)
     assert found, "every part of the pattern is optional"
     return found.groups("")
@@ -118,7 +121,7 @@ def _split_name(name: str) -> tuple[str, ...]:
 
 def _order(name: str, names: set[str]) -> tuple[str, str, str, int]:
     """Sort numbers by value. Beside ``can.log``, ``can.log.2`` is older than ``can.log.1``."""
-    stem, suffix, number = _split_name(name)
+    stem, suffix, number = split_name(name)
     padded = re.sub(r"\d+", lambda digits: digits[0].zfill(20), stem)
     return dirname(padded), suffix, padded, int(number or 0) * (-1 if stem + suffix in names else 1)
 
@@ -161,7 +164,7 @@ def _rank(first: _Link, second: _Link) -> tuple[float, ...]:
 
 
 def _series(name: str) -> str:
-    return _COUNTERS.sub("", _split_name(name)[0])
+    return _COUNTERS.sub("", split_name(name)[0])
 
 
 def _is_one_trip(first: _Link, second: _Link, is_seamless: bool) -> bool:
@@ -213,6 +216,6 @@ def _originals(sharing: list[_Link]) -> Iterator[tuple[_Link, _Link]]:
     """Pair each link with itself, or with a file that differs in format only, such as an export."""
     by_stem: dict[tuple[str, str], tuple[str, _Link]] = {}
     for each in sharing:
-        stem, suffix, number = _split_name(each.name)
+        stem, suffix, number = split_name(each.name)
         first_suffix, first = by_stem.setdefault((stem, number), (suffix, each))
         yield each, each if suffix == first_suffix else first

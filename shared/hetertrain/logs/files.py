@@ -170,7 +170,8 @@ def _typed_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except LogError as error:
-        raise LogError(f"{path}: {str(error).removeprefix(f'{path}: ')}") from error
+        named = LogError(f"{path}: {str(error).removeprefix(f'{path}: ')}")
+        raise (named.ambiguous() if error.is_ambiguous else named) from error
     except (HetertrainError, MemoryError):
         raise
     except Exception as error:  # The libraries raise all kinds for a damaged file.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -120,6 +121,10 @@ class Log:
     drive: str = ""
     """In an entry of ``sources``, a label that the parts of one vehicle share, such as its wheels.
     Their trips of the same time have one key in the split."""
+    kind: Literal["table", "recording", "other"] = "other"
+    """Whether the file is a CSV or Parquet table, a vehicle's own recording, or another log."""
+    is_qualified: bool = False
+    """Whether ``read_trips`` has made words of the file's name a part of its signals' origins."""
 
     def matches(self, name: str) -> list[Signal]:
         """Return all signals of the log that match a name.

@@ -15,7 +15,7 @@ SPREADSHEET_DAYS, DAYS_UNTIL_1970 = (36_000, 73_000), 25_569
 """The years 1998 to 2099, as days since the end of 1899."""
 _PERIODS_SECONDS = (0.01, 0.02, 0.04, 0.05, 0.1, 0.2, 0.25, 0.5, 1, 2, 3, 4, 5, 10, 15, 20, 30, 60)
 _SLOW_PERIODS_SECONDS = (90, 120, 180, 300, 600, 900, 1200, 1800, 3600, 7200, 14_400)
-FAST_STEP_DAYS = 5e-4
+_FAST_STEP_DAYS = 5e-4
 """In seconds, smaller steps would be over 2,000 rows a second."""
 _PACKED_NAME = re.compile(r"hh?mmss([smfcz]*)")
 _DAYS_NAME = re.compile("date|datum|day|excel|serial")
@@ -70,6 +70,8 @@ def as_packed(times: Samples, first_cell: str) -> Reading:
     is_large = bool(times.max() >= 10_000)
     if fits.any() and 3 * fits.sum() >= len(fits):
         may_lack_seconds = times.max() < 2400 and not (times % 1).any()  # HHMM looks the same.
+        if re.match(r"0\d{5}(?!\d)", first_cell):
+            return Reading(True, False)
         return Reading(True, bool(may_lack_seconds or (not is_large and fits.sum() < 2)))
     if not len(fits) and len(within) and re.match(r"0[1-9]\d{4}(?!\d)", first_cell):
         return Reading(True, False)
@@ -104,10 +106,10 @@ def as_days(times: Samples, heading: str) -> Reading:
     if is_one_of(_PERIODS_SECONDS):
         return Reading(True, False)
     is_even = bool(np.ptp(steps) < 0.1 * step)
-    if step < FAST_STEP_DAYS:
+    if step < _FAST_STEP_DAYS:
         if is_round and is_even:
             return Reading(False, is_date)
         return Reading(is_date, not is_date)
     if is_even and is_one_of(_SLOW_PERIODS_SECONDS):
         return Reading(True, True)
-    return Reading(False, is_date and step < 10 * FAST_STEP_DAYS and not is_round)
+    return Reading(False, is_date and step < 10 * _FAST_STEP_DAYS and not is_round)

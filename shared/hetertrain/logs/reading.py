@@ -2,31 +2,28 @@
 
 from __future__ import annotations
 
-import hashlib
-import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
-from hetertrain.errors import LogError, NoDataError, SettingsError, SignalError, TableError
-from hetertrain.logs.cache import Cache, Decoded
-from hetertrain.logs.drives import Part, drive_keys
-from hetertrain.logs.files import OTHER_FORMATS, Paths, dbc_paths, find_logs, read_log
-from hetertrain.logs.log import Log, Rows, Signal
-from hetertrain.logs.mcap_stamps import as_logged
-from hetertrain.logs.precision import precision_warnings
-from hetertrain.logs.resampling import VALUES_MAX, parts_of, resample
-from hetertrain.logs.samples import LogSamples, Reach, TripSamples, encoded, reaches
+from hetertrain.errors import NoDataError, SignalError
+from hetertrain.logs.cache import Cache
+from hetertrain.logs.drives import drive_keys
+from hetertrain.logs.file_names import log_files
+from hetertrain.logs.files import OTHER_FORMATS, Paths, dbc_paths, find_logs
+from hetertrain.logs.log import Samples
+from hetertrain.logs.request import Request, Result, decoded
+from hetertrain.logs.rival_files import Coverage, rivals
+from hetertrain.logs.samples import LogSamples
+from hetertrain.logs.split import DATED_SECONDS
 from hetertrain.logs.table_options import TableOptions
 from hetertrain.logs.trips import Trip, Trips
-from hetertrain.signals.names import SIGNALS_MAX
-from hetertrain.signals.timing import PAUSE_SECONDS, RATE_MAX, RATE_MIN
-from hetertrain.signals.units import conversion, is_same_unit
+from hetertrain.signals.units import is_same_unit
 from hetertrain.skipped import Skipped, report, without_repeats
 from hetertrain.systems import MACOS, require_linux
+from hetertrain.text import first_of, printable
 
 if TYPE_CHECKING:
     from hetertrain.task import Node
@@ -40,6 +37,8 @@ def read_trips(
     dbc: Paths = None,
     hold_seconds: float | Mapping[str, float] | None = None,
     offsets: Mapping[str, float] | None = None,
+    stored_units: Mapping[str, str] | None = None,
+    files_are_drives: bool = False,
     time_column: str | None = None,
     time_unit: str | None = None,
     time_format: str | None = None,
@@ -56,6 +55,7 @@ def read_trips(
     Args:
         source: a file, a folder, or a ``Node``, whose data directory and recordings are read.
         signals: the signals' names, or a mapping from each name to the unit to convert it to.
+            If each sensor has a file, put words of its name first, as in ``Gyroscope.z``.
         rate: the sampling rate in rows per second. A row has each signal's latest sample, never a
             later one.
         dbc: one or more DBC files, for raw CAN frames.
@@ -65,6 +65,10 @@ def read_trips(
             only if the signal is given by name.
         offsets: constants to subtract, by signal name, after the unit conversion. They preserve the
             precision of a position or an odometer, since rows are float32.
+        stored_units: the units in which the logs store signals, by name. An entry applies where a
+            log states no unit that can be converted, and overrides a unit in the signal's name.
+        files_are_drives: whether a name means the same signal in all files, although they look like
+            the files of one drive's sensors.
         time_column: the name of a table's time column. By default the column is detected.
         time_unit: the unit of a time column that states none: s, ms, us, ns, min, h or days.
         time_format: the order in a table's dates (dmy, mdy or ymd), or a pattern of ``strptime``.
@@ -83,7 +87,7 @@ def read_trips(
     Raises:
         NoDataError: there is no trip yet; a vehicle then tries again later.
         PlatformError: this system is neither Linux nor macOS.
-        SignalError: no file has these signals, or their units differ between files.
+        SignalError: no file has these signals, or their meanings or units differ between files.
         SettingsError: an argument is out of range, or a library or a DBC file is missing.
 
     Example:
@@ -97,240 +101,44 @@ def read_trips(
     table = TableOptions.of(
         time_column, time_unit, time_format, source_column, decimal, header_line, trailing_separator
     )
-    request = _Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {}, table)
+    request = Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {}, table)
+    request = request.with_stored_units(stored_units or {})
     left_out: list[Skipped] = []
     files = _files(source, left_out.append)
     if files and isinstance(source, Path | str):  # In a fleet, only some nodes may have tables.
         table.check_effect(files)
     identity, is_of_node = request.identity(), not isinstance(source, Path | str)
     cache = Cache(identity, list(files), is_of_node=is_of_node)
-    parts: list[tuple[str, Part]] = []
-    decoded = []
-    skipped, units, wrong_signals = [], list(request.units), []
-    for path, name in files.items():
-        try:
-            facts, rows = cache.get(path, request.decode)
-        except OSError as error:
-            facts, rows = _failure(f"it cannot be read ({error.strerror})")
-        num_rows, num_cells, reason, *warnings = facts["skipped"]
-        said = Skipped(str(path), num_rows, num_cells, reason, tuple(warnings))
-        skipped.append(replace(said, is_ambiguous=facts.get("is_ambiguous", False)))
-        if facts.get("lacks_signal"):
-            wrong_signals.append(f"{path}: {skipped[-1].reason}")
-        if facts["stretches"]:
-            _merge_units(units, facts["units"], request.names, path)
-            decoded.append((path, len(parts), facts["stretches"], rows))
-        parts += [(name, Part(*each)) for each in facts.get("parts", ())]
-    keys = drive_keys(parts)
+    results = decoded(request, cache, log_files(files, request.names))
+    skipped = [each.skipped for each in results]
+    usable = [each for each in results if each.facts["stretches"]]
+    parts = [
+        (each.file.drive if part.is_qualified else each.file.name, part)
+        for each in results
+        for part in each.parts
+    ]
+    keys = iter(drive_keys(parts))
+    named = hold_seconds if isinstance(hold_seconds, Mapping) else ()
+    held, paths = frozenset(map(request.names.index, named)), [each.file.path for each in usable]
+    logs = LogSamples(paths, table, identity, request.samples, request.context, is_of_node, held)
+    by_file = {
+        each.file.path: list(request.trips(each, [next(keys) for _ in each.parts], logs))
+        for each in results
+    }
+    trips = [trip for own in by_file.values() for trip in own]
     for each in (reports := [*left_out, *without_repeats(skipped)]):
         report(each)
-    named = hold_seconds if isinstance(hold_seconds, Mapping) else ()
-    held, paths = frozenset(map(request.names.index, named)), [each[0] for each in decoded]
-    logs = LogSamples(paths, table, identity, request.samples, is_of_node, held)
-    drives = [(key, part.clock_start) for key, (_, part) in zip(keys, parts, strict=True)]
-    trips = [trip for each in decoded for trip in request.trips(drives, logs, *each)]
     if not trips:
-        if wrong_signals and all(each.reason for each in skipped):
-            # A file that has the signal in another unit explains more than one that lacks it.
-            text = min(wrong_signals, key=lambda each: "there is no signal" in each)
-            raise _signal_error(text, request.names)
+        wrong = [each.skipped for each in results if each.facts.get("lacks_signal")]
+        if wrong and all(each.reason and not each.is_ambiguous for each in skipped):
+            raise _signal_error(wrong, request.names)
         raise _no_trip_error(source, skipped, left_out)
+    if not files_are_drives:
+        _check_rivals(usable, by_file, request.names)
+    units = list(request.units)
+    for result in usable:
+        _merge_units(units, result.facts["units"], request.names, result.file.path)
     return Trips(tuple(trips), request.names, tuple(units), rate, tuple(filter(None, reports)))
-
-
-class _Source(NamedTuple):
-    """The requested signals of one vehicle or trip in a log, as they are stored and converted."""
-
-    drive: str
-    raw: list[Signal]
-    signals: list[Signal]
-    units: tuple[str, ...]
-    holds: list[float]
-
-
-@dataclass(frozen=True, slots=True)
-class _Request:
-    names: tuple[str, ...]
-    units: tuple[str, ...]
-    holds: tuple[float | None, ...]
-    """None stands for the signal's default."""
-    offsets: tuple[float, ...]
-    rate: float
-    dbc: tuple[Path, ...]
-    table: TableOptions
-
-    @classmethod
-    def of(
-        cls,
-        signals: Iterable[str],
-        rate: float,
-        dbc: tuple[Path, ...],
-        hold: float | Mapping[str, float] | None,
-        offsets: Mapping[str, float],
-        table: TableOptions,
-    ) -> _Request:
-        if isinstance(signals, set | frozenset):
-            raise SettingsError("give the signals as a list: a set has no order")
-        names = (signals,) if isinstance(signals, str) else tuple(signals)
-        if not 0 < len(set(names)) == len(names) <= SIGNALS_MAX:
-            raise SettingsError(f"name 1 to {SIGNALS_MAX:,} signals, each of them once").data_free()
-        if not RATE_MIN <= rate <= RATE_MAX:
-            raise SettingsError(
-                f"rate is from 1/{PAUSE_SECONDS:g} to {RATE_MAX:,g} Hz, not {rate}"
-            ).data_free()
-        hold = {} if hold is None else hold
-        by_name = hold if isinstance(hold, Mapping) else dict.fromkeys(names, hold)
-        if not all(name in names and seconds >= 0 for name, seconds in by_name.items()):
-            raise SettingsError(f"hold_seconds takes seconds for signals that are read, not {hold}")
-        units = tuple(signals[name] if isinstance(signals, Mapping) else "" for name in names)
-        holds = tuple(float(by_name[name]) if name in by_name else None for name in names)
-        if not all(name in names and math.isfinite(each) for name, each in offsets.items()):
-            raise SettingsError(f"offsets takes numbers for signals that are read, not {offsets}")
-        shifts = tuple(float(offsets.get(name, 0)) for name in names)
-        return cls(names, units, holds, shifts, float(rate), dbc, table)
-
-    def identity(self) -> object:
-        databases = [
-            (each.stem, hashlib.sha256(each.read_bytes()).hexdigest()) for each in self.dbc
-        ]
-        return (
-            self.names,
-            self.units,
-            self.holds,
-            self.offsets,
-            self.rate,
-            databases,
-            repr(self.table),
-        )
-
-    def decode(self, path: Path) -> Decoded:
-        """Return a file's rows, or why it has none; raises ``OSError``, which may not last."""
-        try:
-            return self._resampled(self._read(path))
-        except SignalError as error:
-            return _failure(str(error), lacks_signal=True)
-        except TableError as error:
-            cause: BaseException | None = error
-            while cause := cause and cause.__cause__:
-                if isinstance(cause, OSError) and cause.errno:
-                    raise cause from None
-            reason = str(error).removeprefix(str(path)).lstrip(":, ")
-            return _failure(reason, is_ambiguous=error.is_ambiguous)
-
-    def samples(self, path: Path) -> Decoded:
-        """Return a file's converted samples, for ``LogSamples``."""
-        sources = self._sources(self._read(path), [])
-        return encoded((each.signals, each.holds) for each in sources)
-
-    def _read(self, path: Path) -> Log:
-        return read_log(path, self.names, dbc=self.dbc, **self.table.arguments_for(path))
-
-    def _resampled(self, log: Log) -> Decoded:
-        stretches: list[tuple[int, float, int, Reach]] = []
-        parts: list[Part] = []
-        blocks, size, warnings = [], 0, list(log.warnings)
-        units, places = self.units, dict[str, list[int]]()
-        for number, source in enumerate(self._sources(log, warnings)):
-            signals, units = source.signals, source.units
-            own, rows = resample(signals, self.rate, source.holds)
-            if (size := size + rows.size) > VALUES_MAX:
-                raise LogError(f"its sources give more than {VALUES_MAX:,} values: lower the rate")
-            siblings = places.setdefault(source.drive, [])
-            own_parts = parts_of(source.raw, log.clock_start)
-            indices = _add_parts(parts, _for_split(own_parts, source.raw, log), siblings)
-            siblings += set(indices).difference(siblings)
-            pairs = zip(own, reaches(number, own, own_parts, self.rate), strict=True)
-            stretches += [(indices[s.part], s.start, s.num_rows, reach) for s, reach in pairs]
-            blocks.append(rows)
-            warnings += precision_warnings(
-                zip(self.names, (s.values for s in signals), strict=True)
-            )
-        if day := log.first_midnight:
-            parts = [
-                p._replace(began=p.began - day, ended=p.ended - day, clock_start=day) for p in parts
-            ]
-        skipped = (log.skipped_rows, log.skipped_cells, "", *dict.fromkeys(warnings))
-        facts = {"stretches": stretches, "parts": parts, "units": units, "skipped": skipped}
-        return facts, blocks[0] if len(blocks) == 1 else np.concatenate(blocks)
-
-    def _sources(self, log: Log, warnings: list[str]) -> Iterator[_Source]:
-        """Yield each source that has all signals, or else the whole file."""
-        complete = [each for each in log.sources.values() if all(map(each.find, self.names))]
-        if 0 < len(complete) < len(log.sources):
-            warnings.append("Some of its vehicles or trips lack a signal, and are left out.")
-        units = self.units
-        for source in complete or [log]:
-            raw = [source[name] for name in self.names]
-            units = tuple(unit or each.unit for unit, each in zip(units, raw, strict=True))
-            signals = list(map(_converted, raw, self.names, units, self.offsets))
-            pairs = zip(signals, self.holds, strict=True)
-            holds = [each.hold_seconds if hold is None else hold for each, hold in pairs]
-            yield _Source(source.drive, raw, signals, units, holds)
-
-    def trips(
-        self,
-        drives: list[tuple[str, float]],
-        logs: LogSamples,
-        path: Path,
-        first_part: int,
-        stretches: list[Any],
-        rows: Rows,
-    ) -> Iterable[Trip]:
-        rows, first = rows.reshape(-1, len(self.names)), 0
-        for part, start, size, reach in stretches:
-            key, clock_start = drives[first_part + part]
-            own = rows[first : first + size]
-            samples = TripSamples(logs, Reach(*reach), path, start, self.rate, own, clock_start)
-            yield Trip(path, key, start, self.rate, self.names, own, samples)
-            first += size
-
-
-def _converted(signal: Signal, name: str, unit: str, shift: float) -> Signal:
-    factor, offset = conversion(name, signal.unit, unit)
-    if (factor, offset := offset - shift) == (1, 0):
-        return signal
-    return replace(signal, values=signal.values * factor + offset)
-
-
-def _for_split(parts: list[Part], signals: list[Signal], log: Log) -> list[Part]:
-    """Describe the parts by their log times, so that MCAP's stamps do not change a drive's key."""
-    if (logged := as_logged(signals)) == signals:
-        return parts
-    return found if len(found := parts_of(logged, log.clock_start)) == len(parts) else parts
-
-
-def _add_parts(parts: list[Part], more: list[Part], siblings: list[int]) -> list[int]:
-    """Add a source's parts to those of its file, and return the index of each.
-
-    A part joins the closest of the ``siblings`` that it overlaps: the parts of the same vehicle's
-    other sources. The first also joins the file's last after a short pause.
-    """
-    indices: list[int] = []
-    for part in more:
-        joined = [
-            n for n in siblings if parts[n].began <= part.ended and part.began <= parts[n].ended
-        ]
-        if parts and not indices and 0 <= part.began - parts[-1].ended <= PAUSE_SECONDS:
-            joined.append(len(parts) - 1)
-        if joined:
-            _, index = min(
-                (abs(parts[n].began - part.began) + abs(parts[n].ended - part.ended), n)
-                for n in joined
-            )
-            old = parts[index]
-            parts[index] = old._replace(
-                began=min(old.began, part.began), ended=max(old.ended, part.ended)
-            )
-        else:
-            index = len(parts)
-            parts.append(part)
-        indices.append(index)
-    return indices
-
-
-def _failure(reason: str, **causes: bool) -> Decoded:
-    facts = {"stretches": [], "skipped": (0, 0, reason), **causes}
-    return facts, np.empty(0, np.float32)
 
 
 def _files(source: Node | Path | str, on_left_out: Callable[[Skipped], None]) -> dict[Path, str]:
@@ -358,8 +166,45 @@ def _merge_units(units: list[str], found: list[str], names: tuple[str, ...], pat
         units[index] = before or unit
 
 
-def _signal_error(text: str, names: tuple[str, ...]) -> SignalError:
-    """``text`` names a file and its columns, so the cloud learns only the signal that was asked."""
+def _check_rivals(
+    results: list[Result], trips: Mapping[Path, list[Trip]], names: tuple[str, ...]
+) -> None:
+    """Refuse a name that means different signals in different files."""
+
+    def coverage(result: Result) -> Coverage:
+        parts, own = result.parts, trips[result.file.path]
+        began = min(each.clock_start + each.began for each in parts)
+        ended = max(each.clock_start + each.ended for each in parts)
+
+        def samples(name: str) -> tuple[Samples, Samples]:
+            times = np.concatenate([each.times for each in own])
+            times += parts[0].clock_start * (times < DATED_SECONDS)
+            order = np.argsort(times, kind="stable")
+            return times[order], np.concatenate([each[name] for each in own], dtype="f8")[order]
+
+        return Coverage(result.file.name, began, ended, parts[0].period, samples)
+
+    name, qualifiers = rivals(list(map(coverage, results)), names)
+    if qualifiers:
+        used = (r.file.qualifiers.get(name) for r in results if r.parts[0].is_qualified)
+        short = name.removeprefix(f"{next(used, '')}.")
+        choice = printable(first_of([f"{each}.{short}" for each in qualifiers], 12))
+        text = f"{name!r} seems to be a different signal in each sensor's file"
+        remedy = "or pass files_are_drives=True if it is the same in all files"
+        raise SignalError(f"{text}: choose from {choice}, {remedy}").data_free(
+            f"{text}: put the file's name first, as 'hetertrain data show' does, {remedy}"
+        )
+
+
+def _signal_error(files: list[Skipped], names: tuple[str, ...]) -> SignalError:
+    """The text names a file and its columns, so the cloud learns only the signal that was asked."""
+    # A file that has the signal in another unit explains more than one that lacks it.
+    first = min(files, key=lambda each: "there is no signal" in each.reason)
+    text = f"{first.path}: {first.reason}"
+    if len({each.reason.split("'")[1] for each in files if "no signal '" in each.reason}) > 1:
+        text += (
+            ". To join the files of one drive, put each file's name first, as in 'Location.speed'"
+        )
     name = next((repr(each) for each in names if repr(each) in text), "a signal")
     return SignalError(text).data_free(
         f"in the logs, {name} is missing, ambiguous or in another unit"
@@ -373,8 +218,10 @@ def _no_trip_error(
     what, why, example = "trip", ": at no time are all signals known (see hold_seconds)", ""
     if not skipped:
         what, why = "log or recording", ""
-    elif unread := [each for each in skipped if each.reason]:
+    elif unread := sorted((e for e in skipped if e.reason), key=lambda e: not e.is_ambiguous):
         why, example = f"; {len(unread)} of {len(skipped)} files", f": {unread[0]}"
     advice = f". {folders[0]}" if folders else f". {OTHER_FORMATS}" * (not skipped)
     error = NoDataError(f"there is no {what} {where} yet{why}{example}{advice}")
-    return error.data_free(f"there is no {what} on this node yet{why}{example and ' are unusable'}")
+    state = " are unusable" * bool(example)
+    state += ", and an argument must say how to read them" * any(e.is_ambiguous for e in skipped)
+    return error.data_free(f"there is no {what} on this node yet{why}{state}")

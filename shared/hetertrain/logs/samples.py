@@ -103,6 +103,8 @@ class LogSamples:
     request: object
     """All that the samples depend on beside their file, for JSON."""
     decode: Callable[[Path], Decoded]
+    context: Callable[[Path], str]
+    """Returns a file's context for ``Cache.get``."""
     is_of_node: bool
     held: frozenset[int] = frozenset()
     """The indices of the signals that ``hold_seconds`` names."""
@@ -115,7 +117,8 @@ class LogSamples:
     def series(self, path: Path, reach: Reach) -> list[_Series]:
         """Return each signal's samples; raises ``LogError`` if the log no longer has them."""
         try:
-            facts, flat = self._recent.get(path) or self._cache.get(path, self.decode)
+            recent = self._recent.get(path)
+            facts, flat = recent or self._cache.get(path, self.decode, self.context(path))
             places = facts["layout"][reach.source][reach.part]
         except (OSError, TableError, SignalError, IndexError) as error:
             raise LogError(_CHANGED).data_free() from error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -11,12 +12,15 @@ import numpy as np
 
 from hetertrain.logs.log import Log, Samples, Signal
 from hetertrain.logs.precision import precision_warnings
+from hetertrain.logs.rival_files import Coverage, rivals
 from hetertrain.signals.timing import JITTER_SECONDS, PAUSE_SECONDS, is_fresh
 from hetertrain.signals.units import standard_unit
 
 PERIODS_MAX = 3.0
 """A gap of more than this many usual periods is left out of the rate, and interrupts the plot."""
 PLOTTED_MAX = 36
+_PROBES, _COVERED_MAX = 64, 100_000
+"""So many samples are kept of so many signals in all files, to compare the files."""
 
 
 @dataclass(slots=True)
@@ -93,6 +97,19 @@ class Survey:
     left_out: dict[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
     """Each column that gives no signal, as JSON with the reason and the files."""
 
+    coverage: dict[str, list[Coverage]] = field(default_factory=dict)
+    """The first files that have each signal."""
+
+    def rival_names(self) -> list[str]:
+        """Return the qualified names of the signals that differ between the files of sensors."""
+        by_files = defaultdict[tuple[Coverage, ...], list[str]](list)
+        for signal, files in self.coverage.items():
+            by_files[tuple(files)].append(signal)
+        found = ((rivals(files, own)[1], own) for files, own in by_files.items())
+        return [
+            f"{each}.{name}" for qualifiers, own in found for each in qualifiers for name in own
+        ]
+
     def add(self, name: str, log: Log, signals: dict[str, Signal]) -> None:
         """Add a file, with those of its signals that are to be shown, by name."""
         lost = precision_warnings(
@@ -108,6 +125,8 @@ class Survey:
         known = {key: _known(each) for key, each in signals.items()}
         times = [each for each, _ in known.values() if len(each)]
         axis = _Axis(times, self.seconds) if times else None
+        if times and len(self.files) * len(self.coverage) < _COVERED_MAX:
+            self._add_coverage(name, log.clock_start, known)
         for key, (own, values) in known.items():
             unit = signals[key].unit
             found = self.signals.setdefault((key, unit), SignalSurvey(key, unit))
@@ -125,6 +144,21 @@ class Survey:
             }
         )
         self.seconds += axis.seconds if axis else 0.0
+
+    def _add_coverage(
+        self, name: str, clock_start: float, known: dict[str, tuple[Samples, Samples]]
+    ) -> None:
+        probes = {}
+        for key, (times, values) in known.items():
+            if len(times):
+                rows = np.linspace(0, len(times) - 1, min(len(times), _PROBES)).astype(int)
+                rows = rows[np.argsort(times[rows])]
+                probes[key] = times[rows] + clock_start, values[rows]
+        began, ended = min(t[0] for t, _ in probes.values()), max(t[-1] for t, _ in probes.values())
+        period = (ended - began) / max(len(times) for times, _ in known.values())
+        coverage = Coverage(name, began, ended, period, probes.__getitem__)
+        for key in probes:
+            self.coverage.setdefault(key, []).append(coverage)
 
     def _add_signal(
         self, found: SignalSurvey, times: Samples, values: Samples, axis: _Axis, hold: float

@@ -142,7 +142,7 @@ class FrameColumns:
                 unit = "us"
         codes = as_texts(columns[self._roles["id"]]).codes
         times = time.seconds(columns, codes == np.bincount(codes, minlength=1).argmax(), unit)
-        grouping.classify(columns, times)
+        grouping.classify(columns, times, time.days)
         if grouping.sources and selection.names:  # A name may begin with its source.
             endings = {
                 n.split(".", k)[-1] for n in selection.names for k in range(n.count(".") + 1)
@@ -219,7 +219,7 @@ class FrameColumns:
             radix = 10
         else:
             name = head.names[first]
-            raise LogError(
+            raise head.refusal(
                 f"it holds raw CAN frames, and {name!r} may be hexadecimal or decimal: name the "
                 f"column '{name} (hex)' or '{name} (dec)'"
             )

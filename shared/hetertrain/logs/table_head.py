@@ -18,10 +18,6 @@ from hetertrain.text import first_of, printable
 _WITH_UNIT = re.compile(r"(.*\S)\s*(?:\[(?!\d+\])([^\[\]]*)\]|\((?!\d+\))([^()]*)\))|(.*) \[1\]")
 _RACECAPTURE = re.compile(r'([^|]+)\|"?([^|"]*)"?(?:\|[-\d.]+){1,3}')
 """A name, a unit, and a range and a rate."""
-_UNIT_IN_NAME = re.compile(
-    r"(?!.*[\W_]per[\W_]).+?[_ /](mph|km[/_]?h|kph|mps|deg_?[cf]|psi|kpa)", re.IGNORECASE
-)
-"""Only units that are no words, and whose quantity loggers state in different ones."""
 _PUNCTUATION = re.compile(r"[\W_]")
 
 
@@ -60,7 +56,11 @@ class Head:
         self.folded = [fold(name) for name, _ in pairs]
         self.unsampled, self.parts = unsampled, parts
         self._sample, self._cells = sample, dict[int, list[str]]()
-        self._is_harmful: dict[str, bool] = {}
+        self._is_warning: dict[str, bool] = {}
+        self.lack = ""
+        """If the table has none of the selected signals, a sentence that says so."""
+        self.separator = ""
+        """The separator of a CSV file."""
 
     def cells(self, index: int) -> list[str]:
         """Return the first cells of a column, without the empty ones."""
@@ -85,14 +85,22 @@ class Head:
             return "and seems to lack a header row"
         return f"only {printable(first_of(self.names, 12))}"
 
-    def assume(self, sentence: str, *, is_harmful: bool = False) -> None:
-        """Note an assumption. One that can harm training becomes a warning too."""
-        self._is_harmful[sentence] = is_harmful
+    def assume(self, sentence: str) -> None:
+        """Note an assumption that the table bears out."""
+        self._is_warning[sentence] = False
+
+    def warn(self, sentence: str) -> None:
+        """Note a suspicion that no argument could settle."""
+        self._is_warning[sentence] = True
+
+    def refusal(self, text: str) -> LogError:
+        """Return the error for an ambiguity. It does not matter in a table of other signals."""
+        return LogError(self.lack) if self.lack else LogError(text).ambiguous()
 
     def annotate(self, log: Log) -> Log:
         """Return the log with the assumptions that were noted."""
-        warnings = (*filter(self._is_harmful.get, self._is_harmful), *log.warnings)
-        return replace(log, assumptions=(*self._is_harmful, *log.assumptions), warnings=warnings)
+        warnings = (*filter(self._is_warning.get, self._is_warning), *log.warnings)
+        return replace(log, assumptions=(*self._is_warning, *log.assumptions), warnings=warnings)
 
 
 def fold(name: str) -> str:
@@ -112,12 +120,6 @@ def split_unit(heading: str) -> tuple[str, str]:
         return heading[: match.end(4)], "1"
     unit = match[2] or match[3] or ""
     return heading[: match.end(1)], unit.strip()
-
-
-def unit_in_name(name: str) -> str:
-    """Return the unit of a name such as ``speed_mph``, or an empty text."""
-    match = _UNIT_IN_NAME.fullmatch(name)
-    return match[1].replace("_", "") if match else ""
 
 
 def grouped_headings(groups: Sequence[str], names: Sequence[str]) -> list[str] | None:

@@ -7,15 +7,16 @@ has no known unit. Units may follow in a third row. A row below the units names 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from hetertrain.csv_file import CsvFile
 from hetertrain.csv_file.cells import POINT_NUMBER, is_units_row, unit_in
 from hetertrain.csv_file.header import Typed
 from hetertrain.errors import LogError
+from hetertrain.logs.name_units import unit_in_name
 from hetertrain.logs.table_head import Head, grouped_headings, split_unit
 from hetertrain.logs.time_column import is_time_name
-from hetertrain.signals.units import is_same_unit, is_unit
+from hetertrain.signals.units import is_unit, joint_unit
 
 _NAME = re.compile(r"\s*[^\W\d]{4}")
 """A cell that starts with a word this long is more likely a name than an unknown unit."""
@@ -30,36 +31,34 @@ def read_head(file: CsvFile, sample: list[list[str]], *, is_certain: bool) -> He
         LogError: a later line may be the header, unless an argument makes it ``is_certain``.
     """
     rows: list[Cells] = [file.columns, *(cells for _, cells in file.rows_below_header)]
-    notes: dict[str, bool] = {}
+    notes = []
     units = _take_units(rows) or file.units_above_header()
     headings, *lower = rows
     if lower and (not units or file.rows_below_header[0][1] is lower[0]):
         if grouped := grouped_headings(headings, lower[0]):
             headings, lower = grouped, lower[1:]
-            notes["Its two header rows are joined into names of the form Group.Name."] = False
+            notes.append("Its two header rows are joined into names of the form Group.Name.")
         elif not is_certain and _has_time(lower[0]) and not _has_time(headings):
             headings, lower = lower[0], lower[1:]
-            notes["The line above its names is left out; header_line chooses another."] = False
+            notes.append("The line above its names is left out; header_line chooses another.")
         else:
             if any(map(_NAME.match, lower[0])):
-                sentence = (
+                notes.append(
                     "The row below its header seems to hold names, but only the header names the "
                     "signals: merge the two rows to use both, or pass header_line."
                 )
-                notes[sentence] = True
             units, lower = units or lower[0], []
     if units:
-        notes["A row beside its names is read as their units."] = False
-    units = [unit_in(cell) for cell in units or [""] * len(headings)]
-    notes |= dict.fromkeys(_doubts(headings, units), True)
+        notes.append("A row beside its names is read as their units.")
+    units = list(map(_unit, headings, map(unit_in, units or [""] * len(headings))))
     if not is_certain:
         _check_later_names(file)
-    units = [each if each == "1" or not POINT_NUMBER.fullmatch(each) else "" for each in units]
     head = Head(
         headings, units, sample.__getitem__, parts=[c.strip() for c in next(iter(lower), ())]
     )
-    for sentence, is_harmful in notes.items():
-        head.assume(sentence, is_harmful=is_harmful)
+    head.separator = file.separator
+    for sentence in notes:
+        head.assume(sentence)
     return head
 
 
@@ -69,13 +68,12 @@ def _take_units(rows: list[Cells]) -> Cells | None:
     return rows.pop(1 + counts.index(max(counts))) if any(counts) else None
 
 
-def _doubts(headings: Cells, units: Cells) -> Iterator[str]:
-    for heading, unit in zip(headings, units, strict=True):
-        if POINT_NUMBER.fullmatch(unit):
-            if float(unit) != 1:
-                yield "Its row of units has numbers, which are not applied as scales."
-        elif unit and is_unit(own := split_unit(heading)[1]) and not is_same_unit(own, unit):
-            yield f"The row of units contradicts the heading {heading!r}, and wins."
+def _unit(heading: str, cell: str) -> str:
+    """Return the unit in a heading and in its cell of the row of units. A number is a scale."""
+    name, own = split_unit(heading)
+    if POINT_NUMBER.fullmatch(cell):
+        return f"{cell} {own}".strip() if float(cell) != 1 else cell * (cell == "1" and not own)
+    return cell and joint_unit(own or unit_in_name(name), cell)
 
 
 def _has_time(cells: Cells) -> bool:
@@ -90,4 +88,4 @@ def _check_later_names(file: CsvFile) -> None:
         if is_new and _has_time(cells) and Typed(rows).is_names(cells):
             raise LogError(
                 f"its header may be line {file.header_line} or line {line}: pass header_line"
-            )
+            ).ambiguous()

@@ -47,6 +47,7 @@ _WHOLE = re.compile(r"-?\d+(?:\.0)?")
 _STATES = frozenset(("true", "false", "on", "off", "yes", "no"))
 _MAY_BE_STATES = ("trip", "device", "logger", "session")
 """These may also name a distance, an operating state or a diagnostic session."""
+_ONE_SOURCE = "source_column='' if all rows have one source"
 _BLANK = "unknown"
 _ORIGINS_MAX, _SUSPECTS_MAX, _CHECKED_SIGNALS_MAX, _WINDOW_ROWS = 4, 16, 200, 1000
 _CHANGES_MIN = 4
@@ -57,6 +58,8 @@ _PARTS_MAX, _SHARED = 8, 0.8
 """So few sources that all span this share of a table's time are simultaneous."""
 _JUMP_RATIO = 4
 """Values jump if they differ this many times more between two labels than within one."""
+_NOISE_RATIO = 1.5
+"""Below this ratio, the values are one series whatever the labels mean."""
 
 Codes = NDArray[np.integer[Any]]
 Rows = NDArray[np.intp]
@@ -116,10 +119,14 @@ class Grouping:
         changes = sum(one != two for one, two in pairwise(cells))
         return self._is_long or (2 * len(set(cells)) <= len(cells) and changes > len(set(cells)))
 
-    def classify(self, columns: Mapping[int, Column], times: Samples) -> None:
-        """Fill ``sources`` and ``origins``."""
+    def classify(self, columns: Mapping[int, Column], times: Samples, days: int | None) -> None:
+        """Fill ``sources`` and ``origins``. Each date in the column ``days`` is a source."""
         rows: Any = slice(None)
+        if days is not None and (dates := _labels(columns[days], is_chosen=False)):
+            self.sources = {days: dates} if len(dates.distinct) > 1 else {}
         for index in (each for each in self.positions if each in columns and len(times)):
+            if index in self.sources:
+                continue
             is_chosen = index in (self._chosen or ())
             if (labels := _labels(columns[index], is_chosen=is_chosen)) is None:
                 continue
@@ -220,51 +227,58 @@ class Grouping:
             return is_text and turns.share > _FREQUENT
         return is_text or are_blocks(codes)
 
-    def check(self, signals: Iterable[Signal]) -> None:
-        """Look for signals that still mix several sources, and warn if that is in doubt.
+    def check(self, signals: Iterable[Signal]) -> dict[str, str]:
+        """Return the names of the signals that may still mix several sources, with the remedy.
 
         Raises:
             LogError: the labels of a suspect take turns.
         """
         if self._chosen is not None and not self._chosen:
-            return
+            return {}
         sampled = list(islice((s for s in signals if len(s.times) > 1), _CHECKED_SIGNALS_MAX))
+        doubts = {each.name: doubt for each in sampled if (doubt := self._check_times(each))}
         for index, labels in self._suspects.items():
             for signal in (each for each in sampled if each.name != self._head.names[index]):
-                self._check_signal(signal, index, labels)
-        repeats: dict[int, Rows] = {}
-        for signal in sampled:
-            times, values = signal.times[-_WINDOW_ROWS:], signal.values[-_WINDOW_ROWS:]
-            if (rows := repeats.get(id(signal.times))) is None:
-                rows = repeats[id(signal.times)] = np.flatnonzero(times[1:] == times[:-1])
-            if len(rows) and 4 * (np.abs(values[rows + 1] - values[rows]) > 0).sum() > len(times):
-                self._head.assume(
-                    "Many rows with different values share a time, and a trip uses only the last "
-                    "of them: pass source_column, or a finer time_column.",
-                    is_harmful=True,
-                )
+                if doubt := self._check_labels(signal, index, labels):
+                    doubts[signal.name] = doubt
+        return doubts
 
-    def _check_signal(self, signal: Signal, index: int, labels: Texts) -> None:
+    def _check_times(self, signal: Signal) -> str:
+        """Rows that share a time have a coarse clock, unless their values jump between sources."""
+        times, values = signal.times[-_WINDOW_ROWS:], signal.values[-_WINDOW_ROWS:]
+        is_repeat = times[1:] == times[:-1]
+        steps = np.abs(np.diff(values))[is_repeat]
+        if 4 * (steps > 0).sum() <= len(times):
+            return ""
+        firsts = np.abs(np.diff(values[np.append(True, ~is_repeat)]))
+        if np.isfinite(firsts).any() and np.nanmean(steps) > _JUMP_RATIO * np.nanmean(firsts):
+            return (
+                f"rows of the same time seem to have several sources of {signal.name!r}: pass "
+                f"source_column to name their column, or {_ONE_SOURCE}"
+            )
+        self._head.warn(
+            "Its clock is coarser than its rows, and a trip uses only the last row of each time."
+        )
+        return ""
+
+    def _check_labels(self, signal: Signal, index: int, labels: Texts) -> str:
         name, is_whole = self._head.names[index], len(signal.times) == len(labels.codes)
         turns = _Turns(signal.times, labels.codes if is_whole else labels.codes[signal.places])
         is_text = not _are_numbers(labels.distinct)
         is_label = is_text or self._is_long or self._is_identifier(index)
         jumps, is_frequent = turns.explain(signal.values), turns.share > _FREQUENT
+        names = [self._head.names[each] for each in (*(self._chosen or ()), index)]
+        text = (
+            f"the column {name!r} seems to tell apart several sources of {signal.name!r}: pass "
+            f"source_column={names if self._chosen else name!r}, or {_ONE_SOURCE}"
+        )
         if (turns.share_times and (jumps or is_text)) or (
             jumps and is_label and turns.are_periodic
         ):
-            names = [self._head.names[each] for each in (*(self._chosen or ()), index)]
-            raise LogError(
-                f"the column {name!r} seems to tell apart several sources of {signal.name!r}: pass "
-                f"source_column={names if self._chosen else name!r}, or source_column='' if all "
-                "rows have one source"
-            )
-        if (jumps and is_label and is_frequent) or (turns.are_periodic and (jumps or is_text)):
-            self._head.assume(
-                f"The values of {name!r} take turns, but all rows are read as one source: pass "
-                f"source_column={name!r} to separate them, or source_column='' to confirm it.",
-                is_harmful=True,
-            )
+            raise self._head.refusal(text)
+        differs = jumps or (is_text and turns.explain(signal.values, _NOISE_RATIO))
+        is_mixed = (jumps and is_label and is_frequent) or (turns.are_periodic and differs)
+        return text * is_mixed
 
 
 class _Turns:
@@ -305,12 +319,12 @@ class _Turns:
         """Whether the labels have rows during the same time."""
         return self.overlap or self.share_times or self.are_periodic
 
-    def explain(self, values: Samples) -> bool:
+    def explain(self, values: Samples, ratio: float = _JUMP_RATIO) -> bool:
         """Tell whether values jump where the label changes, and go on smoothly within each."""
         if not self.share:
             return False
         between, within = (np.abs(s[np.isfinite(s)]) for s in self._steps(values[self._window]))
-        return bool(len(between) and len(within) and between.mean() > _JUMP_RATIO * within.mean())
+        return bool(len(between) and len(within) and between.mean() > ratio * within.mean())
 
     def _steps(self, values: Samples) -> tuple[Samples, Samples]:
         return np.diff(values)[self._is_change], np.diff(values[self._order])[self._is_within]

@@ -1,9 +1,10 @@
 """Converts a table's time column to seconds, and notes what that assumes.
 
-Numbers without a unit count from 1970 if they fit the years 2000 to 2099, in steps of up to 15
-minutes or of a usual period up to a day. Whole numbers in steps of 1, and fractions in steps below
-5, are seconds. Numbers that spell no time either, such as 0, 100, 200, are an error. The order of
-day and month must follow from a day above 12, or from a drive over midnight.
+Numbers without a unit count from 1970 if they fit the years 2000 to 2099, in steps of up to five
+minutes or of a usual period up to a day. Fractions in steps below 0.9 are seconds, and so are
+numbers that another clock confirms. Numbers that fit no reading or two, such as 0, 100, 200 or 0,
+1, 2, are an error. The order of day and month must follow from a day above 12, or from a drive over
+midnight.
 """
 
 from __future__ import annotations
@@ -16,11 +17,16 @@ from typing import Any
 import numpy as np
 
 from hetertrain.errors import LogError
-from hetertrain.logs.dates import DAY_SECONDS, ORDERS, are_dotted_clocks, parse_moment
+from hetertrain.logs.dates import (
+    DAY_SECONDS,
+    ORDERS,
+    are_dotted_clocks,
+    parse_moment,
+    with_leading_zeros,
+)
 from hetertrain.logs.log import NO_TIME_ZONE, Samples, check_size
 from hetertrain.logs.numeric_times import (
     DAYS_UNTIL_1970,
-    FAST_STEP_DAYS,
     SPREADSHEET_DAYS,
     as_days,
     as_packed,
@@ -43,7 +49,6 @@ _EPOCH_SECONDS = (946_684_800, 4_102_444_800)
 _EPOCH_UNITS = ("seconds", "milliseconds", "microseconds", "nanoseconds")
 _SLOW_MINUTES = (10, 15, 20, 30, 60, 120, 180, 240, 360, 720, 1440)
 """The usual periods of slow logs. Other large steps may be microseconds since a start."""
-_STEP_SECONDS_MAX = 950
 _DOUBTFUL_STEP = 0.9
 """Smaller steps are hardly milliseconds: few tables have more than 1,000 rows a second."""
 _SETTLE_ORDER = "pass time_format as dmy, mdy or ymd"
@@ -54,14 +59,16 @@ class TableTimes:
 
     def __init__(self, head: Head, options: TableOptions, values: TableValues) -> None:
         self._head, self._options, self._values = head, options, values
-        self.position, self._unit, self._date, self._is_clock, self._others = find_time(
-            head, options
-        )
+        found = find_time(head, options)
+        self.position, self._unit, self._date, self._is_clock, self._others, _ = found
+        self._has_witness = found.has_witness
         self._lap = next((n for n, name in enumerate(head.folded) if LAP.fullmatch(name)), None)
         self._name = head.names[self.position] or "time"
         self._heading = fold(head.headings[self.position] + self._unit)
         self.first_midnight = 0.0
         """The value of ``Log.first_midnight``, once ``seconds`` has run."""
+        self.days: int | None = None
+        """A column of dates beside times that have none, once ``seconds`` has run."""
 
     @property
     def positions(self) -> set[int]:
@@ -133,7 +140,7 @@ class TableTimes:
                 self._ignore(argument, "names images")
         seconds, doubts = times_of_images(list(column.distinct))
         for doubt in sorted(doubts):
-            self._head.assume(f"{doubt}: add a column of times to settle it.", is_harmful=True)
+            self._head.warn(f"{doubt}: add a column of times to settle it.")
         if _is_mostly_unknown(times := seconds.take(column.codes)):
             raise LogError(f"the names in {self._name!r} have no times: add a column of times")
         return times
@@ -147,11 +154,8 @@ class TableTimes:
         if all(map(str.isdecimal, head.cells(date))):
             head.assume(f"The numbers in {dates} seem to be dates, and are read as they stand.")
         if self._options.source_column is None and not (times >= DATED_SECONDS).any():
-            head.assume(
-                f"The dates in {dates} are not added to the numbers in {own}; "
-                f"source_column={dates} gives each day its own trips.",
-                is_harmful=len(set(head.cells(date))) > 1,
-            )
+            head.assume(f"The dates in {dates} are not added to the numbers in {own}.")
+            self.days = date
 
     def _over_laps(self, times: Samples, columns: Mapping[int, Column]) -> Samples:
         witnesses = sorted(self.witnesses() & columns.keys(), key=lambda n: n == self._lap)
@@ -182,9 +186,12 @@ class TableTimes:
                 return unpacked(times / scale)
             unit = given or implied or self._infer_unit(times[of_one], unit)
         elif given and (numbers.unit or PER_SECOND[given] != PER_SECOND[unit]):
-            self._ignore("time_unit", "states its own unit")
+            # Other files of the folder may need the argument, so this one is not refused.
+            self._head.warn(
+                f"time_unit is not applied: the column {self._name!r} states its own unit."
+            )
         elif not given and PER_SECOND[unit] == 1 and as_packed(times[of_one], "") == (True, False):
-            self._doubt_count()
+            raise self._may_be_packed()
         if numbers.lacks_zone:
             self._head.assume(NO_TIME_ZONE)
         if unit != "days":
@@ -204,27 +211,23 @@ class TableTimes:
             is_likely, is_doubtful = as_packed(
                 times / scale if scale > 1 else times, first * (scale == 1)
             )
+            if is_doubtful and (is_likely or (scale == 1 and not self._has_witness)):
+                raise self._may_be_packed()
             if is_likely:
                 self._head.assume(
-                    f"The column {self._name!r} is read as HHMMSS; time_unit reads it as a count, "
-                    "and time_format by a pattern such as '%H%M'.",
-                    is_harmful=is_doubtful,
+                    f"The column {self._name!r} is read as HHMMSS; time_unit reads it as a count."
                 )
                 return scale
-            if is_doubtful and scale == 1:
-                self._doubt_count()
         return 0
 
-    def _doubt_count(self) -> None:
-        self._head.assume(
-            f"The column {self._name!r} may be HHMMSS, but is read as a count: pass "
-            "time_format='%H%M%S.%f', or time_unit to confirm it.",
-            is_harmful=True,
+    def _may_be_packed(self) -> LogError:
+        return self._head.refusal(
+            f"its column {self._name!r} may be a count or a time of day such as HHMMSS: pass "
+            "time_unit for a count, or time_format as a pattern such as '%H%M%S.%f' or '%H%M'"
         )
 
     def _ignore(self, argument: str, reason: str) -> None:
-        sentence = f"{argument} is not applied: the column {self._name!r} {reason}."
-        self._head.assume(sentence, is_harmful=True)
+        self._head.assume(f"{argument} is not applied: the column {self._name!r} {reason}.")
 
     def _infer_unit(self, times: Samples, stated: str) -> str:
         """Infer the unit from the size and the spacing of one signal's times."""
@@ -240,28 +243,18 @@ class TableTimes:
             is_usual = period <= PAUSE_SECONDS or any(
                 math.isclose(period, 60 * each, rel_tol=0.02) for each in _SLOW_MINUTES
             )
-            is_date = _EPOCH_SECONDS[0] <= date < _EPOCH_SECONDS[1]
-            if is_date and (is_usual or period < _STEP_SECONDS_MAX):
-                sentence += f"{unit} since 1970; time_unit sets another."
-                self._head.assume(sentence, is_harmful=not is_usual)
+            if is_usual and _EPOCH_SECONDS[0] <= date < _EPOCH_SECONDS[1]:
+                self._head.assume(f"{sentence}{unit} since 1970; time_unit sets another.")
                 return unit
         is_days, is_doubtful = as_days(middle, self._heading)
-        if is_days:
-            sentence += "a spreadsheet's days; time_unit sets another."
-            self._head.assume(sentence, is_harmful=is_doubtful)
+        if is_days and not is_doubtful:
+            self._head.assume(f"{sentence}a spreadsheet's days; time_unit sets another.")
             return "days"
-        if (middle == np.round(middle)).all():
-            is_seconds = 3 * (steps == 1).sum() >= 2 * len(steps)
-        else:
-            is_seconds = step < 5 and not (is_doubtful and size > 1 and step < FAST_STEP_DAYS)
+        is_seconds = self._has_witness or (step <= _DOUBTFUL_STEP and not is_doubtful)
         if is_seconds and size < _EPOCH_SECONDS[0] and stated in ("", "-"):
-            other = "days" if is_doubtful else "milliseconds" * (step > _DOUBTFUL_STEP)
-            doubt = f", although it may be {other}" if other else ""
-            self._head.assume(
-                f"{sentence}seconds{doubt}; time_unit sets the unit.", is_harmful=bool(doubt)
-            )
+            self._head.assume(f"{sentence}seconds; time_unit sets the unit.")
             return "s"
-        raise LogError(
+        raise self._head.refusal(
             f"the unit of its time is unclear: pass time_unit ({TIME_UNITS}), or name the column "
             f"'{self._name} [s]' or '{self._name} [ms]'. If its digits spell a date or a time "
             "of day, pass time_format as a pattern such as '%H%M%S'"
@@ -270,6 +263,9 @@ class TableTimes:
     def _from_text(self, column: Texts) -> Samples:
         if self._options.time_unit:
             self._ignore("time_unit", "has no numbers")
+        if padded := with_leading_zeros(column.distinct):
+            self._head.assume(f"The fractions in {self._name!r} are read as whole milliseconds.")
+            column = Texts(padded, column.codes)
         days, seconds, lacks_zone = self._parse(column)
         has_date = np.asarray(~np.isnan(days).all(1))
         if 2 * has_date[column.codes].sum() <= np.isfinite(seconds)[column.codes].sum():
@@ -278,7 +274,7 @@ class TableTimes:
             self._head.assume(NO_TIME_ZONE)
         readings = self._readings(column, days, seconds[column.codes])
         if len(readings) > 1:
-            raise LogError(
+            raise self._head.refusal(
                 f"its column {self._name!r} has no times that tell the day from the month: "
                 f"{_SETTLE_ORDER}"
             )
@@ -340,10 +336,13 @@ class TableTimes:
         if is_one_day := bool((days == days[0]).all()):
             clock = self._over_midnight(clock)
         if len(readings) > 1:
+            if not is_one_day:
+                raise self._head.refusal(
+                    f"its dates do not tell the day from the month: {_SETTLE_ORDER}"
+                )
             self._head.assume(
                 "Its dates do not tell the day from the month, so its times count from its first "
-                f"midnight: {_SETTLE_ORDER}.",
-                is_harmful=not is_one_day,
+                f"midnight: {_SETTLE_ORDER}."
             )
             days -= days[0]
         else:

@@ -3,7 +3,7 @@
 A cell's unit is converted to the column's, or else to the most common one. Whole numbers with a
 letter, such as ``12 A``, may be labels, so they need a unit in the header or a name such as
 ``Current``. ``1,234`` takes the decimal mark of its column; if only other columns show a decimal
-point, it is 1234 with a warning.
+point, it is 1234 in a file that commas separate, or in a column that also has whole numbers.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from hetertrain.csv_file.cells import AMBIGUOUS_NUMBER, Mark, split_quantity
 from hetertrain.csv_file.numbers import AmbiguousNumberError, decimal_mark
-from hetertrain.errors import LogError, SignalError
+from hetertrain.errors import SignalError
 from hetertrain.logs.log import Samples
 from hetertrain.logs.table_columns import Column, Numbers, Texts, number_in, numbers_of
 from hetertrain.logs.table_head import Head
@@ -97,16 +97,15 @@ class TableValues:
         if has_commas and own:
             return own
         name = self._head.names[index]
-        if has_commas and (mark := self._table_mark):
+        is_grouped = self._head.separator == "," or any(n.lstrip("-").isdecimal() for n, _ in pairs)
+        if has_commas and (mark := self._table_mark) and (mark == "," or is_grouped):
             self._head.assume(
                 f"The commas in {name!r} are read as separating "
-                f"{'thousands' if mark == '.' else 'decimals'}, as other columns suggest: pass "
-                f"decimal={mark!r} to confirm it.",
-                is_harmful=mark == ".",
+                f"{'thousands' if mark == '.' else 'decimals'}, as other columns suggest."
             )
             return mark
         if has_commas or (any(s for _, s in doubtful) and (own or self._table_mark) == ","):
-            raise LogError(
+            raise self._head.refusal(
                 f"a {'comma' if has_commas else 'point'} in {name!r} may separate decimals or "
                 "thousands: pass decimal='.' if 1,234 is over a thousand, or pass decimal=',' if "
                 "1.234 is"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -13,15 +14,16 @@ from hetertrain.csv_file.header import states_unit
 from hetertrain.errors import LogError, SignalError
 from hetertrain.logs.dates import parse_moment
 from hetertrain.logs.log import NEEDS_DBC, Log, Samples, Selection, Signal
+from hetertrain.logs.name_units import unit_in_name
 from hetertrain.logs.table_columns import Column, Mask, Numbers, Texts, as_texts
 from hetertrain.logs.table_frames import FrameColumns
-from hetertrain.logs.table_head import Head, Name, signal_names, split_unit, unit_in_name
+from hetertrain.logs.table_head import Head, Name, signal_names, split_unit
 from hetertrain.logs.table_images import as_signal, image_columns, is_image, unshuffled
 from hetertrain.logs.table_sources import Grouping, Rows, groups
 from hetertrain.logs.table_times import TableTimes
 from hetertrain.logs.table_values import Cells, TableValues
-from hetertrain.signals.names import Origin
-from hetertrain.signals.units import is_same_unit, is_unit
+from hetertrain.signals.names import Origin, unknown_signal
+from hetertrain.signals.units import is_same_unit, is_unit, joint_unit
 
 _NAME_COLUMNS = ("signal", "signalname", "name", "path", "pid", "variable", "parameter", "channel")
 _VALUE_COLUMNS = ("physicalvalue", "value", "signalvalue", "val")
@@ -40,6 +42,10 @@ class Layout:
         self._images = image_columns(head, or_empty=True) if selection.wants_images else []
         if selection.wants_images and not self._images:
             raise SignalError("the table names no image")
+        is_long = all(head.first_of(each) is not None for each in (_NAME_COLUMNS, _VALUE_COLUMNS))
+        if selection.names and not (is_long or any(map(self._wants, head.signals))):
+            has_frames = selection.dbc and FrameColumns(head, selection).positions
+            head.lack = "" if has_frames else unknown_signal(min(selection.names), head.names)
         self._values = TableValues(head, selection.table.decimal)
         self._times = TableTimes(head, selection.table, self._values)
         self._left_out: dict[str, str] = {}
@@ -56,6 +62,8 @@ class Layout:
             self._name = self._value = self._unit = None
         self._taken = {n for n in (self._name, self._value, self._unit) if n is not None}
         self._taken |= self._times.positions
+        self._unit_columns = _unit_columns(head, chosen or ()) if self._name is None else {}
+        self._taken |= set(self._unit_columns.values())
         self._frames = self._find_frames() if self._name is None and not is_recording else None
         if self._taken.intersection(chosen or ()):
             raise LogError("source_column names a column of its time or of its CAN frames")
@@ -79,7 +87,7 @@ class Layout:
 
     def labels(self) -> set[int]:
         """Return the columns that must be read as text."""
-        named = {index for index in (self._name, self._unit) if index is not None}
+        named = {n for n in (self._name, self._unit, *self._unit_columns.values()) if n is not None}
         frames = self._frames.positions - {self.time} if self._frames else set()
         return named | frames | self._times.labels() | {*self._grouping.positions, *self._images}
 
@@ -117,12 +125,19 @@ class Layout:
             log = self._wide(columns, numeric)
         if self._grouping.sources:
             log = self._by_source(log)
-        self._grouping.check(s for each in log.sources.values() or [log] for s in each.signals)
+        signals = (s for each in log.sources.values() or [log] for s in each.signals)
+        if doubts := self._grouping.check(signals):
+            log = _without(log, doubts)
+            if self._selection.names or not log.signals:
+                raise self._head.refusal(next(iter(doubts.values())))
+            self._left_out |= doubts
         if not log.sources and image_columns(self._head):
             log = replace(log, signals=unshuffled(log.signals))
         skipped, midnight = log.skipped_rows + rows_skipped, self._times.first_midnight
         log = replace(log, skipped_rows=skipped, first_midnight=midnight, left_out=self._left_out)
-        return self._head.annotate(log)
+        return self._head.annotate(
+            replace(log, kind="recording" if self._is_recording else "table")
+        )
 
     def _signal_columns(self) -> Iterator[int]:
         taken = self._taken | self._times.positions
@@ -154,7 +169,7 @@ class Layout:
     def _wide(self, columns: Mapping[int, Column], numeric: set[int]) -> Log:
         head = self._head
         times = self._times.seconds(columns, slice(None), "s" * self._is_recording)
-        self._grouping.classify(columns, times)
+        self._grouping.classify(columns, times, self._times.days)
         num_undated = np.count_nonzero(undated := np.isnan(times))
         dated = np.flatnonzero(~undated) if num_undated else range(len(times))
         dated_times = times[dated] if len(dated) < len(times) else times
@@ -164,6 +179,9 @@ class Layout:
                 self._leave_out(index, "it has no name")
         for index in self._signal_columns():
             signal, column = self._listed(index), None
+            if units := columns.get(self._unit_columns.get(index, -1)):
+                unit = self._unit_of(units, np.flatnonzero(~undated), head.signals[index])
+                signal = replace(signal, unit=joint_unit(signal.unit, unit))
             if index in columns and self._wants(head.signals[index]):
                 column, unit = self._numbers(columns[index], index, signal.unit, undated)
                 signal = replace(signal, unit=unit)
@@ -237,7 +255,7 @@ class Layout:
         order = np.argsort(codes, kind="stable")
         by_name = np.split(order, np.bincount(codes, minlength=len(numbered)).cumsum()[:-1])
         times = self._times.seconds(columns, max(by_name, key=len))
-        self._grouping.classify(columns, times)
+        self._grouping.classify(columns, times, self._times.days)
         is_skipped, is_empty = np.isnan(times), cells.numbers.is_empty
         if "" in numbered:
             is_skipped[by_name[numbered[""]]] = True
@@ -269,14 +287,15 @@ class Layout:
         """Yield each signal with the number of its invalid cells."""
         names = signal_names(list(found), list(map(split_unit, found)), [""] * len(found))
         common = "" if self._value is None else self._head.signals[self._value].unit
+        units = None if self._unit is None else columns.get(self._unit)
         for each, all_rows in zip(names, found.values(), strict=True):
             for origin, rows in self._origins(all_rows).items():
                 name, own, alias = each
-                unit = self._unit_of(columns, rows, each)
+                unit = self._unit_of(units, rows, each)
                 has_parentheses = alias.endswith((")", "\N{FULLWIDTH RIGHT PARENTHESIS}"))
                 if unit and has_parentheses and own != unit and not is_unit(own):
                     name, alias = alias, name  # As in "Altitude (GPS)", which is in metres.
-                unit = unit or own or common or unit_in_name(name)
+                unit = joint_unit(own, unit) or common or unit_in_name(name)
                 if self._wants(each) or cells.numbers.is_invalid is not None:
                     numbers, unit = self._values.in_one_unit(cells, name, unit, rows)
                     if numbers.num_invalid == len(rows):
@@ -287,8 +306,8 @@ class Layout:
                     signal = replace(signal, times=times[rows], values=numbers.values, rows=rows)
                 yield signal, self._count_invalid(name, numbers) if self._wants(each) else 0
 
-    def _unit_of(self, columns: Mapping[int, Column], rows: Rows, name: Name) -> str:
-        if self._unit is None or not isinstance(units := columns.get(self._unit), Texts):
+    def _unit_of(self, units: Column | None, rows: Rows, name: Name) -> str:
+        if not isinstance(units, Texts):
             return ""
         used = np.flatnonzero(np.bincount(units.codes[rows])).tolist()
         found = sorted({units.distinct[code].strip() for code in used} - {""})
@@ -330,6 +349,23 @@ class Layout:
             return replace(log, sources=sources)
         named = [replace(s, origin=(*key, *s.origin)) for key, own in signals.items() for s in own]
         return replace(log, signals=named + unread, sources=sources)
+
+
+def _unit_columns(head: Head, sources: Container[int]) -> dict[int, int]:
+    """Map each column to one that has its unit, such as ``Speed unit`` or ``unit``."""
+    found = {}
+    for index, name in enumerate(head.folded):
+        if (stem := re.sub(r"(units?|einheit)\d*$", "", name)) != name and index not in sources:
+            owner = head.first_of([stem] if stem else _VALUE_COLUMNS)
+            owner = index - 1 if owner is None and not stem else owner
+            if owner is not None and any(map(is_unit, head.cells(index)[:1])):
+                found[owner] = index
+    return found
+
+
+def _without(log: Log, names: Container[str]) -> Log:
+    sources = {label: _without(each, names) for label, each in log.sources.items()}
+    return replace(log, signals=[s for s in log.signals if s.name not in names], sources=sources)
 
 
 def _why_no_numbers(cells: list[str], unit: str) -> str:

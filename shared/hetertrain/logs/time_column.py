@@ -55,6 +55,9 @@ class TimeColumn(NamedTuple):
     """Whether its text shows times of day. Numbers may still turn out to be such."""
     others: list[int]
     """Further columns that may be clocks."""
+    has_witness: bool
+    """Whether a column of dates or times of day shows that it counts seconds. The numbers of
+    images count as seconds too."""
 
 
 def find_time(head: Head, options: TableOptions) -> TimeColumn:
@@ -77,6 +80,8 @@ def find_time(head: Head, options: TableOptions) -> TimeColumn:
         _date_column(head, kinds, index),
         kinds.get(index) == "clock" or bool(options.pattern),
         [n for n in clocks if n in head.unsampled or _advances(head, n)][:_CLOCKS_MAX],
+        any(_confirms(head, n, index) for n in clocks if n in kinds)
+        or bool(options.time_column and image_columns(head) and _is_counter(head, index)),
     )
 
 
@@ -122,8 +127,10 @@ def _choose(head: Head, kinds: dict[int, Kind]) -> int:
             "or header_line if another line of a CSV file names the columns"
         )
     index = _only(head, found)
-    sentence = f"The column {head.names[index]!r} is read as the time; time_column chooses another."
-    head.assume(sentence, is_harmful=index in capital and index > 0)
+    name = head.names[index]
+    if index in capital and index > 0 and not any(_confirms(head, n, index) for n in timed):
+        raise head.refusal(f"its column {name!r} may be a time or a temperature: pass time_column")
+    head.assume(f"The column {name!r} is read as the time; time_column chooses another.")
     return index
 
 
@@ -152,16 +159,18 @@ def _only(head: Head, found: list[int]) -> int:
     if len(found) > 1:
         both = " or ".join(repr(head.names[index]) for index in found)
         if found[0]:
-            raise LogError(f"the time may be {both}: pass time_column")
+            raise head.refusal(f"the time may be {both}: pass time_column")
         head.assume(f"The time may be {both}. The first is read; time_column chooses another.")
     return found[0]
 
 
 def _suffix(head: Head, index: int) -> str:
     """Return the unit that a column's name ends in. The s of a plural is none."""
-    last = re.split(r"[_ /]", head.names[index].casefold())[-1]
-    if last in PER_SECOND:
-        return last
+    words = re.split(r"[_ /]", head.names[index].casefold())
+    if words[-1] in PER_SECOND:
+        return words[-1]
+    if words[0] == "seconds":
+        return "s"
     for pattern in (_PLAIN, _SHORT, _LOOSE):
         if match := pattern.fullmatch(head.folded[index]):
             return "" if match[0] in ("timestamps", "times") else match["unit"] or ""
@@ -210,6 +219,14 @@ def _rises(head: Head, index: int) -> bool:
 
 def _advances(head: Head, index: int) -> bool:
     return len(_seconds(head, index)) > 1 and _rises(head, index)
+
+
+def _is_counter(head: Head, index: int) -> bool:
+    return 1 in np.diff(_seconds(head, index))
+
+
+def _confirms(head: Head, clock: int, index: int) -> bool:
+    return len(set(head.cells(clock))) > 1 and _fits(head, index, [clock])
 
 
 def _fits(head: Head, index: int, timed: list[int]) -> bool:

@@ -121,6 +121,21 @@ def standard_unit(text: str) -> str:
     return _standard(text) if is_unit(text) else text
 
 
+def units_like(unit: str) -> list[str]:
+    """Return the standard spellings of all units that a unit can be converted to."""
+    return [each for factors in _QUANTITIES if _standard(unit) in factors for each in factors]
+
+
+def joint_unit(own: str, other: str) -> str:
+    """Return the unit of a signal whose heading has ``own``, and for which a cell has ``other``.
+
+    Two units that contradict each other give a text such as ``km/h or mph``, which no conversion
+    accepts. A heading's brackets may hold something else, as in ``Speed (GPS)`` or ``Speed (min)``.
+    """
+    is_rival = _standard(other) in units_like(own)
+    return f"{own} or {other}" if is_rival and not is_same_unit(own, other) else other or own
+
+
 def is_same_unit(one: str, other: str) -> bool:
     """Tell whether values in one unit need no conversion to the other."""
     try:

@@ -4,6 +4,10 @@ import io
 import sys
 
 import pandas as pd
+import pytest
+
+from hetertrain import read_log
+from hetertrain.errors import LogError
 
 JUNE = 1_780_272_000
 """Midnight at the start of 1 June 2026."""
@@ -14,6 +18,14 @@ PARSERS = ("pyarrow", "python", "parquet")
 def write(path, header, rows):
     path.write_text("".join(f"{each}\n" for each in (header, *rows)), encoding="utf-8")
     return path
+
+
+def refusal(path, signals=None):
+    """Return the message with which a file is refused as ambiguous."""
+    with pytest.raises(LogError) as error:
+        read_log(path, signals)
+    assert error.value.is_ambiguous
+    return str(error.value)
 
 
 def writer(parser, folder, monkeypatch):

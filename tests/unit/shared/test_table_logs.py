@@ -104,7 +104,7 @@ def test_a_regular_file_is_not_parsed_in_python(tmp_path, monkeypatch, form):
         (wide(stamp=lambda t: f"01/02/2026 00:00:{t:05.2f}"), "has no times"),
         (wide("distance"), "no column named time"),
         ("x,time,timestamp\n1,2,3\n", "'time' or 'timestamp'"),
-        ("time;x\n1;1,234\n2;5,678\n", "decimals or thousands"),
+        ("time [s];x\n1;1,234\n2;5,678\n", "decimals or thousands"),
         (LONG + "3.0,Speed,1,mph\n", "2 units"),
     ],
 )
@@ -120,11 +120,11 @@ def test_a_point_beside_decimal_commas_is_refused_whatever_is_selected(read, sig
 
 
 def test_a_first_row_of_ones_and_text_is_no_row_of_units(read):
-    assert read("time,name,value\n1,x,1\n2,x,5\n")["x"].values.tolist() == [1, 5]
+    assert read("time [s],name,value\n1,x,1\n2,x,5\n")["x"].values.tolist() == [1, 5]
 
 
 def test_a_rare_signal_is_split_where_the_time_jumps_back(read, tmp_path):
-    read("time,a,b\n10,1,7\n11,2,7\n0,3,\n1,4,\n")
+    read("time [s],a,b\n10,1,7\n11,2,7\n0,3,\n1,4,\n")
     (trip,) = read_trips(tmp_path, ["a", "b"], rate=1)
     assert trip.values.tolist() == [[1, 7], [2, 7]]
 
@@ -161,7 +161,7 @@ def test_no_cut_gives_a_wrong_sample(read):
 
 def large_log(path):
     rows = "".join(f"{n}.5,{n % 7}.25,{'filler ' * 60}\n" for n in range(20_000))
-    path.write_text(f"time,x [°C],note\n{rows}20000.5,1", encoding="utf-8")
+    path.write_text(f"time [s],x [°C],note\n{rows}20000.5,1", encoding="utf-8")
     return path
 
 
@@ -193,7 +193,7 @@ def test_a_log_may_grow_while_it_is_read_and_one_that_is_rotated_is_read_again_l
     path, original = large_log(tmp_path / "log.csv"), getattr(owner, step)
     change_before_the_step(grow)
     assert len(read_log(path, ["x"])["x"].values) == 20_000
-    change_before_the_step(lambda: path.write_text("time,x\n1,2\n2,3\n"))
+    change_before_the_step(lambda: path.write_text("time [s],x\n1,2\n2,3\n"))
     with pytest.warns(UserWarning, match="replaced"), pytest.raises(NoDataError):
         read_trips(path, ["x"], rate=1)
     change_before_the_step(lambda: None)
@@ -209,7 +209,7 @@ def test_a_stream_that_unpacks_beyond_the_limit_is_refused(read, monkeypatch):
 @pytest.mark.parametrize("has_statistics", [True, False])
 @pytest.mark.parametrize("first", [{}, {"Place": [{"x": 1.0, "y": 2.0}] * 4}])
 def test_infinity_in_parquet_is_an_invalid_cell(tmp_path, has_statistics, first):
-    table = pa.table(first | {"time": [0.5, 1.5, 2.5, 3.5], "x": [1.0, np.nan, 3.0, -np.inf]})
+    table = pa.table(first | {"time": [0.5, 1.0, 1.5, 2.0], "x": [1.0, np.nan, 3.0, -np.inf]})
     path = tmp_path / "log.parquet"
     parquet.write_table(table, path, row_group_size=2, write_statistics=has_statistics)
     log = read_log(path)

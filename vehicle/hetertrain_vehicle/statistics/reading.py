@@ -222,7 +222,13 @@ def _read_log(path: Path, names: Sequence[str] | None, dbc: Sequence[Path] = ())
 
     The trips or vehicles of one table are pooled, like those of several files.
     """
-    log = read_log(path, names, dbc=dbc)
+    try:
+        log = read_log(path, names, dbc=dbc)
+    except TableError as error:
+        if not error.is_ambiguous:
+            raise
+        # No statistic depends on the times, so any reading of them will do.
+        log = read_log(path, names, dbc=dbc, time_unit="s", time_format="dmy")
     found = Numbers(skipped_rows=log.skipped_rows, skipped_cells=log.skipped_cells)
     sources = list(log.sources.values()) or [log]
     if names is None:

@@ -141,5 +141,7 @@ def _date(path: Path) -> float:
         hours = int(hour) % 12 + 12 * (half == "pm") if half else int(hour)
         with suppress(ValueError, OverflowError):
             date = datetime(int(year), month, int(day), hours, int(minute), tzinfo=UTC)
-            return date.timestamp() + float(seconds)
+            # python-can writes 45 ms as ".45". Vector's tools always write three digits.
+            whole, _, fraction = seconds.partition(".")
+            return date.timestamp() + float(f"{whole}.{fraction:0>3}")
     return 0.0

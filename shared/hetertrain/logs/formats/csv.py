@@ -28,6 +28,7 @@ from hetertrain.csv_file.numbers import POINTED, AmbiguousNumberError, mark_of, 
 from hetertrain.csv_file.sections import join_sections
 from hetertrain.csv_file.survey import without
 from hetertrain.errors import LogError, TableError
+from hetertrain.logs.dates import with_leading_zeros
 from hetertrain.logs.log import BYTES_MAX, Log, Selection, check_size
 from hetertrain.logs.table_columns import Column, Numbers, Texts, from_arrow, number_in
 from hetertrain.logs.table_head import Head
@@ -195,7 +196,8 @@ class _Table:
         for index in needed:
             kind, cell = pa.dictionary(pa.int32(), pa.string()), next(iter(sample[index]), "0")
             if index == layout.time and index not in labels and (iso := _ISO.fullmatch(cell)):
-                kind = pa.timestamp("ns", "UTC" if iso[1] else None)
+                if not with_leading_zeros(sample[index]):
+                    kind = pa.timestamp("ns", "UTC" if iso[1] else None)
             elif POINT_NUMBER.fullmatch(cell.replace(",", ".")) and index not in labels:
                 kind = pa.float64()
             elif has_commas and any(map(AMBIGUOUS_NUMBER.fullmatch, sample[index])):

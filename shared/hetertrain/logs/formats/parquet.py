@@ -41,8 +41,7 @@ def _read(path: Path, file: parquet.ParquetFile, selection: Selection) -> Log:
     units = [(each.metadata or {}).get(b"unit", b"").decode(errors="replace") for each in fields]
     head = Head(names, units, lambda n: _sample(file, names[n]) if contents[n] else [], unsampled)
     if selection.table.header_line or selection.table.trailing_separator:
-        sentence = "header_line and trailing_separator are not applied: it is not a CSV file."
-        head.assume(sentence, is_harmful=True)
+        head.assume("header_line and trailing_separator are not applied: it is not a CSV file.")
     layout = Layout(head, selection)
     if contents[layout.time] not in ("number", "text", "time"):
         raise LogError(f"its column {names[layout.time]!r} has no times of day: pass time_column")

@@ -10,7 +10,7 @@ from hetertrain.errors import NoDataError
 from tests.support.logs.camera import SIZE, START, all_shown, write_images
 
 DBC = 'VERSION ""\nBO_ 1 Clock: 2 ECU\n SG_ Now : 0|16@1+ (1,0) [0|0] "" ECU\n'
-pytestmark = pytest.mark.parametrize("suffix", ["asc", "blf", "log"])
+pytestmark = pytest.mark.parametrize("suffix", ["asc", "blf", "log", "trc", "mf4"])
 
 
 @pytest.fixture(autouse=True)
@@ -23,10 +23,10 @@ def utc(monkeypatch):
     time.tzset()
 
 
-def trips_of(folder, suffix):
+def trips_of(folder, suffix, second=20_250):
     """Write and read two drives, whose signal is the milliseconds since the first began."""
     (folder / "car.dbc").write_text(DBC)
-    for first in (0, 20_250):
+    for first in (0, second):
         with can.Logger(folder / f"drive{first}.{suffix}") as log:
             for now in range(first, first + 3000, 50):
                 data = now.to_bytes(2, "little")
@@ -38,6 +38,13 @@ def test_each_dated_frame_gets_the_sample_of_its_own_drive(tmp_path, suffix):
     write_images(tmp_path, [100, 1350, 10_000, 20_350, 21_600])
     frames = read_frames(tmp_path, trips_of(tmp_path, suffix), size=SIZE)
     assert frames.labels[:, 0].tolist() == all_shown(frames) == [100, 1350, 20_350, 21_600]
+
+
+@pytest.mark.parametrize("second", [20_005, 20_045, 20_095])
+def test_a_header_may_have_less_than_100_milliseconds(tmp_path, suffix, second):
+    write_images(tmp_path, [second + 1005])
+    frames = read_frames(tmp_path, trips_of(tmp_path, suffix, second), size=SIZE)
+    assert frames.labels[:, 0].tolist() == [second + 1000]
 
 
 def test_a_clock_that_is_an_hour_off_is_named(tmp_path, suffix):

@@ -100,10 +100,12 @@ def test_each_assumption_is_stated_once_and_names_the_flag_that_settles_it(tmp_p
         (tmp_path / f"{name}.csv").write_text(f"time,corner,Odometer\n{rows}")
     words = ["data", "show", str(tmp_path), "--signal=Odometer"]
     assert main(words) != 0
+    assert "pass --time-unit" in capsys.readouterr().err
+    assert main([*words, "--time-unit=s"]) != 0
     assert "pass --source-column='corner'" in capsys.readouterr().err
-    assert main([*words, "--source-column=corner"]) == 0
+    assert main([*words, "--source-column=corner", "--time-unit=s"]) == 0
     text = capsys.readouterr().err
-    assert (text.count("--time-unit"), "a.csv and 2 more files" in text) == (1, True)
+    assert (text.count("has trips of its own"), "a.csv and 2 more files" in text) == (1, True)
     assert main([*words, "--source-column=corner", "--time-unit=ms", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert [each["rate_hz"] for each in found["signals"]] == pytest.approx([1000, 1000])

@@ -369,6 +369,10 @@ def test_the_flag_that_an_ambiguous_table_asks_for_settles_it(real, tmp_path, ca
     assert "time_unit" in capsys.readouterr().err
     assert main([*words, "--time-unit", "ms"]) == 0
     assert json.loads(capsys.readouterr().out)["outputs"] == {"y": 10}
+    log.write_text("time [ms],Speed (clicks)\n0,0\n100,0\n200,36\n")
+    assert main(words) != 0
+    assert main([*words, "--stored-unit", "Speed", "km/h"]) == 0
+    assert json.loads(capsys.readouterr().out)["outputs"] == {"y": 10}
 
 
 SLOW_SENSOR = SENSOR.model_copy(update={"rate": 0.1, "window": 1})

@@ -4,7 +4,7 @@ import pytest
 
 from hetertrain import read_log, read_trips
 from hetertrain.errors import LogError
-from tests.support.logs.tables import JUNE, write
+from tests.support.logs.tables import JUNE, refusal, write
 
 JUNE_DAYS = 46174
 
@@ -65,31 +65,33 @@ def test_hhmmss_may_have_milliseconds_decimal_commas_pauses_and_a_date(tmp_path)
         pytest.param(range(60), id="one minute"),
         pytest.param(range(71_530, 71_700), id="through 60"),
         pytest.param([*range(45), *range(120, 150)], id="a gap"),
-        pytest.param(range(71_510, 71_550), id="short"),
     ],
 )
 def test_a_count_of_seconds_stays_one(table, true):
-    assert times(table("time,x", (f"{each},1" for each in true))) == list(true)
+    true = [each + half for each in true for half in (0, 0.5)]
+    assert times(table("time,x", (f"{each},1" for each in true))) == true
 
 
-def test_numbers_that_fit_both_ways_warn_and_an_argument_settles_it(table):
+def test_numbers_that_fit_both_ways_are_refused_until_an_argument_settles_it(table):
     path = table("time,x", (f"{141_510 + n / 2},1" for n in range(20)))
-    assert "may be HHMMSS" in read_log(path).warnings[0]
+    assert "HHMMSS: pass time_unit" in refusal(path)
     assert times(path, time_format="%H%M%S.%f")[:2] == [51_310, 51_310.5]
-    assert read_log(path, time_unit="s").warnings == ()
+    assert times(path, time_unit="s")[0] == 141_510
     path = table("time,x", (f"{n},1" for n in (*range(30, 60), *range(100, 130))))
-    assert "read as HHMMSS; time_unit" in read_log(path).warnings[0]
+    assert "HHMMSS: pass time_unit" in refusal(path)
     assert times(path, time_unit="s")[-1] == 129
 
 
-def test_hhmmss_under_a_heading_in_seconds_warns(table):
+def test_hhmmss_under_a_heading_in_seconds_is_refused(table):
     path = table("time [s],x", (f"{packed(50_000 + n)},1" for n in range(99)))
-    assert "may be HHMMSS" in read_log(path).warnings[0]
+    assert "HHMMSS: pass time_unit" in refusal(path)
+    assert times(path, time_format="%H%M%S")[0] == 50_000
 
 
 def test_times_of_day_with_dots_are_no_dates_and_a_constant_date_is_no_time(table):
     assert times(table("time,x", (f"11.05.{n},1" for n in range(20, 40))))[0] == 39_920
-    assert times(table("date,utc,x", (f"10626,{packed(55 + n)},1" for n in range(99))))[-1] == 153
+    rows = (f"10626,{packed(55 + n)},1" for n in range(99))
+    assert times(table("date,utc,x", rows, dtype={"utc": str}))[-1] == 153
 
 
 def test_hhmmss_of_whole_minutes_names_its_pattern(table):
@@ -106,8 +108,9 @@ def test_a_spreadsheets_days_are_dates(tmp_path, name, step, mark):
     true = [30_000 * (step < 1000) + n * step for n in range(30)]
     rows = (f"{JUNE_DAYS + t / 86_400:.10f};1".replace(".", mark) for t in true)
     path = write(tmp_path / "a.csv", f"{name};x", rows)
-    assert [each - JUNE for each in times(path)] == pytest.approx(true, abs=1e-4)
-    assert bool(read_log(path).warnings) == (step == 600)
+    if unit := "days" if step == 600 else None:  # In seconds, that is 144 rows a second.
+        assert "pass time_unit" in refusal(path)
+    assert [each - JUNE for each in times(path, time_unit=unit)] == pytest.approx(true, abs=1e-4)
 
 
 def test_a_spreadsheets_times_of_day_are_added_to_its_dates(table):
@@ -136,9 +139,9 @@ def test_a_date_without_separators_may_precede_the_time(table):
     assert times(table("time,x", ["20260601-00:00:01.500,1"])) == [JUNE + 1.5]
 
 
-def test_times_that_may_be_hours_and_minutes_give_a_warning_that_settles_them(tmp_path):
+def test_times_that_may_be_hours_and_minutes_are_refused(tmp_path):
     rows = "".join(f"{9 + minute // 60:02}{minute % 60:02},1\n" for minute in range(200))
     (path := tmp_path / "a.csv").write_text(f"time,x\n{rows}")
 
-    assert any("time_format" in each for each in read_log(path).warnings)
+    assert "time_format" in refusal(path)
     assert times(path, time_format="%H%M")[59:61] == [9 * 3600 + 59 * 60, 10 * 3600]

@@ -203,9 +203,10 @@ def test_wide_brackets_and_two_header_rows_give_names_and_units(tmp_path, header
     assert (log.warnings, log.skipped_rows) == ((), 0)
 
 
-def test_a_second_row_that_may_hold_names_gives_a_warning(tmp_path):
+def test_a_second_row_that_may_hold_names_is_pointed_out(tmp_path):
     path = write(tmp_path / "log.csv", "time,Motor,Battery\n,Temp,Temp", ["0,9,2", "0.5,9,2"])
-    assert "seems to hold names" in read_log(path).warnings[0]
+    assert "seems to hold names" in read_log(path).assumptions[0]
+    assert read_log(path)["Motor"].values.tolist() == [9, 9]
 
 
 def test_a_payload_in_a_column_named_message_is_decoded(tmp_path, dbc):

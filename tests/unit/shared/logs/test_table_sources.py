@@ -6,7 +6,7 @@ import pytest
 from hetertrain import read_log, read_trips
 from hetertrain.errors import LogError, SignalError
 from hetertrain_vehicle.statistics.reading import read_files
-from tests.support.logs.tables import JUNE, ROWS
+from tests.support.logs.tables import JUNE, ROWS, refusal
 
 
 def two(labels=("a", "b"), name="", delay=0.5):
@@ -71,9 +71,26 @@ def test_sources_under_an_unknown_name_are_refused_until_it_is_passed(
     assert len(read_log(path, source_column="")["Temp"].values) == 40
 
 
-def test_numbers_that_may_be_sources_or_a_counter_give_a_warning(table):
-    assert "source_column='k'" in read_log(table("time,k,Temp", two((1, 2))), ["Temp"]).warnings[0]
-    assert "share a time" in read_log(table("time,k,Temp", two((1, 1), delay=0))).warnings[0]
+@pytest.mark.parametrize(
+    ("rows", "remedy"),
+    [(two((1, 2)), "source_column='k'"), (two((1, 1), delay=0), "source_column")],
+)
+def test_numbers_that_may_be_sources_or_a_counter_are_refused(table, rows, remedy):
+    assert remedy in refusal(path := table("time,k,Temp", (f"{row}.5" for row in rows)), ["Temp"])
+    assert (read_log(path).names(), remedy in read_log(path).left_out["Temp"]) == (["k"], True)
+    assert len(read_log(path, source_column="")["Temp"].values) == 40
+
+
+def test_a_coarse_clock_and_a_label_that_changes_no_value_are_no_sources(table):
+    log = read_log(table("time,Temp", (f"{JUNE + n // 4},{n}" for n in range(80))), ["Temp"])
+    assert "clock is coarser" in log.warnings[0]
+    path = table("time,cause,Temp", (f"{n / 10},{'ab'[n % 2]},{n}" for n in range(80)))
+    assert read_log(path, ["Temp"]).warnings == ()
+
+
+def test_a_date_beside_a_count_of_seconds_ends_a_trip(table):
+    path = table("Date,time [s],Temp", (f"2026-06-0{1 + n // 10},{n},{n // 10}" for n in ROWS))
+    assert (values(path), read_log(path).warnings) == ([{0}, {1}], ())
 
 
 def test_states_counters_and_measurements_are_no_sources(table):

@@ -7,8 +7,8 @@ import pytest
 from pyarrow import parquet
 
 from hetertrain import read_log, read_trips
-from hetertrain.errors import LogError, SettingsError
-from tests.support.logs.tables import JUNE, ROWS, write
+from hetertrain.errors import LogError, NoDataError, SettingsError
+from tests.support.logs.tables import JUNE, ROWS, refusal, write
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_times_of_day_stay_readable_beside_an_ambiguous_date(table):
         ("time", "2026/152 0h0m{}".format, "time_format", "%Y/%j %Hh%Mm%S", JUNE),
         ("time", "{}000".format, "time_unit", "ms", 0),
         ("time [ticks]", lambda n: n / 86400 + 3, "time_unit", "days", 3 * 86400),
-        ("tick", str, "time_column", "Tick", 0),
+        ("tick [s]", str, "time_column", "Tick", 0),
     ],
 )
 def test_a_refusal_names_the_argument_that_settles_it(table, name, stamp, argument, value, start):
@@ -124,12 +124,52 @@ def test_a_refusal_names_the_argument_that_settles_it(table, name, stamp, argume
 
 
 @pytest.mark.parametrize(("first", "step"), [(0, 1), (0.25, 2)])
-def test_a_doubtful_unit_is_reported_and_the_cache_tells_units_apart(table, first, step):
+def test_a_doubtful_unit_is_refused_and_the_cache_tells_units_apart(table, first, step):
     path = table("time,x", (f"{first + n * step},1" for n in ROWS))
     for _ in range(2):
-        assert "milliseconds; time_unit" in str(read_trips(path, ["x"], rate=1000).skipped[0])
+        with pytest.raises(NoDataError, match="pass time_unit"):
+            read_trips(path, ["x"], rate=1000)
     trips = read_trips(path, ["x"], rate=1000, time_unit="ms")
     assert (trips.seconds, trips.skipped) == (pytest.approx(0.02 * step, rel=0.1), ())
+
+
+@pytest.mark.parametrize("header", ["time,clock,x", "time,Uhrzeit,x", "T,clock,x"])
+def test_another_clock_settles_the_unit(table, header):
+    log = read_log(table(header, (f"{n},08:00:{n:02},1" for n in ROWS)))
+    assert log["x"].times.tolist() == list(ROWS)
+    assert "time_unit" in refusal(table("time,clock,x", (f"{n},08:00:00,1" for n in ROWS)))
+
+
+@pytest.mark.parametrize(
+    ("header", "row", "settled"),
+    [
+        ("x,T", lambda n: f"1,{n / 10}", {"time_column": "T"}),
+        ("time,x", lambda n: f"{JUNE + 420 * n},1", {"time_unit": "s"}),
+        ("Date,Time,x", lambda n: f"0{1 + n // 10}/06/2026,08:00:{n:02},1", {"time_format": "dmy"}),
+    ],
+)
+def test_a_doubtful_time_is_refused(table, header, row, settled):
+    assert f"pass {min(settled)}" in refusal(path := table(header, map(row, ROWS)))
+    assert len(read_log(path, **settled)["x"].times) == len(ROWS)
+
+
+def test_only_an_ambiguous_file_with_the_signals_is_an_error_in_a_folder(tmp_path):
+    write(tmp_path / "a.csv", "time,x", ["0,1", "1,1"])
+    write(tmp_path / "b.csv", "time,note", ["0,1", "1,1"])
+    write(tmp_path / "c.csv", "time [s],x", ["0,1", "1,1"])
+    (tmp_path / "d.parquet").write_bytes(b"cut")
+    trips = read_trips(tmp_path, ["x"], rate=1)
+    assert (len(trips), [each.is_ambiguous for each in trips.skipped]) == (1, [True, False, False])
+
+
+@pytest.mark.parametrize("date", ["", "2026-06-01 "])
+@pytest.mark.parametrize("step", [5, 45, 125, 330])
+@pytest.mark.parametrize("spell", [str, "{:03}".format, lambda n: f"{n:03}".rstrip("0") or "0"])
+def test_milliseconds_may_lack_their_leading_zeros(tmp_path, date, step, spell):
+    true = range(0, 40 * step, step)
+    rows = (f"{date}00:00:{n // 1000:02}.{spell(n % 1000)},1" for n in true)
+    times = read_log(write(tmp_path / "a.csv", "time,x", rows))["x"].times
+    assert (times - times[0]) * 1000 == pytest.approx(true, abs=0.01)
 
 
 @pytest.mark.parametrize(("step", "factor"), [(600, 1), (3600, 1000)])

@@ -98,6 +98,7 @@ def test_statistics_read_cells_with_units(table):
     [
         ("1,234;5", ".", 1234),
         ("1,234;5", ",", 1.234),
+        ("1,234;0.5", ".", 1234),
         ("1.234;0,5", ",", 1234),
         ("1.234 km;0,5", ",", 1234),
         ("1.234;0,5", ".", 1.234),
@@ -111,9 +112,12 @@ def test_an_unclear_mark_is_refused_until_decimal_settles_it(tmp_path, cells, ma
     assert (log["x"].values[0], log.warnings) == (value, ())
 
 
-def test_points_in_other_columns_suggest_that_commas_separate_thousands(tmp_path):
-    log = read_log(write(tmp_path / "a.csv", "time [s];x;y", ["0;2,500;7.5", "1;2,510;7.25"]))
-    assert (log["x"].values.tolist(), "decimal='.'" in log.warnings[0]) == ([2500, 2510], True)
+@pytest.mark.parametrize(
+    "lines", [["time [s];x;y", "0;2,500;7.5", "1;980;7.25"], ["time [s],x,y", '0,"2,500",7.5']]
+)
+def test_points_in_other_columns_show_that_commas_separate_thousands(tmp_path, lines):
+    log = read_log(write(tmp_path / "a.csv", lines[0], lines[1:]))
+    assert (log["x"].values[0], log.warnings) == (2500, ())
 
 
 def test_names_that_differ_only_in_their_encoding_are_one_signal(table):

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from hetertrain import Node, is_held_out, read_trips
 from hetertrain.errors import NoDataError, SettingsError, SignalError
-from hetertrain.logs import cache_files, reading
+from hetertrain.logs import cache_files, request
 from hetertrain.logs.log import Signal
 from hetertrain.logs.resampling import resample
 from hetertrain.logs.split import trip_key
@@ -41,9 +41,9 @@ def rows(trips):
 
 @pytest.fixture
 def decoded(monkeypatch):
-    names, real = [], reading.read_log
+    names, real = [], request.read_log
     monkeypatch.setattr(
-        reading, "read_log", lambda p, *a, **k: names.append(p.name) or real(p, *a, **k)
+        request, "read_log", lambda p, *a, **k: names.append(p.name) or real(p, *a, **k)
     )
     return names
 
