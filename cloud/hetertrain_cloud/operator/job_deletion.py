@@ -1,4 +1,4 @@
-"""``job delete``, which asks first if vehicles run one of the job's releases."""
+"""``job delete``, which asks first if vehicles run its release, or if a model would be lost."""
 
 from __future__ import annotations
 
@@ -24,7 +24,16 @@ def _delete_job(client: Client, a: argparse.Namespace) -> None:
         sys.stderr.write(f"warning: {printable(warning)}\n")
     if warning and not getattr(a, "yes", False):
         confirm_in_terminal("Delete the job?", "nothing was deleted")
-    client.send(routes.delete_job(a.name))
+    try:
+        client.send(routes.delete_job(a.name))
+    except ControlError as error:
+        is_confirmed = getattr(a, "yes", False)
+        if error.problem != "only_copy" or not (is_confirmed or sys.stdin.isatty()):
+            raise
+        if not is_confirmed:
+            question = "The cloud has no other copy of its trained model. Delete the job?"
+            confirm_in_terminal(question, "nothing was deleted")
+        client.send(routes.delete_job(a.name, confirm="true"))
 
 
 DELETE_COMMAND = command(
@@ -32,5 +41,9 @@ DELETE_COMMAND = command(
     "delete a stopped job and its models",
     _delete_job,
     argument("name", help="the job's name"),
-    argument("--yes", action="store_true", help="do not ask if vehicles run one of its releases"),
+    argument(
+        "--yes",
+        action="store_true",
+        help="delete it without asking, even if it has the only copy of a trained model",
+    ),
 )

@@ -126,7 +126,7 @@ def test_a_cell_follows_jobs_and_orders_and_restarts_without_the_control_plane(
 
     centre.run("job", "stop", "north")
     wait_until(lambda: centre.json("job", "status", "north")["state"] == "stopped", "its end")
-    centre.run("job", "delete", "north")
+    centre.run("job", "delete", "north", "--yes")
     folders = centre.directory / "volumes" / "cell-0" / "gateways"
     wait_until(lambda: os.listdir(folders) == ["cell-0"], "the gateway's end")  # noqa: PTH208
 

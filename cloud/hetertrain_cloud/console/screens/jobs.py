@@ -78,12 +78,14 @@ def job_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Ac
 
     def delete(job: JobShown) -> None:
         async def do() -> None:
-            if await view.succeeds(routes.delete_job(job.name)):
+            if await view.succeeds(routes.delete_job(job.name, confirm="true")):
                 view.go("/jobs")
 
         text = "Its versions, models and history are deleted permanently."
         if warning := release_text.deletion_warning(job):
             text += f" {words.sentence(warning)}"
+        elif job.version:
+            text += " No release in use holds its trained model, so download that first."
         view.confirm(f"Delete {job.name}?", text, "Delete", do, word=job.name)
 
     if not view.may("jobs:write"):

@@ -116,9 +116,16 @@ def change_job(
 
 
 @router.delete("/jobs/{name}", status_code=204, dependencies=WRITE)
-def delete_job(name: JobName, caller: Caller, plane: Plane) -> None:
+def delete_job(
+    name: JobName,
+    caller: Caller,
+    plane: Plane,
+    confirm: Annotated[
+        bool, Query(description="delete it even if it has the only copy of a trained model")
+    ] = False,
+) -> None:
     """Delete a job that does not run, with all its versions and models."""
-    operations.delete_job(plane, caller.name, name)
+    operations.delete_job(plane, caller.name, name, is_confirmed=confirm)
 
 
 @router.post("/jobs/{name}/start", dependencies=WRITE)

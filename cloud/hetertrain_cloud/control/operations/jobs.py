@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from hetertrain.ota.lifecycle import ENDED
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, check_revision, conflict
 from hetertrain_cloud.control.db.tables import Job, Participation
 from hetertrain_cloud.control.ota.lineage import Parent, find_parent, successor_advice
+from hetertrain_cloud.control.ota.released_versions import releases_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.rules import detach
 from hetertrain_cloud.control.shared import placement
@@ -122,7 +124,7 @@ def _parent(plane: ControlPlane, wanted: rules.JobSpecification) -> Parent | Non
         return find_parent(transaction, plane.files, wanted.initial_model, wanted.generation)
 
 
-def delete_job(plane: ControlPlane, actor: str, name: str) -> None:
+def delete_job(plane: ControlPlane, actor: str, name: str, *, is_confirmed: bool) -> None:
     """Delete a job, then remove its folder and end its privacy plan.
 
     Raises:
@@ -132,21 +134,33 @@ def delete_job(plane: ControlPlane, actor: str, name: str) -> None:
         plan = plan_of(plane.history(name))
     except HistoryError:  # Deleting is a remedy for that.
         plan = b""
+    needs_copy = not is_confirmed and _is_trained(plane, name)
     with plane.change(actor) as change:
         privacy = privacy_of(change.find(Job, name))
-        delete(change, name, None if plane.objects else plane.jobs_directory)
+        delete(change, name, None if plane.objects else plane.jobs_directory, needs_copy=needs_copy)
     plane.access_changed.set()
     rules.clean_up(plane.jobs_directory)
     if privacy is not None and plan:
         end_plan(plane.key_holders, privacy, plan)
 
 
-def delete(change: Change, name: str, jobs_directory: Path | None) -> None:
+def _is_trained(plane: ControlPlane, name: str) -> bool:
+    """Tell whether a job may have a version after its initial model."""
+    try:
+        return bool(plane.history(name).newest())
+    except HistoryError:
+        return True
+
+
+def delete(
+    change: Change, name: str, jobs_directory: Path | None, *, needs_copy: bool = False
+) -> None:
     """Delete a job that does not run, with its versions and models. ``jobs_directory``: where
-    its folder is; None: its supervisor deletes that.
+    its folder is; None: its supervisor deletes that. If it ``needs_copy``, a release must hold a
+    trained model of it.
 
     Raises:
-        ProblemError: 404; 409, it runs, or has not quite stopped.
+        ProblemError: 404; 409, it runs, has not quite stopped, or has the only copy.
     """
     job = change.find(Job, name)
     if job.wanted == "running" and job.state != "completed":
@@ -159,6 +173,15 @@ def delete(change: Change, name: str, jobs_directory: Path | None) -> None:
         )
     if job.is_changing_code and not job.code_failure:
         raise conflict("job_running", f"{name} is changing its code: try again in a few seconds")
+    live = (
+        r for r in releases_of(change.transaction, job) if r.state not in ENDED and r.tally is None
+    )
+    if needs_copy and not any(release.is_signed and release.version for release in live):
+        text = (
+            f"{name} has the only copy of its trained model in the cloud: release it, or save it "
+            "with hetertrain version download. To delete it, add --yes, or confirm=true in the API"
+        )
+        raise conflict("only_copy", text)
     placement.forget(change.transaction, name)
     detach(change, name)
     change.transaction.query(Participation).filter_by(job=name).delete()

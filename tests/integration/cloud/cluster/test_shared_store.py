@@ -271,7 +271,7 @@ def test_a_deleted_job_leaves_nothing_and_a_new_one_of_its_name_begins_afresh(an
     with cluster.database.begin() as transaction:
         transaction.execute(update(Job).values(wanted="stopped", state="stopped"))
 
-    assert cluster.client.delete("/api/v1/jobs/fleet").is_success
+    assert cluster.client.delete("/api/v1/jobs/fleet?confirm=true").is_success
     cluster.objects.sweep(cluster.database.begin)
     cluster.supervise()
 

@@ -204,6 +204,24 @@ def test_a_group_that_gets_worse_is_named_and_can_block_the_release(jobs):
     assert made["worse_groups"] == ["region=south"]
 
 
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@pytest.mark.parametrize("answer", [None, "y\n"])
+def test_the_only_copy_of_a_trained_model_is_deleted_only_with_consent(
+    jobs, monkeypatch, answer, is_rolled_back
+):
+    if is_rolled_back:
+        jobs.release("fleet")
+        assert jobs.run("release rollback fleet-1 bad").code == 0
+    monkeypatch.setattr(sys, "stdin", typed := io.StringIO(f"n\n{answer}"))
+    monkeypatch.setattr(typed, "isatty", lambda: answer is not None, raising=False)
+
+    assert code(jobs.client.delete("/api/v1/jobs/fleet")) == "only_copy"
+    assert jobs.run("job delete fleet").code == 11
+    assert jobs.client.get("/api/v1/jobs/fleet").is_success
+    assert jobs.run("job delete fleet" + " --yes" * (answer is None)).code == 0
+    assert jobs.client.get("/api/v1/jobs/fleet").status_code == 404
+
+
 @pytest.mark.parametrize(("answer", "is_deleted"), [("n\n", False), ("y\n", True), (None, True)])
 def test_deleting_a_job_whose_release_is_in_use_asks_in_a_terminal(
     jobs, monkeypatch, answer, is_deleted

@@ -348,7 +348,7 @@ def test_a_job_that_does_not_run_is_deleted_with_all_that_it_made(any_bench: Ben
     note_version(directory, 1)
 
     def delete() -> str:
-        answer = client.delete("/api/v1/jobs/fleet")
+        answer = client.delete("/api/v1/jobs/fleet?confirm=true")
         return "deleted" if answer.is_success else code(answer)
 
     client.post("/api/v1/jobs/fleet/start")

@@ -125,6 +125,6 @@ def test_versions_show_their_epsilon_and_deleting_the_job_ends_its_plan(bench, t
     shown = client.get(f"/api/v1/jobs/{JOB}/versions").json()["items"]
     assert [each["privacy"]["epsilon"] for each in shown] == [terms.epsilon(1), 0]
     assert client.get(f"/api/v1/jobs/{JOB}/versions/1").json()["privacy"]["batch_size"] == 4
-    assert client.delete(f"/api/v1/jobs/{JOB}").status_code == 204
+    assert client.delete(f"/api/v1/jobs/{JOB}?confirm=true").status_code == 204
     with pytest.raises(PrivacyError, match="plan_ended"):
         keys.make_plan(terms)

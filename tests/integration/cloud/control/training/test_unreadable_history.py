@@ -44,7 +44,7 @@ def test_an_unreadable_history_is_named_and_hides_no_other_job(bench, client):
     ]
     assert [each["name"] for each in alerts if each["code"] == "history_unreadable"] == ["fleet"]
     assert client.get("/metrics").is_success
-    assert client.delete(f"{API}/jobs/fleet").is_success
+    assert client.delete(f"{API}/jobs/fleet?confirm=true").is_success
 
 
 @pytest.mark.usefixtures("unreadable")
