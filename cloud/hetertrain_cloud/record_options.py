@@ -96,7 +96,7 @@ class RecordOptions(BaseModel):
         2, description="trips that a vehicle needs before it trains, so that one can be held out"
     )
     thin: bool = Field(
-        False,
+        True,
         description="when a vehicle's space for recordings is full, thin its old trips evenly "
         "instead of deleting the oldest, so that it keeps every season within its record_days",
     )
@@ -208,14 +208,3 @@ class RecordingSpan(BaseModel):
             kept_days_median=median_low(kept),
             vehicles_under_a_year=sum(days < YEAR_DAYS for days in kept),
         )
-
-
-def season_warnings(record: RecordOptions | None, span: RecordingSpan | None) -> list[str]:
-    """Warn if a job thins its trips to keep all seasons, and owners' limits will defeat that."""
-    if record is None or not record.thin or span is None or not span.vehicles_under_a_year:
-        return []
-    return [
-        f"{span.vehicles_under_a_year:,} of {span.vehicles:,} vehicles will forget a season "
-        "although the job thins its trips, because their record_days is under a year. Only their "
-        "owners can raise it, for example to 400"
-    ]

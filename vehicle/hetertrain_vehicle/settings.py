@@ -173,8 +173,8 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         256.0,
         ge=1,
         le=1 << 20,
-        description="disk space for recordings; the oldest are deleted first, or thinned if a job "
-        "asks for that",
+        description="disk space for recordings; when it is full, old trips are thinned, unless "
+        "their job prefers the newest",
     )
     record_days: float = Field(
         90.0, gt=0, le=36_500, description="delete recordings that are older than this"

@@ -19,15 +19,15 @@ def span_facts(job: JobShown) -> dict[str, str]:
     """Say which time a job's recordings cover and can cover."""
     is_thinned = job.record is not None and job.record.thin
     if (span := job.recording_span) is None:
-        text = "not reported; thinning keeps no trip beyond the owner's record_days, 90 by default"
-        return {"Data span": text} if is_thinned else {}
+        return {}
     covered = f"{_days(span.days_median)} in the median vehicle"
     if span.days_min < span.days_max:
         covered += f" ({span.days_min:,} to {span.days_max:,})"
     kept = f"{_days(span.kept_days_median)} in the median vehicle"
     kept += ", with old trips thinned" if is_thinned else ", then the oldest trips are deleted"
-    if (num := span.vehicles_under_a_year) and not is_thinned:
+    if num := span.vehicles_under_a_year:
         kept += f"; {num:,} of {span.vehicles:,} will forget a season"
+        kept += ", unless their owners raise record_days" * is_thinned
     return {"Data span": f"{covered}, of {span.vehicles:,} reporting", "Kept for": kept}
 
 

@@ -49,7 +49,6 @@ from hetertrain_cloud.control.training.private_jobs import (
 )
 from hetertrain_cloud.control.training.split import planned_vehicles, split_around
 from hetertrain_cloud.options import StopRule
-from hetertrain_cloud.record_options import season_warnings
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.jobs import (
     BatchNormShown,
@@ -190,7 +189,6 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
                 s.rate_collapsed_after for s in plane.live.states() if s.job == job.name
             ),
             *_quorum_warnings(job, split),
-            *season_warnings(record, span),
             *(() if top is None else far_behind(history, top, top)),
             *dominated(job.name, of_newest),
             *_warnings(job, headline, of_newest),

@@ -108,6 +108,10 @@ def create(change: Change, wanted: NewJob, declared: Declaration | None = None) 
         if "strategy" not in specification.model_fields_set and stored.strategy == FEDAVG.name:
             # The same request stored this default under earlier releases.
             specification = specification.model_copy(update={"strategy": FEDAVG.name})
+        record = specification.record
+        if record and stored.record and "thin" not in record.model_fields_set:
+            record = record.model_copy(update={"thin": stored.record.thin})
+            specification = specification.model_copy(update={"record": record})
         if stored == specification:
             return known
         text = f"there is a job {wanted.name} with other options: change it, or use another name"

@@ -11,6 +11,7 @@ from hetertrain.core.private import PrivateState
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.errors import SettingsError
 from hetertrain_cloud.client.parsing import parse
+from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case
 from hetertrain_cloud.control.training.jobs import record_frames, wanted_jobs
@@ -125,11 +126,11 @@ def status_of(client, capsys):
     return job, " ".join(capsys.readouterr().out.split())
 
 
-def test_status_gives_the_span_of_the_data_and_warns_of_a_forgotten_season(bench, capsys):
+def test_status_gives_the_span_of_the_data_and_thins_it_by_default(bench, capsys):
     client = bench.client()
     enrol(bench, client, ["a", "b", "c", "old"])
-    create(client, thin=True)
-    assert "no trip beyond the owner's record_days" in status_of(client, capsys)[1]
+    create(client)
+    assert record_of(bench.plane.database.find(Job, "fleet")).plan().thin
     for name, span in {"a": (3, 90), "b": (212, 400), "c": (380, 400)}.items():
         say(bench, name, recording={"fleet": "enough"}, spans={"fleet": span, "other": (1, 1)})
     say(bench, "b", is_online=False, doing="offline")
@@ -144,9 +145,16 @@ def test_status_gives_the_span_of_the_data_and_warns_of_a_forgotten_season(bench
         "vehicles_under_a_year": 1,
     }
     assert "Data span 212 days in the median vehicle (3 to 380), of 3 reporting" in text
-    assert "Warning 1 of 3 vehicles will forget a season" in text
+    assert "thinned; 1 of 3 will forget a season, unless their owners raise record_days" in text
     private = Job(name="fleet", specification=job["specification"] | {"privacy": {"epsilon": 4}})
     assert bench.plane.fleet.census(bench.plane.now()).recording_span(private) is None
+
+
+def test_creating_a_job_again_without_thin_keeps_its_stored_choice(bench):
+    client = bench.client()
+    create(client, thin=False)
+    create(client)
+    assert not record_of(bench.plane.database.find(Job, "fleet")).thin
 
 
 def test_a_new_job_is_told_from_a_stopped_one_and_blames_no_other_jobs(bench, capsys):
