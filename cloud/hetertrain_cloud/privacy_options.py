@@ -259,6 +259,17 @@ class PrivacyOptions(BaseModel):
             untrained=layout.untrained(),
         )
 
+    def final_noise(self, server_rate: float | None) -> tuple[float, float]:
+        """Return the server rate in effect, and the standard deviation of the noise that all
+        versions add to each weight. That noise is proportional to the rate.
+        """
+        terms, schedule = self.terms_for("job", size=1, digest="0" * 32), self.schedule()
+        usual = default_server_rate(terms, schedule, has_first_defaults=self.has_first_defaults)
+        decay = [1 - number / schedule.versions for number in range(schedule.versions)]
+        gain = terms.correlation.gain_of_sum(decay) if terms.correlation else math.hypot(*decay)
+        rate = server_rate or usual
+        return rate, rate * gain * terms.noise_multiplier * terms.clip / schedule.batch
+
 
 def length_warnings(
     privacy: PrivacyOptions, pace_steps: int | None, max_versions: int | None = None

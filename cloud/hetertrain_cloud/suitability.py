@@ -5,9 +5,11 @@ unsuitable one, and for the aggregator, which keeps noise from the frozen parame
 from __future__ import annotations
 
 import json
+import math
 import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,7 +19,7 @@ from hetertrain.arrays import load_initial
 from hetertrain.errors import FrameError, HetertrainError, TaskError
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.task_process import examine_task
-from hetertrain.task.private import Suitability, examine_layout, origin_of, recorded_in
+from hetertrain.task.private import Suitability, examine_layout, origin_of, recorded_in, weight_rms
 from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.training.parameters import is_installed
 from hetertrain_cloud.store.checkpoints import metadata_of
@@ -39,19 +41,29 @@ def examine_job(
     Raises:
         StoreError: from ``package``.
     """
-    layout = None
+    layout, recorded, tensors = None, None, dict[str, Any]()
     if initial is not None:
         with suppress(HetertrainError):  # The aggregator says what is wrong with the file.
-            _, layout = load_initial(initial)
+            tensors, layout = load_initial(initial)
             recorded = recorded_in(metadata_of(initial))
-            if recorded and recorded.origin == origin_of(job.package, job.parameters):
-                return recorded
-    if job.task is None:
+    if recorded and recorded.origin == origin_of(job.package, job.parameters):
+        found = recorded
+    elif job.task is None:
         return examine_layout(layout, "the job has no task")
+    else:
+        try:
+            found = _ask(job.task, package(), job.parameters)
+        except (FrameError, TaskError) as error:
+            return examine_layout(layout, str(error))
+    if layout is None or not found.weight_rms:
+        return found
+    # Weights that the task would not have built come from a warm start.
     try:
-        return _ask(job.task, package(), job.parameters)
-    except (FrameError, TaskError) as error:
-        return examine_layout(layout, str(error))
+        rms = weight_rms(replace(layout, frozen=frozenset(found.frozen)), tensors)
+    except HetertrainError:
+        return found
+    is_warm = not math.isclose(rms, found.weight_rms, rel_tol=1e-4)
+    return replace(found, weight_rms=rms, is_pretrained=found.is_pretrained or is_warm)
 
 
 def _ask(task: str, package: StoredPackage | None, parameters: Mapping[str, Any]) -> Suitability:

@@ -42,6 +42,10 @@ TASK_REFUSALS = {
     "dry_run_failed": "In `try`, the task fails a stage or a check that `job create` requires.",
 }
 """The errors of the dry run and of ``try``, with the meaning of each code."""
+JOB_REFUSALS = {
+    "noise_exceeds_weights": "A private job's noise would drown the weights of a pretrained model.",
+}
+"""The cloud's refusals of a job that can be accepted, with the meaning of each code."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hetertrain.acceptance import TASK_REFUSALS, accept_option
+from hetertrain.acceptance import JOB_REFUSALS, TASK_REFUSALS, accept_option
 from hetertrain.cli import PARAMETERS, Command, KeyValues
 from hetertrain.cli.command import api_name
 from hetertrain.core.messages import Reason
@@ -228,7 +228,7 @@ CODE = (
     argument(
         "--skip-export", action="store_true", help="send the task without checking its export"
     ),
-    argument("--accept", **accept_option(TASK_REFUSALS)),
+    argument("--accept", **accept_option(TASK_REFUSALS | JOB_REFUSALS)),
     PUBLISHER,
     argument("--initial-model", type=Path, help="start from this model (safetensors)"),
     argument(

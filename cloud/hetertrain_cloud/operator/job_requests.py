@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hetertrain.acceptance import JOB_REFUSALS
 from hetertrain.cli.progress import working
 from hetertrain.config import read_text, read_toml
 from hetertrain.errors import SettingsError, TaskError
@@ -88,7 +89,9 @@ def create_job(client: Client, a: argparse.Namespace) -> JobShown:
             f"hetertrain job start {a.name}"
         )
     num_values, made = _add_code(client, a, specification)
-    job = client.send(routes.create_job(body={"name": a.name, "specification": specification}))
+    body = {"name": a.name, "specification": specification}
+    accepted = _accepted(a)
+    job = client.send(routes.create_job(body=body | ({"accept": accepted} if accepted else {})))
     remember_sample(client, a.name, getattr(a, "sample", None))
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
     traffic = traffic_lines(job, num_values, made.download_bytes if made else 0)
@@ -100,6 +103,11 @@ def create_job(client: Client, a: argparse.Namespace) -> JobShown:
             f"enough, run hetertrain job start {a.name}"
         )
     return client.send(routes.start_job(a.name)) if a.start else job
+
+
+def _accepted(a: argparse.Namespace) -> list[str]:
+    """Return the accepted refusals that are the cloud's to make."""
+    return sorted(JOB_REFUSALS.keys() & getattr(a, "accept", ()))
 
 
 def _add_code(
@@ -234,7 +242,8 @@ def change_job(client: Client, a: argparse.Namespace) -> JobShown:
     # Checking code takes a while, in which others may have changed other options.
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}
     before = as_sent(client.send(routes.show_job(a.name)).specification)
-    job = client.change(routes.change_job(a.name, body=before | changed))
+    accept = next(iter(_accepted(a)), None)
+    job = client.change(routes.change_job(a.name, body=before | changed, accept=accept))
     if a.sample:
         remember_sample(client, a.name, a.sample)
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)

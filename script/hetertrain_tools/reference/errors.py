@@ -9,7 +9,7 @@ from pathlib import Path
 
 import hetertrain_cloud
 from hetertrain import errors
-from hetertrain.acceptance import RELEASE_REFUSALS, TASK_REFUSALS
+from hetertrain.acceptance import JOB_REFUSALS, RELEASE_REFUSALS, TASK_REFUSALS
 from hetertrain.cli import INTERRUPTED, OUTPUT_CLOSED
 from hetertrain.doctor.run import EXIT_CODES
 from hetertrain_cloud.operator.release_commands import NOTHING_TO_RELEASE_EXIT_CODE
@@ -70,6 +70,8 @@ def page() -> Iterator[str]:
     yield table(("Code", "Meaning"), ((code(n), text) for n, text in RELEASE_REFUSALS.items()))
     yield "It also lets `try` and the `job` commands pass these [findings](packages.md#findings)."
     yield table(("Code", "Meaning"), ((code(n), text) for n, text in TASK_REFUSALS.items()))
+    yield "It also lets the cloud take [such a private job](privacy.md#pretrained-models)."
+    yield table(("Code", "Meaning"), ((code(n), text) for n, text in JOB_REFUSALS.items()))
 
 
 def _classes() -> Iterator[tuple[str, ...]]:

@@ -61,6 +61,10 @@ class Correlation(Record):
         """Return the greatest standard deviation of one batch's noise, for z of deviation 1."""
         return math.hypot(*_inverse(self.buffers, batches))
 
+    def gain_of_sum(self, factors: Sequence[float]) -> float:
+        """Return the standard deviation of the batches' weighted noise, for z of deviation 1."""
+        return math.hypot(*_filter(self.buffers, reversed(factors), is_inverse=True))
+
     def step(
         self, state: NDArray[np.float64], fresh: NDArray[np.int64]
     ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import warnings
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
@@ -15,7 +16,9 @@ from dataclasses import asdict, dataclass, replace
 from itertools import cycle, islice
 from typing import TYPE_CHECKING, Any
 
-from hetertrain.core.layout import ParameterLayout, Role
+import numpy as np
+
+from hetertrain.core.layout import Array, ParameterLayout, Role
 from hetertrain.errors import TaskError
 from hetertrain.task.interface import Node, Step, Task
 from hetertrain.task.tensors import COMPILED, build_model, freeze, layout_of, read_tensors
@@ -48,6 +51,10 @@ class Suitability:
     """What may be an obstacle, and cannot be decided without data."""
     origin: str = ""
     """Identifies the code and the parameters that were examined."""
+    weight_rms: float = 0.0
+    """The root mean square of the weights that the job trains; 0: it is not known."""
+    is_pretrained: bool = False
+    """Whether most of these weights were loaded, instead of drawn at random."""
 
     def to_json(self) -> str:
         """Return what ``from_json`` reads."""
@@ -119,7 +126,7 @@ def examine(task: Task, sample: Node | None = None) -> Suitability:
         LayoutError, TaskError: the model is unusable, or the sample has no batch. The task's own
             exceptions pass.
     """
-    model = build_model(task, None)
+    model, loaded = _build_watched(task)
     layout, (modules, declared) = layout_of(task, model), freeze(task, model)
     layout = with_frozen(layout, task, model)
     found = Suitability(frozen=tuple(sorted(layout.frozen)))
@@ -129,6 +136,14 @@ def examine(task: Task, sample: Node | None = None) -> Suitability:
             "missing from the task's optimizer. Unfreeze one, or name others in 'shared'"
         )
         return replace(found, obstacles=(text,))
+    names = {p.name for p in layout.places if p.role is Role.PARAMETER} - layout.frozen
+    trained = [each for name, each in _parameters(model) if name in names]
+    num_loaded = sum(each.numel() for each in trained if id(each) in loaded)
+    found = replace(
+        found,
+        weight_rms=weight_rms(layout, read_tensors(model)),
+        is_pretrained=2 * num_loaded > sum(each.numel() for each in trained),
+    )
     kept = [
         place.name
         for place in layout.places
@@ -157,6 +172,32 @@ def examine(task: Task, sample: Node | None = None) -> Suitability:
     decided = {*changed, *layout.constants, *_by_role(layout, declared)[0]}
     undecided = {name for name in kept if name not in decided and not name.endswith(_STATISTICS)}
     return replace(found, warnings=_warnings(layout, undecided))
+
+
+def weight_rms(layout: ParameterLayout, tensors: Mapping[str, Array]) -> float:
+    """Return the root mean square of the weights that a private job trains, or 0 if it has none."""
+    weights = layout.flatten(tensors)[0][~layout.untrained()].astype(np.float64)
+    return math.sqrt(np.square(weights).sum() / max(len(weights), 1))
+
+
+def _build_watched(task: Task) -> tuple[nn.Module, set[int]]:
+    """Build a task's model. Return it with the ids of the parameters that got stored weights."""
+    from torch import nn
+
+    load, loaded = nn.Module._load_from_state_dict, list[Any]()
+
+    def watched(module: nn.Module, state: Any, prefix: str, *others: Any, **named: Any) -> None:
+        load(module, state, prefix, *others, **named)
+        loaded.extend(p for n, p in module.named_parameters(recurse=False) if prefix + n in state)
+
+    nn.Module._load_from_state_dict = watched  # type: ignore[method-assign, assignment]
+    try:
+        model = build_model(task, None)
+    finally:
+        nn.Module._load_from_state_dict = load  # type: ignore[method-assign]
+    for module in model.modules():  # Hugging Face assigns weights itself, and names their source.
+        loaded += module.parameters() if getattr(module, "name_or_path", "") else ()
+    return model, set(map(id, loaded))
 
 
 def examine_layout(layout: ParameterLayout | None, why: str) -> Suitability:

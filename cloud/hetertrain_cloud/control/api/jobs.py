@@ -105,12 +105,17 @@ def change_job(
     plane: Plane,
     response: Response,
     if_match: IfMatch = None,
+    accept: Annotated[
+        rules.JobRefusal | None, Query(description="go ahead despite the refusal with this code")
+    ] = None,
 ) -> JobShown:
     """Change a job's options or code. `x-applies` in the job schema says when each takes effect:
     `live` and `restart` within seconds, the latter by a restart of the job's aggregator; `code`
     once `waiting_for` is no longer `code_changing`; `beginning` only with a new model.
     """
-    job, warnings = operations.change_job(plane, caller.name, name, body, if_match)
+    job, warnings = operations.change_job(
+        plane, caller.name, name, body, if_match, [accept] if accept else []
+    )
     set_etag(response, job.revision)
     return job_shown(plane, job).model_copy(update={"model_warnings": warnings})
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 
 from hetertrain.ota.lifecycle import ENDED
+from hetertrain.task.private import Suitability
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, check_revision, conflict
 from hetertrain_cloud.control.db.tables import Job, Participation
@@ -19,7 +21,12 @@ from hetertrain_cloud.control.training.job_input import check_record, find_decla
 from hetertrain_cloud.control.training.job_libraries import find_libraries
 from hetertrain_cloud.control.training.jobs import delete_folder
 from hetertrain_cloud.control.training.parameters import check_parameters
-from hetertrain_cloud.control.training.private_jobs import check_key_holder, end_plan, privacy_of
+from hetertrain_cloud.control.training.private_jobs import (
+    check_key_holder,
+    check_noise,
+    end_plan,
+    privacy_of,
+)
 from hetertrain_cloud.control.training.strategies import check_strategy
 from hetertrain_cloud.store.history import HistoryError
 from hetertrain_cloud.store.privacy_record import plan_of
@@ -41,12 +48,14 @@ def create_job(plane: ControlPlane, actor: str, new: rules.NewJob) -> tuple[Job,
     declared, warnings = find_declaration(
         wanted, known, lambda: plane.stores.package(wanted.package)
     )
-    warnings += _check_model(plane, wanted, is_new=known is None)
+    model = _check_model(plane, wanted, is_new=known is None)
+    warnings += [*model.obstacles, *model.warnings]
     parent = _parent(plane, wanted) if known is None else None
     libraries, lacking = find_libraries(plane.stores.package(wanted.package))
     warnings += successor_advice(new.name, parent) + lacking
     with plane.change(actor) as change:
         job = rules.create(change, new, declared)
+        warnings += check_noise(job, model, new.accept) if known is None else []
         job.libraries = libraries
         job.parent = dict(parent) if parent else job.parent
     plane.access_changed.set()
@@ -54,7 +63,12 @@ def create_job(plane: ControlPlane, actor: str, new: rules.NewJob) -> tuple[Job,
 
 
 def change_job(
-    plane: ControlPlane, actor: str, name: str, wanted: rules.JobSpecification, if_match: str | None
+    plane: ControlPlane,
+    actor: str,
+    name: str,
+    wanted: rules.JobSpecification,
+    if_match: str | None,
+    accept: Collection[str] = (),
 ) -> tuple[Job, list[str]]:
     """Give a job other options or code. Return it, with warnings about its model.
 
@@ -70,12 +84,15 @@ def change_job(
     )
     check_record(wanted, declared)  # Before a model is kept for the change.
     trained, has_begun = None, job_code.has_begun(plane.stores, seen)
-    libraries = seen.libraries
+    libraries, model = seen.libraries, Suitability()
     if rules.changes_code(seen, wanted):
         job_code.check_change(plane.stores, seen, wanted)
         libraries, lacking = find_libraries(plane.stores.package(wanted.package))
-        warnings += _check_model(plane, wanted, is_new=True) + lacking
+        model = _check_model(plane, wanted, is_new=True)
+        warnings += [*model.obstacles, *model.warnings, *lacking]
         trained = job_code.keep_trained(plane.stores, name)
+    elif wanted.server_rate != seen.specification.get("server_rate"):
+        model = _check_model(plane, wanted, is_new=False)
     parent = seen.parent
     is_new_model = wanted.generation != seen.specification.get("generation", 0)
     if is_new_model or (rules.changes_code(seen, wanted) and not has_begun):
@@ -87,6 +104,7 @@ def change_job(
         if job.codes != seen.codes:
             raise conflict("code_changing", f"the code of {name} has changed meanwhile: try again")
         rules.reconfigure(change, job, wanted, has_begun=has_begun or job.trains, declared=declared)
+        warnings += check_noise(job, model, accept)
         if trained is not None:
             rules.promote(change, name, trained)
     plane.access_changed.set()
@@ -107,16 +125,18 @@ def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
     job_code.check_budget(plane.stores, wanted)
 
 
-def _check_model(plane: ControlPlane, wanted: rules.JobSpecification, *, is_new: bool) -> list[str]:
-    """Refuse a private job's new code if its model cannot train privately; return warnings."""
+def _check_model(
+    plane: ControlPlane, wanted: rules.JobSpecification, *, is_new: bool
+) -> Suitability:
+    """Refuse a private job's new code if its model cannot train privately; return the findings."""
     if wanted.privacy is None:
-        return []
+        return Suitability()
     initial = None if wanted.initial_model is None else plane.files.fetch(wanted.initial_model)
     found = examine_job(wanted, initial, lambda: plane.stores.package(wanted.package))
     if found.obstacles and is_new and not wanted.privacy.allow_untrained:
         anyway = "To use it anyway, create a job with allow_untrained = true in [privacy]"
         raise ProblemError(422, "model_unsuitable", f"{'; '.join(found.obstacles)}. {anyway}")
-    return [*found.obstacles, *found.warnings]
+    return found
 
 
 def _parent(plane: ControlPlane, wanted: rules.JobSpecification) -> Parent | None:

@@ -48,6 +48,7 @@ from hetertrain_cloud.schemas.job_specification import JobSpecification as JobSp
 
 FILE_OPTIONS = ("package", "initial_model")
 """Options that name a file."""
+JobRefusal = Literal["noise_exceeds_weights"]
 Action = Literal["start", "pause", "stop"]
 WANTED_BY_ACTION = {"start": "running", "pause": "paused", "stop": "stopped"}
 OWN_REASONS = (
@@ -69,6 +70,9 @@ class NewJob(Body):
         False,
         description="build the package's model with the job's parameters, and refuse the job if "
         "`initial_model` does not fit it; for files that were uploaded with other parameters",
+    )
+    accept: list[JobRefusal] = Field(
+        [], description="go ahead despite the refusals with these codes"
     )
 
 

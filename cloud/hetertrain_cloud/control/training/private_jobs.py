@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from hetertrain.acceptance import Finding, refusal_text
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.rules.eligibility import RULES_MAX, Rule
 from hetertrain.errors import HetertrainError, PrivacyError, SettingsError
@@ -14,6 +16,7 @@ from hetertrain.key_holder.noise import check_sampler
 from hetertrain.logging import get_logger
 from hetertrain.privacy.accounting import mu_of
 from hetertrain.privacy.plan import NOISE_MAX, read_plan
+from hetertrain.task.private import Suitability
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Cell, Job, Node
 from hetertrain_cloud.control.nodes.fleet import Census
@@ -24,6 +27,9 @@ from hetertrain_cloud.schemas.job_specification import JobSpecification
 
 SIGNAL_MIN = 400.0
 """Vehicles times μ. The driving task, with 5,889 weights, reaches R² 0.88 at 450 and half at 85."""
+SAFE_NOISE, NOISE_SHARE_MAX, TUNED_NOISE_MAX = 0.1, 0.5, 1.0
+"""Noise over the size of pretrained weights: what is advised, and what is refused with the default
+server rate and with a chosen one. Training undoes some noise, as a trial may have shown."""
 TRIPS_PER_DAY = 2
 """With a report on each, or on every other with correlated noise."""
 POISONING = (
@@ -68,6 +74,33 @@ def check_unchanged(job: Job, wanted: JobSpecification) -> None:
         raise conflict("privacy_fixed", "a job's [privacy] cannot change: create another job")
 
 
+def check_noise(job: Job, model: Suitability, accept: Collection[str]) -> list[str]:
+    """Refuse a private job whose noise would drown its pretrained weights; return warnings.
+
+    Raises:
+        ProblemError: 422, unless ``accept`` has its code.
+    """
+    privacy, own_rate = privacy_of(job), job.specification.get("server_rate")
+    if privacy is None or not model.is_pretrained or not model.weight_rms:
+        return []
+    rate, noise = privacy.final_noise(own_rate)
+    if (share := noise / model.weight_rms) < (TUNED_NOISE_MAX if own_rate else NOISE_SHARE_MAX):
+        doubt = (
+            "the default server_rate can make a well pretrained model worse: try a quarter of it"
+        )
+        return [] if own_rate else [f"{doubt}, {rate / 4:.2g}, or the one from hetertrain try"]
+    finding = Finding(
+        "noise_exceeds_weights",
+        f"the job would make its pretrained model worse: at a server_rate of {rate:g}, it adds "
+        f"noise of {share:.0%} of the size of the weights that it trains",
+        f"Set server_rate = {rate * SAFE_NOISE / share:.2g} or the one from hetertrain try "
+        "--epsilon, or use more vehicles or a higher epsilon",
+    )
+    if finding.code not in accept:
+        raise ProblemError(422, "noise_exceeds_weights", refusal_text([finding]))
+    return [finding.text]
+
+
 def check_key_holder(key_holders: KeyHolders, privacy: PrivacyOptions) -> None:
     """Raise a ``ProblemError`` (422) if the job's key holder is unknown or cannot add noise."""
     try:
@@ -108,11 +141,6 @@ def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> li
             f"{vehicles:,} vehicles are too few for ε = {privacy.epsilon:g}: even a model of a few "
             f"thousand weights needs about {least:,}. Measure yours with hetertrain try "
             f"--vehicles {vehicles} --epsilon {privacy.epsilon:g}"
-        )
-    if not job.specification.get("server_rate"):
-        found.append(
-            "the default server_rate and pace_steps can make a well pretrained model worse: "
-            "hetertrain try prints those that suit your task"
         )
     if rules := [name for name in ("max_versions", "stop_when") if job.specification.get(name)]:
         found.append(f"once {' or '.join(rules)} has ended the job, it cannot be continued")
