@@ -67,6 +67,8 @@ AUTHORITY_FILE = "authority.crt"
 SETTINGS_FILE = "hetertrain.toml"
 CLAIM_PREFIX = "htc"
 APPROVAL_POLL_SECONDS = 5.0
+CERTIFICATE_LIFETIME = datetime.timedelta(days=30)
+"""From the issue of a node's certificate, which is valid from before that time."""
 RENEWAL_SHARE = 1 / 3
 """A certificate is renewed when so much of its life is left."""
 EARLY_RENEWAL_SHARE = 0.49
@@ -400,7 +402,7 @@ def is_renewal_due(
     """
     certificate = _certificate(certificate_file)
     begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    return ends - now <= (ends - begins) * share
+    return ends - now <= min(ends - begins, CERTIFICATE_LIFETIME) * share
 
 
 def _certificate(path: Path) -> x509.Certificate:

@@ -47,7 +47,7 @@ def test_a_unit_starts_its_part_again_for_ever_and_lets_it_end_in_peace(part: st
     assert unit["ExecStart"].split() == [INSTALLED, *COMMANDS[part], *flags]
     assert unit["WorkingDirectory"] == home
     assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("always", "0")
-    assert int(unit["RestartMaxDelaySec"]) > int(unit["RestartSec"]) > 0
+    assert 30 >= int(unit["RestartMaxDelaySec"]) > int(unit["RestartSec"]) > 0
     # A gateway has two connections; a vehicle one, and a trainer.
     longest = max(2 * STOP_SECONDS, LAST_REPORT_SECONDS + STOP_SECONDS + END_SECONDS)
     assert Connection.stop.__defaults__ == (STOP_SECONDS,)

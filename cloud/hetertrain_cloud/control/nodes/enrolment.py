@@ -32,6 +32,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN
 from hetertrain.errors import CredentialError
+from hetertrain.identity.enrolment import CERTIFICATE_LIFETIME as CERTIFICATE_LIFETIME
 from hetertrain.identity.enrolment import CLAIM_PREFIX
 from hetertrain.identity.security import (
     promises_signatures,
@@ -56,7 +57,6 @@ from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.control.users import digest_of
 from hetertrain_cloud.schemas.fields import Body, CellHost, Labels, Name, Role
 
-CERTIFICATE_LIFETIME = timedelta(days=30)
 RENEWAL_GAIN_MIN = CERTIFICATE_LIFETIME / 2
 """A new certificate is made only if it is valid this much longer; nodes ask after two thirds."""
 ENROLLED, EXPELLED = ("pending", "active"), ("revoked", "decommissioned")

@@ -37,7 +37,10 @@ CERTIFICATE_FILE = "authority.crt"
 PASSPHRASE_FILE = "authority.passphrase"  # noqa: S105  # a name
 OWN_DAYS = 3650
 CLOCK_SKEW = timedelta(minutes=10)
-"""A certificate is valid from a little before its issue: clocks of vehicles differ."""
+"""A clock that is further off than this is wrong."""
+BACKDATING = timedelta(days=14)
+"""A certificate is valid from this long before its issue, because a depot's broker judges it by the
+depot's clock. A clock that is as much ahead does no harm either, because of the early renewals."""
 REVOCATION_DAYS = 32
 """An expired list locks everybody out, so it outlasts the nodes' certificates in an outage."""
 CELL_UNIT = "cell"
@@ -246,7 +249,7 @@ class Authority:
             .issuer_name(self._certificate.subject)
             .public_key(key)
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - CLOCK_SKEW)
+            .not_valid_before(now - BACKDATING)
             .not_valid_after(expires_at)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs_certificates=False), critical=True)
@@ -264,7 +267,7 @@ def _self_signed(
     key: ec.EllipticCurvePrivateKey, now: datetime, before: x509.Certificate | None = None
 ) -> bytes:
     name = _name(AUTHORITY_NAME)
-    begins, ends = now - CLOCK_SKEW, now + timedelta(days=OWN_DAYS)
+    begins, ends = now - BACKDATING, now + timedelta(days=OWN_DAYS)
     usual = (
         x509.BasicConstraints(ca=True, path_length=0),
         _usage(signs_certificates=True),

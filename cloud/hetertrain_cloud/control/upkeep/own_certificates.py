@@ -16,7 +16,7 @@ from hetertrain.logging import get_logger
 from hetertrain.transport.endpoint import Endpoint
 from hetertrain_cloud.control.broker.access import AGGREGATOR, CONTROL
 from hetertrain_cloud.control.db.tables import Job, number_after
-from hetertrain_cloud.control.pki.authority import CLOCK_SKEW, write_own, write_server
+from hetertrain_cloud.control.pki.authority import BACKDATING, write_own, write_server
 from hetertrain_cloud.control.pki.fleet_certificate import serve
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.settings import CloudSettings
@@ -62,7 +62,8 @@ class OwnCertificates:
         certificate = read_certificate(self._directory / f"{CONTROL}.crt")
         if certificate == self._signing:
             return False
-        number = number_after(0, certificate.not_valid_before_utc + CLOCK_SKEW)
+        issued_at = min(certificate.not_valid_before_utc + BACKDATING, self._plane.now())
+        number = number_after(0, issued_at)
         with self._plane.database.begin() as transaction:
             transaction.execute(
                 update(Job).where(Job.order_number < number).values(order_number=number)

@@ -1,5 +1,6 @@
 """A Mosquitto that cannot read its files leads to the rules for AppArmor."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -31,3 +32,13 @@ def test_the_error_has_the_rules_for_the_real_folder(tmp_path, monkeypatch):
 def test_the_shipped_rules_cover_the_manuals_folders(folder):
     shipped = apparmor.SHIPPED_RULES.read_text().splitlines()
     assert set(apparmor.rules_for(Path(folder), "")) <= set(shipped)
+
+
+def test_the_shipped_rules_cover_the_broker_of_the_depots_unit():
+    unit = Path(__file__).parents[4] / "edge/systemd/hetertrain-depot.service"
+    (name,) = re.findall(r"^StateDirectory=(.+)$", unit.read_text(), re.MULTILINE)
+    needed = apparmor.rules_for(Path(f"/var/lib/{name}/NODE/broker"), "")
+    needed.append(f'"/var/lib/{name}/NODE/{{authority.crt,node.key}}" r,')
+    assert set(needed) <= set(
+        apparmor.SHIPPED_RULES.read_text().replace("/*/", "/NODE/").split("\n")
+    )

@@ -13,11 +13,14 @@ from cryptography import x509
 from sqlalchemy import select
 
 from hetertrain.errors import CredentialError
+from hetertrain.identity.enrolment import EARLY_RENEWAL_SHARE, is_renewal_due
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.broker.access import Rights, node_rights
 from hetertrain_cloud.control.db.tables import Certificate
+from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.pki.authority import Authority, hosts_of, write_server
-from tests.support.cloud.control import Bench, code
+from tests.support.cloud.centre import Centre
+from tests.support.cloud.control import JOB, Bench, code
 from tests.support.waiting import WAIT_SECONDS
 
 
@@ -330,10 +333,30 @@ def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
     }
 
 
-def test_a_certificate_is_valid_for_clocks_that_are_a_little_behind(bench: Bench) -> None:
-    pem = bench.enrol(bench.client(), "car-1")["certificate"]
-    begins = x509.load_pem_x509_certificate(pem.encode()).not_valid_before_utc
-    assert bench.clock.now() - begins >= datetime.timedelta(minutes=5)
+@pytest.mark.parametrize("hours_off", [-14 * 24, -72, -1, 1, 72, 14 * 24])
+def test_all_that_a_depot_checks_is_valid_by_its_wrong_clock_through_renewals(
+    bench: Bench, hours_off: int
+) -> None:
+    centre, authority = Centre(bench), bench.plane.authority
+    centre.enrol("depot")
+    centre.admin.post("/api/v1/jobs", json=JOB).raise_for_status()
+    file, seen = bench.directory / "car.crt", set()
+    file.write_text(bench.enrol(centre.admin, "car")["certificate"])
+    for _ in range(35):
+        told = centre.check_in("depot", is_depot=True).json()
+        gateways = [job["certificate"] for job in told["jobs"]]
+        with bench.plane.change("test") as change:
+            if is_renewal_due(file, change.now, EARLY_RENEWAL_SHARE):
+                renewed = enrolment.renew(change, authority, bench.request("car"))
+                assert renewed.is_changed, "a vehicle does not ask before the cloud renews"
+                file.write_text(renewed.node.certificate)
+        local = bench.clock.now() + datetime.timedelta(hours=hours_off)
+        for pem in (authority.pem, told["certificate"], file.read_text(), *gateways):
+            found = x509.load_pem_x509_certificate(pem.encode())
+            assert found.not_valid_before_utc <= local <= found.not_valid_after_utc
+        seen |= {file.read_text(), *gateways}
+        bench.clock.move(days=1)
+    assert len(seen) == 3 * 3, "the vehicle and both gateways have renewed twice"
 
 
 def test_access_rights_go_only_to_the_holder_of_a_brokers_key(bench: Bench) -> None:
