@@ -149,8 +149,8 @@ def carry_over(change: Change, old: OldState, versions: Mapping[str, int]) -> Js
     """
     connection = change.transaction.connection()
     held = {model: _rows(connection, model) for model in old}
-    for model in (Token, Claim):
-        _revoke_tokens(change, model, but=old[model])
+    for kind in (Token, Claim):
+        _revoke_tokens(change, kind, but=old[kind])
     for name in held[Cell].keys() - old[Cell].keys():
         cells = _table(connection, Cell)
         connection.execute(cells.delete().where(cells.c.name == name))
@@ -214,8 +214,8 @@ def revoke(change: Change, revoked: Revocations, *, ends_tokens: bool) -> None:
     tokens = _table(connection, Token)
     valid = tokens.update().where(tokens.c.user.in_(closed), tokens.c.revoked_at.is_(None))
     connection.execute(valid.values(revoked_at=change.now))
-    for tokens_of_a_kind in (Token, Claim) if ends_tokens else ():
-        _revoke_tokens(change, tokens_of_a_kind)
+    for kind in (Token, Claim) if ends_tokens else ():
+        _revoke_tokens(change, kind)
 
 
 def _revoke_tokens(change: Change, model: type[Table], but: Collection[str] = ()) -> None:
