@@ -23,5 +23,6 @@ def private_entries(settings: VehicleSettings) -> Iterator[Path]:
         for path in each.directory.glob("*"):
             if path.name.partition(".")[0] in OWN_STEMS - {RELEASES}:
                 yield path
-        yield from each.directory.glob("jobs/*")  # That folder may be a link.
+        if (each.directory / "jobs").is_symlink():  # Its target keeps its mode.
+            yield from each.directory.glob("jobs/*/")
         yield from each.directory.glob(f"{RELEASES}/*/state.*")
