@@ -284,7 +284,8 @@ class CsvFile:
         return {index: seen for index, seen in kinds.items() if texts[index] < count / 2}, texts
 
     def _error(self, line: int, problem: str) -> TableError:
-        return TableError(f"{self._path}, line {line}: {problem}")
+        """Return the error for a sound file that an argument, or a first line, must settle."""
+        return TableError(f"{self._path}, line {line}: {problem}").ambiguous()
 
 
 def _lines(utf8: BinaryIO) -> io.TextIOWrapper:

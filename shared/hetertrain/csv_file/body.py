@@ -153,7 +153,7 @@ class Body:
                 f"{place}: it has more cells than other rows, so its later columns may be shifted: "
                 f"quote cells that contain {self._separator!r}, or set trailing_separator if it "
                 "only ends in one"
-            )
+            ).ambiguous()
         return TableError(
             f"{place}: expected {self._width} cells as in the header (line {self._header_line}), "
             f"found {width_of(cells)}: name every column, quote cells that contain "

@@ -86,6 +86,10 @@ class Summaries:
         for row, (_, label) in sorted(self._candidates.items()):  # The rest of a footer.
             if row - 1 in self.proven and label.words and self._run(row).stop == self._count:
                 self.proven.add(row)
+        rest = range(max(self.proven, default=self._count) + 1, self._count)
+        if rest and self._usual_labels and len(rest) < _NEAR_ROWS:  # Such as "Variance".
+            cells = self._cells(0)[rest.start :]
+            self.proven.update(() if any(_DIGITS.search(c) or not c for c in cells) else rest)
         self.doubtful -= self.proven
 
     def _classify(self, index: int, text: str) -> None:
@@ -179,13 +183,12 @@ class Summaries:
         """Tell whether a bare word cannot be data, whatever the numbers beside it are."""
         if len(self._texts) == 1 or self._count < 3:
             return False
-        cells = self._cells(self._candidates[rows[0]][0])
-        others = [c for n, c in enumerate(cells[:200]) if n not in self._candidates and c.strip()]
-        is_among_numbers = len(others) > 1 and all(map(_DIGITS.search, others))
-        if is_among_numbers and self._candidates[rows[0]][0] == 0:
-            return True
         is_alone = len(rows) == 1 and self._is_at_end(rows[0])
-        if self._gaps.issuperset(rows) and (len(rows) > 1 or is_alone):
+        if self._candidates[rows[0]][0] == 0 and (usual := self._usual_labels):
+            are_values = all(each[0].isdigit() for each in usual)
+            if are_values or is_alone or not label.may_be_name:
+                return True
+        if self._gaps.issuperset(rows) and (len(rows) > 1 or (is_alone and not label.may_be_name)):
             return True
         return is_alone and label.statistic == "sum" and not label.may_be_name and bool(self._ends)
 
@@ -205,7 +208,7 @@ class Summaries:
             return self._count > 5 and not label.may_be_name and bool(is_near[~np.isnan(own)].all())
         sizes = np.abs(others.filled(0))
         is_large = (np.abs(own) > 2 * sizes.max(axis=0)) & ((sizes > 0).sum(axis=0) > 2)
-        return label.statistic == "sum" and bool(is_large.any())
+        return label.statistic == "sum" and (row in self._gaps or bool(is_large.any()))
 
     def _score(
         self, row: int, group: list[int], views: list[NDArray[np.bool_]], *, is_of_all: bool = False
@@ -286,6 +289,13 @@ class Summaries:
         return self._places[index]
 
     @cached_property
+    def _usual_labels(self) -> list[str]:
+        """The first column's first cells, if they are numbers, dates or numbered names."""
+        cells = self._cells(0)[: min([200, *(n for n in self._candidates if n > self._count / 2)])]
+        usual = [c.strip() for n, c in enumerate(cells) if n not in self._candidates and c.strip()]
+        return usual if len(usual) > 1 and all(map(_DIGITS.search, usual)) else []
+
+    @cached_property
     def _named(self) -> NDArray[np.bool_]:
         return self._mask(row for row, (_, label) in self._candidates.items() if label.words)
 
@@ -314,8 +324,10 @@ def _evidence(kind: str, value: float, others: Floats, is_beside_summary: bool) 
         if np.count_nonzero(others) < 2:
             return 1e-9 * (kind == "sum")
         ratio = max(1, abs(value) / np.abs(others).max())
-        if kind != "large" or ratio > 2:
+        if kind != "large":
             return bits + 3 * math.log2(ratio)
+        if ratio > 2:  # Without a label, the number of rows has to convince.
+            return bits + 3 * math.log2(ratio) + min(int(np.count_nonzero(others)) - 3, 6)
     if (bits := _agreement(value, others, "mean")) is None:
         return -_MISS_BITS
     return max(0, bits - _MEAN_DISCOUNTS[kind] * (not is_beside_summary))

@@ -65,6 +65,8 @@ TABLES = {
     "negative": ["Ann,-12.5,1", "Bob,31.25,2", "Cy,-40,4", "!Total,-21.25,7"],
     "below a brand": [*BRANDS[:2], "Total,40.0,68.1", *BRANDS[2:], "!Total,202.7,346.0"],
     "below Max": [*NAMES, "Max,20,1.9", "!Total,149,13.4"],
+    "a footer with unknown words": [*ROWS, "!Mean,13.5,1.35", "!Spread,7,0.7"],
+    "a brand among numbered ones": ["A1,40,7", "A2,35,6", "Total,42,8", "A3,38,7", "Total,31,5"],
     "a brand last": [*BRANDS, "Total,44.0,75.5"],
     "a brand first": ["Total,54.0,95.5", *BRANDS],
     "a brand twice": [*BRANDS[:2], "Total,76.6,99.0", *BRANDS[2:], "Total,30.0,52.5"],
@@ -105,6 +107,7 @@ def test_only_data_is_returned_and_summaries_are_counted(tmp_path, name):
     "lines",
     [
         [*NAMES, "Total,150,14.0"],
+        ["Shell,A,40", "Aral,B,35", "Esso,C,38", "BP,C,31", "Total,,36.4"],
         ["a,10,1", "b,20,2", ",30,3"],
         ["Good,3,1", "Poor,1,1", "Average,2,1"],
         [*NAMES, "Average,28.1,2.61"],

@@ -91,6 +91,7 @@ def test_a_column_or_its_file_shows_the_mark(tmp_path, read, separator, cells, o
         ("\t", "18.334 18.391", "7", ","),
         (",", "850 990 1.251", "7", ","),
         (",", "5 1.250", "7", ","),
+        (";", "1.250 2.100", "0,5", ","),
         (",", "18.334 18.391", "0,5", ","),
         (";", "850 990 " * 300 + "1.250", "7", ","),
         (",", "850 990 " * 300 + "1.250", "0.5", ","),
@@ -99,8 +100,9 @@ def test_a_column_or_its_file_shows_the_mark(tmp_path, read, separator, cells, o
 )
 def test_what_may_be_thousands_needs_the_mark(tmp_path, read, separator, cells, other, decimal):
     path = table(tmp_path, separator, cells, other)
-    with pytest.raises((TableError, LogError), match=r"thousands.*decimal="):
+    with pytest.raises((TableError, LogError), match=r"thousands.*decimal=") as raised:
         read(path)
+    assert read is from_table or raised.value.is_ambiguous, "try fails if it skips such a log"
     thousands = [float(each.replace(".", "").replace(",", "")) for each in cells.split()]
     assert read(path, decimal=decimal) == thousands
 

@@ -138,7 +138,7 @@ class _Table:
             mark = mark_of(text, shown, self._file.separator)
             # ``TableValues`` judges the commas that are still in the cells.
             if mark is None and (index in with_decimal_commas or "." in text):
-                raise LogError(
+                raise self.head.refusal(
                     f"a {'point' if '.' in text else 'comma'} in {self.head.names[index]!r} may "
                     "separate decimals or thousands: pass decimal='.' if 1,234 is over a thousand, "
                     "or pass decimal=',' if 1.234 is"
