@@ -276,12 +276,12 @@ class JobOptions(BaseModel):
         "took part in the last week",
     )
     outliers: Literal["alert", "suspend", "ignore"] = option(
-        "alert",
+        "suspend",
         Section.EVALUATION,
         jobs="plain",
-        description="a node whose results differ from the fleet's: alert names it; suspend also "
-        "leaves out one whose data the model does not explain, and rolls back its harm; ignore "
-        "compares no nodes",
+        description="with evaluate_on_nodes, for a node whose results differ from the fleet's: "
+        "suspend leaves it out if the other nodes suffer from it, and rolls back its harm; alert "
+        "only names it; ignore compares no nodes",
     )
     headline_metric: str | None = option(
         None,
@@ -360,8 +360,8 @@ class JobOptions(BaseModel):
     def _check_evaluation(self) -> Self:
         if (self.evaluation_seconds or self.evaluation_nodes) and not self.evaluate_on_nodes:
             raise ValueError("evaluation_seconds and evaluation_nodes need evaluate_on_nodes")
-        if self.outliers == "suspend" and not self.evaluate_on_nodes and self.privacy is None:
-            raise ValueError('outliers = "suspend" needs evaluate_on_nodes')
+        if self.outliers == "suspend" and not self.evaluate_on_nodes:
+            object.__setattr__(self, "outliers", "alert")  # Without results, nobody is suspended.
         return self
 
     @model_validator(mode="after")
@@ -373,6 +373,8 @@ class JobOptions(BaseModel):
             if given:
                 raise ValueError(f"{given[0]} needs [privacy]: a plain job does not take it")
             return self
+        if self.outliers == "alert":
+            given.remove("outliers")
         if self.strategy == FEDAVG.name:  # It is what a private job does, and stored ones name it.
             given.remove("strategy")
         if given:

@@ -12,7 +12,7 @@ from hetertrain_lab.sim.processes import CloudProcess
 from hetertrain_lab.sim.simulator import memory_directory
 from tests.support.simulation.outlier_fleet import FAULTY, OutlierFleet
 
-STUCK = {"mse": 3.0, AGREEMENT: 0.0}
+STUCK = {"mse": 30.0, AGREEMENT: 0.0}
 
 
 @pytest.fixture
@@ -31,10 +31,10 @@ def contributors(fleet, seconds):
 
 @pytest.mark.parametrize("gateways", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_suspended_car_is_left_out_through_a_restart_until_it_is_repaired(directory, gateways):
-    fleet = OutlierFleet(directory, outliers="suspend", gateways={"count": gateways})
+    fleet = OutlierFleet(directory, gateways={"count": gateways})
     fleet.begin()
     fleet.run_for(25)
-    fleet.fault = STUCK
+    fleet.harm(STUCK, factor=1.5)
     fleet.run_for(30)
     sound = fleet.suspects[FAULTY].sound_version
     fleet.cloud.crash()
@@ -43,7 +43,7 @@ def test_a_suspended_car_is_left_out_through_a_restart_until_it_is_repaired(dire
     record = next(r for r in fleet.history.newest_evaluations("nodes", 2) if r.is_complete)
     assert record.summary.figures["mse"].most < STUCK["mse"]
     assert sound > 0
-    assert not fleet.rollbacks  # It has done no harm.
+    assert not fleet.rollbacks  # It has done little harm.
     assert sound in kept(fleet.cloud.directory)
 
     fleet.fault = None
@@ -53,7 +53,7 @@ def test_a_suspended_car_is_left_out_through_a_restart_until_it_is_repaired(dire
 
 
 def harmed_fleet(directory, **more):
-    fleet = OutlierFleet(directory, outliers="suspend", **more)
+    fleet = OutlierFleet(directory, **more)
     fleet.begin()
     fleet.run_for(15)
     fleet.harm()
@@ -102,9 +102,10 @@ def test_an_ordered_rollback_survives_a_crash_unless_an_operator_orders_another(
     assert (to, noted.version) == ((0, None) if is_superseded else (noted.to, made))
 
 
-def test_by_default_a_car_that_differs_is_named_and_trains_on(directory):
-    fleet = OutlierFleet(directory)
-    fleet.fault = STUCK
+@pytest.mark.parametrize(("outliers", "factor"), [("suspend", 1), ("alert", 3)])
+def test_a_car_is_only_named_if_it_is_harmless_or_the_job_asks_so(directory, outliers, factor):
+    fleet = OutlierFleet(directory, outliers=outliers)
+    fleet.fault, fleet.harmed_after, fleet.harm_factor = STUCK, 2, factor
     fleet.begin()
     fleet.run_for(30)
 
@@ -114,7 +115,7 @@ def test_by_default_a_car_that_differs_is_named_and_trains_on(directory):
     assert list(fleet.vehicles[0].driver.uplink.state.metrics) == ["mse"]
 
 
-def test_an_agent_without_an_agreement_is_named_by_its_results_and_never_suspended(directory):
+def test_an_agent_without_an_agreement_is_named_by_its_results_and_trains_on(directory):
     fleet = OutlierFleet(directory, outliers="suspend")
     fleet.fault = {"mse": 600.0}
     fleet.begin()

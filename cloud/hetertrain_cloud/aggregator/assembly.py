@@ -38,6 +38,7 @@ class Assembly:
     """Has the job's options."""
     layout: ParameterLayout
     initial: Checkpoint
+    is_pretrained: bool = False
     run_id: str
     directory: Path
     link: Link
@@ -63,6 +64,7 @@ class Assembly:
         turns.expect(self.parked, now)
         build = partial(
             kind,
+            is_pretrained=self.is_pretrained,
             policy=options.sync_policy(),
             weights=options.weight_policy(self.recipe),
             strategy=options.strategy_config(),

@@ -16,8 +16,9 @@ from hetertrain.core.description import Fingerprint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.results.evaluation import Direction
 from hetertrain.errors import TaskError
-from hetertrain.ota.task_process import TORCH_KEY, start_warm
+from hetertrain.ota.task_process import TORCH_KEY, UNTRAINED_KEY, start_warm
 from hetertrain.task import FROZEN_KEY, frozen_of
+from hetertrain.task.pretrained import is_pretrained
 from hetertrain.task.private import recorded_in, with_frozen
 from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
 from hetertrain_cloud.store.checkpoints import metadata_of
@@ -34,6 +35,8 @@ class InitialModel:
     headline: tuple[str | None, Direction | None]
     """What the task declares of it."""
     torch_version: str = ""
+    is_pretrained: bool = True
+    """It has trained weights, or is from a file that does not say otherwise."""
 
 
 def from_task(
@@ -91,6 +94,7 @@ def from_task(
         frozen_of(task, model),
         (task.headline_metric, task.headline_direction),
         str(torch.__version__),
+        warm_start is not None or is_pretrained(task, model),
     )
 
 
@@ -108,4 +112,5 @@ def from_file(path: Path) -> InitialModel:
         layout = replace(layout, frozen=frozenset(found.frozen))
     initial = Checkpoint(0, *layout.flatten(arrays))
     torch_version = metadata.get(TORCH_KEY, "")
-    return InitialModel(layout, initial, None, frozen, (name, direction), torch_version)
+    headline, is_trained = (name, direction), UNTRAINED_KEY not in metadata
+    return InitialModel(layout, initial, None, frozen, headline, torch_version, is_trained)

@@ -114,10 +114,13 @@ def new_machine(
     strategy: StrategyConfig = FEDAVG,
     recipe: Recipe = RECIPE,
     earlier: Statistics | None = None,
+    *,
+    is_trained: bool = False,
 ) -> Aggregator:
-    """Return a job's machine that goes on from a checkpoint; ``earlier`` is as for
-    ``first_statistics``.
+    """Return a job's machine that goes on from a checkpoint; ``earlier`` and ``is_trained`` are as
+    for ``first_statistics``.
     """
+    first = first_statistics(checkpoint.vector, policy, earlier, is_trained=is_trained)
     sizes = layout.size, layout.integer_size
     gate = Gate(layout.digest, *sizes, policy.max_lag, run_id, layout.name_at)
     buffers = layout.buffers()
@@ -126,7 +129,7 @@ def new_machine(
         policy=policy,
         weights=weights,
         checkpoint=checkpoint,
-        statistics={checkpoint.version: first_statistics(checkpoint.vector, policy, earlier)},
+        statistics={checkpoint.version: first},
         buffers=buffers,
         recipe=recipe,
         recipes=RECIPES,

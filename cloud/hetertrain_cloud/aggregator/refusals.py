@@ -39,8 +39,13 @@ def count_discarded(store: Store, batch: PartialSums | Bundle, verdict: Verdict)
         last = f"{DISCARDED_NOTE} {batch.node}"
         lost = len(verdict.known) * (store.noted(last) != str(batch.seq))
         store.note(last, str(batch.seq))
-    if lost:
-        store.note(DISCARDED_NOTE, str(int(store.noted(DISCARDED_NOTE) or 0) + lost))
+    add_discarded(store, lost)
+
+
+def add_discarded(store: Store, num: int) -> None:
+    """Add so many updates to ``DISCARDED_NOTE``."""
+    if num:
+        store.note(DISCARDED_NOTE, str(int(store.noted(DISCARDED_NOTE) or 0) + num))
 
 
 def quarantined_at_gateway(batch: PartialSums | Bundle, verdict: Verdict) -> list[Verdict]:

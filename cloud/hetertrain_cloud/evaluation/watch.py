@@ -1,10 +1,10 @@
-"""Which nodes differ from the fleet, and which of them are suspended. Pure.
+"""Which nodes differ from the fleet. ``harm`` decides which of them are suspended. Pure.
 
 ::
 
-    sound --differs twice in a row--> named --unrelated twice in a row, if the job asks--> suspended
-      ^                                 |                                                     |
-      +--------------------------- two good results in a row ---------------------------------+
+    sound --differs twice in a row--> named --unrelated, and the others suffer--> suspended
+      ^                                 |                                             |
+      +--------------------------- two good results in a row -------------------------+
 
 A round brings up to two results of a node: for the challenger and for the best version. The
 latter repeats what is known, unless the node's last evidence is an hour old.
@@ -23,6 +23,9 @@ from hetertrain_cloud.evaluation.routes import Routes
 from hetertrain_cloud.store.suspects import Suspect
 
 IN_A_ROW = 2
+SPAN_UPDATES, LEARNT_SHARE = 3, 0.05
+"""The model is learning a node's data if its error falls by this share in a *span*, which lasts
+for two results and this many of the node's updates."""
 SUSPECTS_MAX = 1000
 """The most outliers that are tracked. More would indicate a faulty task, not faulty nodes."""
 VERSIONS_KEPT = 8
@@ -32,7 +35,6 @@ VERSIONS_KEPT = 8
 class Watch:
     """Tracks the outliers among one job's nodes. Only ``suspects`` must survive a restart."""
 
-    suspends: bool
     suspects: dict[str, Suspect] = field(default_factory=dict)
     routes: Routes = field(default_factory=Routes)
     is_watched: Callable[[Result], bool] = field(default=lambda _result: False)
@@ -43,17 +45,23 @@ class Watch:
     """For each node, the newest evaluated version that the node cannot have harmed."""
     _newest: dict[str, tuple[int, int]] = field(default_factory=dict)
     _judged_at: dict[str, float] = field(default_factory=dict)
+    _trained_in: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    """For each node, the versions with its last ``SPAN_UPDATES`` updates."""
 
     def __post_init__(self) -> None:
         self._newest = {node: each.newest for node, each in self.suspects.items()}
         self._judged_at = {node: each.at for node, each in self.suspects.items()}
-        if not self.suspends:
-            self.suspects = {n: replace(s, is_suspended=False) for n, s in self.suspects.items()}
 
     @property
     def suspended(self) -> frozenset[str]:
         """The names of the suspended nodes, whose updates and results do not count."""
         return frozenset(node for node, each in self.suspects.items() if each.is_suspended)
+
+    @property
+    def doubted(self) -> frozenset[str]:
+        """The names of the nodes that may be faulty, since their newest result was unrelated."""
+        found = self.suspects.items()
+        return frozenset(n for n, each in found if each.num_unrelated and each.trial != "passed")
 
     @property
     def kept(self) -> set[int]:
@@ -65,33 +73,40 @@ class Watch:
         """Note that a node joins when ``version`` is the newest candidate."""
         self._sound.setdefault(node, version)
 
+    def count(self, nodes: Iterable[str], version: int) -> None:
+        """Note that a version has an update for each of these names."""
+        for node in nodes:
+            self._trained_in[node] = (*self._trained_in.get(node, ()), version)[-SPAN_UPDATES:]
+
     def judge(
         self,
         entries: Iterable[Entry],
         headline: Headline,
         now: float,
         trusted: Collection[str],
-        challenger: int = 0,
+        untrained: Collection[int] = (0,),
     ) -> None:
         """Update ``suspects`` with the results that have not been judged yet.
 
         Args:
-            entries: the evaluated versions. Incomplete evaluations are skipped, and so is version
-                0, because an untrained model says nothing about a node.
+            entries: the evaluated versions. Incomplete evaluations are skipped.
             headline: the job's metric.
             now: the job's elapsed seconds.
             trusted: nodes that the operator has included, and that are never suspects.
-            challenger: the new version that is evaluated in the current round.
+            untrained: the versions with an initial model. Only an agreement says something about a
+                node there, as that of a pretrained model does.
         """
         ranked = sorted(entries, key=lambda each: each.candidate.version)
         for place, entry in enumerate(ranked, 1):
-            if not entry.is_complete or not entry.candidate.version:
+            if not entry.is_complete:
                 continue
             # A round also evaluates the best version again, which may be from before the model
             # learnt a node's data. The round's newer version then speaks for the node.
             is_superseded = any(each.requested_at >= entry.requested_at for each in ranked[place:])
             watched = {node for node, each in entry.results.items() if self.is_watched(each)}
             for node, evidence in compare(headline, entry.results.values(), watched).items():
+                if evidence.version in untrained and evidence.agreement is None:
+                    continue
                 # Any gateway can name a vehicle, so only the usual route suspends or readmits it.
                 is_usual = self.routes.is_usual(node, entry.route(node))
                 if not is_usual and node in self.suspects and self.suspects[node].is_suspended:
@@ -106,16 +121,14 @@ class Watch:
                 is_repeat = is_recent or is_superseded
                 if newest != before and (evidence.version > version or not is_repeat):
                     self._judged_at[node] = now
-                    self._on_evidence(node, evidence, now, challenger, is_usual=is_usual)
+                    self._on_evidence(node, evidence, now, is_usual=is_usual)
         self.suspects = {
             node: each
             for node, each in self.suspects.items()
             if node not in trusted and (each.is_suspended or now - each.at <= self.memory_seconds)
         }
 
-    def _on_evidence(
-        self, node: str, evidence: Evidence, now: float, challenger: int, *, is_usual: bool
-    ) -> None:
+    def _on_evidence(self, node: str, evidence: Evidence, now: float, *, is_usual: bool) -> None:
         known, newest = self.suspects.get(node), self._newest[node]
         if evidence.differs:
             if known is None and len(self.suspects) >= SUSPECTS_MAX:
@@ -124,10 +137,10 @@ class Watch:
             known = known or Suspect(evidence=evidence, sound_version=sound, at=now, newest=newest)
             differing = known.num_differing + 1
             unrelated = known.num_unrelated
-            if is_usual and evidence.agreement is not None:
+            if is_usual and (evidence.agreement is not None or evidence.is_unrelated):
                 unrelated = unrelated + 1 if evidence.is_unrelated else 0
             self.suspects[node] = replace(
-                known,
+                self._follow_learning(node, known, evidence),
                 evidence=evidence,
                 at=now,
                 newest=newest,
@@ -135,8 +148,6 @@ class Watch:
                 num_unrelated=unrelated,
                 num_good=0,
                 is_named=known.is_named or differing >= IN_A_ROW,
-                is_suspended=known.is_suspended or (self.suspends and unrelated >= IN_A_ROW),
-                suspended_in=known.suspended_in if known.is_suspended else challenger,
             )
         elif known is None:
             if evidence.agreement is not None or not evidence.is_worse:
@@ -147,6 +158,17 @@ class Watch:
             )
             if known.num_good + 1 >= IN_A_ROW:
                 del self.suspects[node]
+
+    def _follow_learning(self, node: str, known: Suspect, evidence: Evidence) -> Suspect:
+        """Begin the suspect's first span, or end its present one if that is long enough."""
+        if known.span_start is not None:
+            version, error = known.span_start
+            num_updates = sum(each > version for each in self._trained_in.get(node, ()))
+            if evidence.version <= version or num_updates < SPAN_UPDATES:
+                return known
+            is_stalled = evidence.error > (1 - LEARNT_SHARE) * error
+            known = replace(known, is_stalled=is_stalled, num_spans=known.num_spans + 1)
+        return replace(known, span_start=(evidence.version, evidence.error))
 
 
 def _clears(evidence: Evidence, against: Evidence) -> bool:

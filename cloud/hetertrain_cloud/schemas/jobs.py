@@ -300,8 +300,9 @@ class JobShown(Body):
     )
     discarded_updates: int = Field(
         0,
-        description="updates in gateways' backlogs that were lost, because they are from an "
-        "excluded or revoked vehicle, may have built on its work, or predate a rollback",
+        description="updates in gateways' backlogs that were lost, because they are from a "
+        "suspended, excluded or revoked vehicle, may have built on its work, predate a rollback, "
+        "or came so late that they counted for almost nothing",
     )
     batch_norm: BatchNormShown | None = Field(
         None, description="null: the model has no BatchNorm, or the job is private or without sap"

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from pydantic import TypeAdapter
 
@@ -32,9 +33,16 @@ class Suspect:
     """These three count its newest results in a row."""
     is_named: bool = False
     """It has differed often enough for the operator to be told."""
+    span_start: tuple[int, float] | None = None
+    """The version and the error from which its present span of training is measured."""
+    num_spans: int = 0
+    is_stalled: bool = False
+    """Its error has not fallen in its last span."""
     is_suspended: bool = False
     suspended_in: int = 0
     """The challenger of the round in which it was suspended."""
+    trial: Literal["none", "open", "passed"] = "none"
+    """Open: it is suspended for as long as the other nodes improve. Passed: it has returned."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -213,8 +213,9 @@ def discarded(job: JobShown) -> str:
     if not job.discarded_updates:
         return ""
     return (
-        f"{many(job.discarded_updates, 'update')} that gateways had collected, because of a "
-        "rollback, or of vehicles that were excluded or revoked or left the job meanwhile"
+        f"{many(job.discarded_updates, 'update')} that gateways had collected, because they "
+        "came too late to count, or because of a rollback, or of vehicles that were suspended, "
+        "excluded or revoked or left the job meanwhile"
     )
 
 

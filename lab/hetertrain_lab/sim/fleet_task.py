@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 from torch import nn
@@ -37,6 +38,7 @@ from hetertrain.task import (
 )
 from hetertrain.task.device import forked_rng
 from hetertrain.task.failures import describe
+from hetertrain.task.pretrained import is_pretrained
 from hetertrain.task.private import with_frozen
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.options import JobOptions
@@ -61,6 +63,12 @@ class FleetTask:
         self.layout = with_frozen(layout_of(self.task, self._model), self.task, self._model)
         self.initial = Checkpoint(0, *self.layout.flatten(read_tensors(self._model)))
         self.frozen = frozen_of(self.task, self._model)
+
+    @cached_property
+    def is_pretrained(self) -> bool:
+        """Whether the model begins with trained weights."""
+        with attributed_to("the cloud"):
+            return is_pretrained(self.task, self._model, self.seed)
 
     @property
     def has_batch_norm(self) -> bool:

@@ -63,6 +63,7 @@ class Ledger:
     blocks: tuple[Block, ...] | None = None
     recipe: Recipe = RECIPE
     layers: tuple[Layer, ...] = field(default=(), kw_only=True)
+    is_pretrained: bool = field(default=False, kw_only=True)
     decisions: dict[int, Decision | None] = field(default_factory=dict, kw_only=True)
     shares: dict[int, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
     chains: dict[Key, PartialSums] = field(default_factory=dict, kw_only=True)
@@ -95,12 +96,12 @@ class Ledger:
     def restart(self, start: Checkpoint | None = None) -> None:
         """Begin again: with a rollback's version, or with version 0 as the cloud lost its disk."""
         earlier = None if start is None else self.statistics[self.checkpoint.version]
-        start = start or self.initial
+        is_trained, start = self.is_pretrained and start is None, start or self.initial
         self.forgiven |= self.stored.keys() | self.counted
         self.counted.clear()
         self.announced.clear()
         self.checkpoint, self.digest = start, start.digest()
-        first = first_statistics(start.vector, self.policy, earlier)
+        first = first_statistics(start.vector, self.policy, earlier, is_trained=is_trained)
         self.statistics = {start.version: first}
         self.fleet = FleetStatistics()
         self.optimizer = ServerOptimizer(self.strategy, self.buffers, blocks=self.blocks)

@@ -246,7 +246,7 @@ class Scenario(_Part):
     strategy_options: dict[str, float] = {}
     pacing: str = "auto"
     compression: str = "auto"
-    outliers: str = "alert"
+    outliers: str = "suspend"
     pace_seconds: Positive | None = None
     pace_steps: int | None = None
     server_rate: float | None = None

@@ -177,6 +177,11 @@ class Lesson:
                 self._check_arrival(fleet)
 
     @property
+    def is_pretrained(self) -> bool:
+        """Whether version 0 has trained weights."""
+        return self._fleet is not None and self._fleet.is_pretrained
+
+    @property
     def model_bytes(self) -> int:
         """The size of a vehicle's model."""
         return max(self.initial.vector.nbytes, self._fleet.model_bytes if self._fleet else 0)

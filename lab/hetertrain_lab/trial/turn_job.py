@@ -39,10 +39,19 @@ RUN_ID = ""
 class TurnJob:
     """One job's aggregator, and what its vehicles keep between their turns."""
 
-    def __init__(self, layout: ParameterLayout, initial: Checkpoint, options: JobOptions) -> None:
+    def __init__(
+        self,
+        layout: ParameterLayout,
+        initial: Checkpoint,
+        options: JobOptions,
+        *,
+        is_pretrained: bool = False,
+    ) -> None:
         self._weights, self._short_steps = options.weight_policy(), options.turn_steps()
         policy, strategy = options.sync_policy(), options.strategy_config()
-        self._machine = new_machine(layout, initial, policy, self._weights, RUN_ID, strategy)
+        self._machine = new_machine(
+            layout, initial, policy, self._weights, RUN_ID, strategy, is_trained=is_pretrained
+        )
         apply_options(
             self._machine,
             options.fix_batch_norm,

@@ -132,7 +132,12 @@ class TurnLoop:
         self._rng = random.Random(probe.settings.seed)  # noqa: S311  # replayed, not secret
         self._trainers: dict[int, Trainer] = {}
         self.share, self._life = 0.0, 1
-        self.job = TurnJob(self.lesson.layout, self.lesson.initial, options)
+        self.job = TurnJob(
+            self.lesson.layout,
+            self.lesson.initial,
+            options,
+            is_pretrained=self.lesson.is_pretrained,
+        )
         self.log = self.lesson.log_steps()
 
     @property

@@ -45,6 +45,7 @@ from hetertrain.task import (
     read_weights,
     write_tensors,
 )
+from hetertrain.task.pretrained import is_pretrained
 from hetertrain.task.private import Suitability, examine
 from hetertrain.text import first_of, printable
 
@@ -56,6 +57,8 @@ EXPORTED = "exported"
 """In the scratch folder, afterwards."""
 TORCH_KEY = "hetertrain-torch"
 """In an initial model's metadata: the version of PyTorch that built its frozen tensors."""
+UNTRAINED_KEY = "hetertrain-untrained"
+"""In an initial model's metadata, if its weights are random."""
 FAILURE_CHARACTERS_MAX, RUNTIME_CHARACTERS_MAX, DOUBT_CHARACTERS_MAX = 800, 64, 160
 
 
@@ -334,8 +337,13 @@ class Built:
         """The task, as module:Class."""
         return f"{type(self.task).__module__}:{type(self.task).__name__}"
 
-    def write(self, file: Path, metadata: Mapping[str, str] | None = None) -> None:
-        """Write the model as a job begins with it, with further ``metadata``."""
+    def write(
+        self, file: Path, metadata: Mapping[str, str] | None = None, *, is_warm: bool = False
+    ) -> None:
+        """Write the model as a job begins with it, with further ``metadata``.
+
+        ``is_warm``: ``start_warm`` has replaced its weights.
+        """
         import torch
 
         task, tensors = self.task, read_tensors(self.model)
@@ -345,6 +353,8 @@ class Built:
             FROZEN_KEY: json.dumps(frozen_of(task, self.model)),
             TORCH_KEY: str(torch.__version__),
         }
+        if not (is_warm or is_pretrained(task, self.model)):
+            own[UNTRAINED_KEY] = "true"
         write_initial(
             file, self.layout, {n: tensors[n] for n in names}, {**own, **(metadata or {})}
         )

@@ -1,10 +1,10 @@
-"""A fleet in which a tenth of the cars is faulty, on each route into the model, in virtual time.
+"""A fleet in which a fifth of the cars is faulty, on each route into the model, in virtual time.
 
 ``python -m tests.support.simulation.faults`` prints the table of all cases. To cover a new way into
 the model, add it to ``ROUTES``.
 
-A case is compared with the same fleet connected directly. One with false class shares is compared
-with the same fleet without that fault, because the direct route is no safer from such reports.
+A case is compared with the same fleet without the fault. The job has default options, except that
+all turns are short, which makes the table five times cheaper. ``--steps 0`` has the default turns.
 """
 
 # ruff: noqa: T201
@@ -18,7 +18,7 @@ from contextlib import redirect_stderr
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from io import StringIO
-from itertools import chain, product
+from itertools import pairwise, product
 from math import ceil, inf
 from unittest.mock import patch
 
@@ -44,20 +44,21 @@ from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.timing import plan_timing
 from hetertrain_lab.trial.turns import TurnLoop
 from hetertrain_vehicle.training.orders import train_order
-from tests.support.tasks.faulty_cars import SENSOR_FAULTS, FaultyCars
+from tests.support.tasks.faulty_cars import BUS, SENSOR_FAULTS, FaultyCars
 from tests.support.tasks.skewed_cars import CLASSES, SkewedCars
 
-TRY, FALSE_SHARES, CLASSIFIER = "try", "shares", "classifier"
-RATIO_MAX, SHARES_RATIO_MAX, BACKLOG_FACTOR_MAX = 1.5, 1.1, 3.0
+TRY, FALSE_SHARES, CLASSIFIER, HEALTHY = "try", "shares", "classifier", "none"
+RATIO_MAX, RATIO_ALWAYS_MAX, SHARES_RATIO_MAX = 1.3, 3.0, 1.1
+PRETRAINED_FACTOR_MAX, BACKLOG_FACTOR_MAX = 2.0, 1.5
 ONLY_RARE_CLASS = encode_shares(np.eye(CLASSES)[-1])
 """What a car with ``FALSE_SHARES`` reports. Its training is sound."""
 UPDATE_FAULTS = {"scaled": 1000.0, "reversed": -1.0}
-FAULTS = (*UPDATE_FAULTS, *SENSOR_FAULTS)
-ONSETS = {"start": 0.0, "later": 1.3 * DAY}
+FAULTS = (*UPDATE_FAULTS, *SENSOR_FAULTS, "target_stuck", "target_unit", "target_sign")
+PRETRAINED = "pretrained"
+ONSETS = {"start": 0.0, "later": 2.3 * DAY, PRETRAINED: 0.0}
 ACTIONS = {"nothing": None, "exclude": "excluded", "revoke": "departed"}
 MODELS = "sgd", "adamw"
-DAYS, ACTS_AFTER_SECONDS = 4, 0.55 * DAY
-NIGHTLY = [(day * DAY + 180, (day + 1) * DAY - HOUR) for day in range(DAYS)]
+ACTS_AFTER_SECONDS = 0.55 * DAY
 
 
 @dataclass(frozen=True)
@@ -65,19 +66,26 @@ class Route:
     """Cars with an even number are behind the first gateway, and the others behind the second."""
 
     gateways: int = 0
-    outages: tuple[tuple[float, float], ...] = ()
-    """When each uplink is down."""
+    first_uplink_day: int | None = None
+    """From this day on, gateways have an uplink in each day's last hour; None: they always have."""
     has_direct_cars: bool = False
     """The cars with an odd number connect directly."""
     has_local_versions: bool = True
+
+    def outages(self, days):
+        """Return when each uplink is down."""
+        if self.first_uplink_day is None:
+            return []
+        ends = [(day + 1) * DAY for day in range(self.first_uplink_day, days)]
+        return [(start + 180, end - HOUR) for start, end in pairwise([0, *ends])]
 
 
 ROUTES = {
     "direct": Route(),
     "connected": Route(2),
-    "offline": Route(2, tuple(NIGHTLY)),
-    "mixed": Route(1, ((180, NIGHTLY[1][1]), *NIGHTLY[2:]), has_direct_cars=True),
-    "unchained": Route(1, ((180, NIGHTLY[1][1]), *NIGHTLY[2:]), True, has_local_versions=False),
+    "offline": Route(2, 0),
+    "mixed": Route(1, 1, has_direct_cars=True),
+    "unchained": Route(1, 1, has_direct_cars=True, has_local_versions=False),
 }
 
 
@@ -89,51 +97,74 @@ class Case:
     model: str = "sgd"
     route: str = "direct"
     seed: int = 1
-    cars: int = 20
+    cars: int = 10
+    days: int = 10
+    steps: int = 8
+    """Those of each turn; 0: the job chooses them."""
 
     def __str__(self):
         return f"{self.fault}-{self.onset}-{self.action}-{self.model}-{self.route}-{self.seed}"
 
     @property
-    def ratio_max(self):
-        return SHARES_RATIO_MAX if self.fault == FALSE_SHARES else RATIO_MAX
+    def healthy(self):
+        """The same fleet without the fault."""
+        onset = PRETRAINED if self.onset == PRETRAINED else "start"
+        return replace(self, fault=HEALTHY, onset=onset, action="nothing")
 
 
-def task_of(model):
+def task_of(model, onset):
     """Return a model's task, and the task's parameters."""
-    is_classifier = model == CLASSIFIER
-    task, given = (SkewedCars, {"mix": "rare"}) if is_classifier else (FaultyCars, {"model": model})
+    task, given = FaultyCars, {"model": model, "is_pretrained": onset == PRETRAINED}
+    if model == CLASSIFIER:
+        task, given = SkewedCars, {"mix": "rare"}
     return f"{task.__module__}:{task.__name__}", given
 
 
 @dataclass(frozen=True)
 class Outcome:
     error: float
-    """Of the averaged model at the end, on healthy rows."""
+    """Of the job's best version at the end, on healthy rows; in ``try`` and for the classifier,
+    of the last one.
+    """
+    worst_factor: float
+    """The worst version's error over that of version 0."""
+    averaged_factor: float = 1.0
+    """The same for the averaged models, which are the ones that are evaluated and released."""
     backlog_factor: float = 1.0
     """The most that a version with an offline gateway's work has multiplied the error by."""
+    num_suspended: int = 0
+    """The faulty cars that are suspended at the end."""
+    num_mistaken: int = 0
+    """The healthy cars that were suspended at any time."""
+    num_rollbacks: int = 0
 
 
 class FaultyFleet(SimulatedFleet):
     def __init__(self, case, directory, **more):
         self.case, self.route, self.factors = case, ROUTES[case.route], []
-        route, (task, parameters) = self.route, task_of(case.model)
-        cars = {"count": case.cars, "step_seconds": (0.5, 2), "schedule": {"unevenness": 3}}
+        self.errors, self.averaged, self.ever_suspended = [], [], set()
+        route, (task, parameters) = self.route, task_of(case.model, case.onset)
+        # A turn takes seconds, and the rest of a longer trip would only be heartbeats.
+        schedule = {"unevenness": 3, "minutes_a_day": 4 if case.steps else 10}
+        cars = {"count": case.cars, "step_seconds": (0.5, 2), "schedule": schedule}
         unchained = {} if route.has_local_versions else {"local_after_seconds": None}
         plain = {
             "name": "faults",
             "installed": True,
-            "days": DAYS,
+            "days": case.days,
+            "heartbeat_seconds": 30.0,
+            "sync": {"evaluate_on_nodes": case.model != CLASSIFIER},
+            "job": {"pace_steps": case.steps} if case.steps else {},
             "vehicles": [cars],
             "gateways": {"count": route.gateways} | unchained,
             "learning": {"task": task, "task_parameters": parameters, "averages": True},
         }
         super().__init__(parse_scenario(plain), case.seed, directory, is_checked=False, **more)
-        self.faulty = self._choose_faulty()
-        self._before = self.initial
+        self.faulty, self.write_meter = self._choose_faulty(), None
+        self.errors.append(self.error_of(self.initial))
         self._healthy_learner, self.lesson.learner = self.lesson.learner, self._learner
         for gateway in self.gateways:
-            for start, end in route.outages:
+            for start, end in route.outages(case.days):
                 self.clock.at(start, partial(gateway.lose_uplink, end - start))
         if ACTIONS[case.action]:
             self.clock.at(ONSETS[case.onset] + ACTS_AFTER_SECONDS, self._act)
@@ -146,11 +177,12 @@ class FaultyFleet(SimulatedFleet):
     def _choose_faulty(self):
         """Put all faulty cars into one cell, and let one of them be its first to train."""
         case = self.case
-        if case.fault == "none":
+        if case.fault == HEALTHY:
             return set()
         order = sorted(range(case.cars), key=lambda index: self.vehicles[index].trips[0].start)
         cell = [index for index in order if index % 2 == 0]
-        return set(cell[::3][: ceil(case.cars / 10)])
+        num = {BUS: 1, FALSE_SHARES: ceil(case.cars / 10)}.get(case.fault, round(case.cars / 5))
+        return set(cell[::2][:num])
 
     def _learner(self, index, life):
         if index not in self.faulty or self.clock.now < ONSETS[self.case.onset]:
@@ -179,15 +211,36 @@ class FaultyFleet(SimulatedFleet):
 
     def version_made(self, new):
         super().version_made(new)
-        made = new.model.checkpoint
-        is_relayed = new.senders & set(self.cells)
-        if is_relayed and self.route.outages:
-            self.factors.append(self.error_of(made) / self.error_of(self._before))
-        self._before = made
+        self.errors.append(self.error_of(new.model.checkpoint))
+        if self.case.onset == PRETRAINED:
+            self.averaged.append(self.error_of(self._newest))
+        if new.senders & set(self.cells) and self.route.first_uplink_day is not None:
+            self.factors.append(self.errors[-1] / self.errors[-2])
+        if self.options.evaluate_on_nodes:
+            self.ever_suspended |= self.on_nodes.watch.suspended
+
+    @property
+    def on_nodes(self):
+        return self.cloud.driver.evaluation.on_nodes
+
+    def outcome(self):
+        if self.case.model == CLASSIFIER:
+            return Outcome(self.error_of(self._newest), 1.0)
+        files = self.cloud.driver.versions.files
+        faulty = {self.vehicles[index].name for index in self.faulty if self.case.fault != BUS}
+        return Outcome(
+            self.error_of(files.read(files.best)),
+            max(self.errors) / self.errors[0],
+            max([self.errors[0], *self.averaged]) / self.errors[0],
+            max(self.factors, default=1.0),
+            len(self.on_nodes.watch.suspended & faulty),
+            len(self.ever_suspended - faulty),
+            len(self.on_nodes.rollbacks),
+        )
 
 
 class FaultyLoop(TurnLoop):
-    """The turns of ``try``, in which every tenth car is faulty. They have no operator."""
+    """The turns of ``try``, in which every fifth car is faulty. They suspend nobody."""
 
     def __init__(self, case, *arguments):
         super().__init__(*arguments)
@@ -206,7 +259,9 @@ class FaultyLoop(TurnLoop):
 
     def _take_turn(self, vehicle, day):
         case = self.case
-        is_faulty = vehicle % 10 == 0 and self.seconds >= ONSETS[case.onset]
+        is_faulty = vehicle % (10 if case.fault == FALSE_SHARES else 5) == 0
+        is_faulty &= self.seconds >= ONSETS[case.onset]
+        is_faulty &= case.fault != HEALTHY
         self._factor = UPDATE_FAULTS.get(case.fault, 1.0) if is_faulty else 1.0
         if is_faulty:
             self.lesson.relabel(vehicle, {"fault": case.fault})
@@ -220,19 +275,20 @@ class FaultyLoop(TurnLoop):
 
 
 @cache
-def _sample(model, seed, cars):
-    task, parameters = task_of(model)
+def _sample(model, onset, seed, cars):
+    task, parameters = task_of(model, onset)
     settings = TrialSettings(task=task, parameters=parameters, step_seconds=1.0, seed=seed, steps=1)
     probe = probe_task(settings, TrialData(num_vehicles=cars))
     return run_fleet(probe, plan_timing(settings, cars, probe.measure_step))
 
 
 def _run_in_try(case):
-    sample = _sample(case.model, case.seed, case.cars)
+    sample = _sample(case.model, case.healthy.onset, case.seed, case.cars)
     costs = costs_of(sample, case.cars)
     with patch.object(turns, "TurnLoop", partial(FaultyLoop, case)):
-        found = turns.run_turns(sample, replace(costs, days=costs.days[:DAYS]), 10**6, "")
-    return Outcome(found.curves["error"][-1][1])
+        found = turns.run_turns(sample, replace(costs, days=costs.days[: case.days]), 10**6, "")
+    errors = [error for _, error in found.curves["error"]]
+    return Outcome(errors[-1], max(errors) / errors[0])
 
 
 def _as_in_an_agent(trainer, *arguments, **_skips):
@@ -255,64 +311,94 @@ def run(case: Case) -> Outcome:
             return _run_in_try(case)
         fleet = FaultyFleet(case, directory)
         fleet.run()
-        return Outcome(fleet.error_of(fleet._newest), max(fleet.factors, default=1.0))
+        return fleet.outcome()
 
 
 def judge(case: Case) -> tuple[Outcome, float]:
-    """Return a case's outcome, and its error over that of the fleet that it is compared with."""
-    outcome, changes = run(case), {"route": "direct"}
-    if case.fault == FALSE_SHARES:
-        changes = {"fault": "none"}
-    return outcome, outcome.error / run(replace(case, **changes)).error
+    """Return a case's outcome, and its error over that of the healthy fleet."""
+    return run(case), run(case).error / run(case.healthy).error
 
 
-def all_cases(seed: int) -> list[list[Case]]:
-    """Return the table, in rows of cases that differ in their route."""
-    rows = []
-    for fault, onset, action, model in product(FAULTS, ONSETS, ACTIONS, MODELS):
-        case = Case(fault, onset, action, model, seed=seed)
-        rows.append([replace(case, route=route) for route in ROUTES if route != "direct"])
-        if action == "nothing":
-            rows[-1].append(replace(case, route=TRY, cars=2 * case.cars))
-    return [*rows, share_cases(seed)]
+def all_cases(usual: Case) -> list[list[Case]]:
+    """Return the table, in groups of cases that share their healthy fleets.
+
+    Each fault and onset meets each route with one of the models, which alternate with the seed.
+    """
+    groups = []
+    for (place, route), (turn, model) in product(enumerate(ROUTES), enumerate(MODELS)):
+        first = replace(usual, route=route, model=model)
+        group = [first, replace(first, onset=PRETRAINED)]
+        for (row, fault), (column, onset) in product(enumerate(FAULTS), enumerate(ONSETS)):
+            if (row + column + place + usual.seed) % len(MODELS) == turn:
+                group.append(replace(first, fault=fault, onset=onset))
+        groups.append([*group, replace(first, fault=BUS, onset=("start", PRETRAINED)[turn])])
+    shares = replace(usual, fault=FALSE_SHARES, model=CLASSIFIER, days=4, steps=0)
+    groups.append([replace(shares, route=route) for route in ROUTES])
+    in_try = replace(usual, route=TRY, cars=40, days=2)
+    faults = (replace(in_try, fault=fault) for fault in UPDATE_FAULTS)
+    groups.append([*faults, replace(in_try, fault=FALSE_SHARES, model=CLASSIFIER)])
+    return groups
 
 
-def share_cases(seed: int) -> list[Case]:
-    """Return the row with false class shares."""
-    case = Case(FALSE_SHARES, model=CLASSIFIER, seed=seed)
-    in_try = replace(case, route=TRY, cars=2 * case.cars)
-    return [*(replace(case, route=route) for route in ROUTES), in_try]
-
-
-def _judge_row(row):
+def _judge_group(group):
     with redirect_stderr(StringIO()):  # The progress of ``try`` would break up the table.
-        return [(case, *judge(case)) for case in row]
+        return [(case, *judge(case)) for case in group]
+
+
+def row(case, outcome, ratio):
+    """Return a line of the table."""
+    figures = (
+        outcome.error,
+        ratio,
+        outcome.worst_factor,
+        outcome.averaged_factor,
+        outcome.backlog_factor,
+    )
+    counts = outcome.num_suspended, outcome.num_mistaken, outcome.num_rollbacks
+    return f"{case!s:52}" + "".join(
+        [*map("{:10.3f}".format, figures), *map("{:10}".format, counts)]
+    )
+
+
+def verdicts(rows):
+    """Yield each target's figure as a sentence, and whether it is met."""
+    ratios = [ratio for case, _, ratio in rows if case.fault in FAULTS]
+    near, most = sum(each <= RATIO_MAX for each in ratios), max(ratios)
+    text = f"{near} of {len(ratios)} end within {RATIO_MAX} times the healthy fleet's error"
+    yield text, near >= 0.9 * len(ratios)
+    yield f"The worst ends with {most:.2f} times that error", most <= RATIO_ALWAYS_MAX
+    most = max(
+        o.worst_factor for case, o, _ in rows if case.onset == PRETRAINED and case.fault != BUS
+    )
+    yield f"A pretrained model's error grows at most {most:.2f}-fold", most <= PRETRAINED_FACTOR_MAX
+    healthy = [outcome for case, outcome, _ in rows if case.fault in (HEALTHY, BUS)]
+    most = max(outcome.backlog_factor for case, outcome, _ in rows if case.fault == HEALTHY)
+    yield (
+        f"A healthy backlog multiplies the error by at most {most:.2f}",
+        most <= BACKLOG_FACTOR_MAX,
+    )
+    num = sum(each.num_mistaken for each in healthy)
+    yield f"{len(healthy)} healthy fleets suspend {num} cars", not num
+    most = max(ratio for case, _, ratio in rows if case.fault == FALSE_SHARES)
+    yield f"False class shares multiply the error by at most {most:.2f}", most <= SHARES_RATIO_MAX
 
 
 def main() -> int:
     """Print each case as it ends, and return 1 if a target is missed."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seed", type=int, default=41)
-    parser.add_argument("--processes", type=int, default=1)
-    given, ratios, share_ratios, factors = parser.parse_args(), [], [], []
-    print(f"{'case':48} {'error':>8} {'ratio':>12} {'after a backlog':>16}")
+    for name, default in (("seed", 41), ("cars", 10), ("days", 10), ("steps", 8), ("processes", 1)):
+        parser.add_argument(f"--{name}", type=int, default=default)
+    given, rows = parser.parse_args(), []
+    usual = Case(HEALTHY, seed=given.seed, cars=given.cars, days=given.days, steps=given.steps)
+    heads = "error", "ratio", "worst", "averaged", "backlog", "suspended", "mistaken", "rollbacks"
+    print(f"{'case':52}" + "".join(map("{:>10}".format, heads)))
     with ProcessPoolExecutor(given.processes) as pool:
-        for case, outcome, ratio in chain.from_iterable(
-            pool.map(_judge_row, all_cases(given.seed))
-        ):
-            (share_ratios if case.fault == FALSE_SHARES else ratios).append(ratio)
-            factors.append(factor := outcome.backlog_factor)
-            mark = "" if ratio <= case.ratio_max and factor <= BACKLOG_FACTOR_MAX else "  over"
-            print(
-                f"{case!s:48} {outcome.error:8.3f} {ratio:12.2f} {factor:16.2f}{mark}", flush=True
-            )
-    near = sum(each <= RATIO_MAX for each in ratios)
-    bounded = sum(each <= BACKLOG_FACTOR_MAX for each in factors)
-    print(f"{near} of {len(ratios)} end within {RATIO_MAX} times the direct fleet's error.")
-    print(f"False class shares multiply the error by at most {max(share_ratios):.2f}.")
-    print(f"In {bounded} of {len(factors)}, no backlog multiplies it by over {BACKLOG_FACTOR_MAX}.")
-    are_harmless = all(each <= SHARES_RATIO_MAX for each in share_ratios)
-    return int(near < 0.9 * len(ratios) or bounded < len(factors) or not are_harmless)
+        for group in pool.map(_judge_group, all_cases(usual)):
+            rows += group
+            print(*(row(*each) for each in group), sep="\n", flush=True)
+    found = list(verdicts(rows))
+    print(*(text + ("." if is_met else ": missed.") for text, is_met in found), sep="\n")
+    return int(not all(is_met for _, is_met in found))
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ class Car(SyntheticLearner):
     def evaluate(self, command, _vector):
         metrics = {"mse": 1 + 1 / (1 + command.version), AGREEMENT: 0.9}
         if self.fleet.is_harmed(command.version):
-            metrics["mse"] *= 50
+            metrics["mse"] *= self.fleet.harm_factor
         if self.index == 3 and self.fleet.fault is not None:
             metrics = self.fleet.fault
         return Trained(steps=0, seconds=0, metrics=dict(metrics), evaluated_examples=50)
@@ -28,7 +28,7 @@ class Car(SyntheticLearner):
 class OutlierFleet(SimulatedFleet):
     fault = None
     """What the last car reports; None: what the others do."""
-    harmed_after = None
+    harmed_after, harm_factor = None, 50
 
     def __init__(self, directory, is_checked=False, **more):
         plain = {
@@ -46,9 +46,10 @@ class OutlierFleet(SimulatedFleet):
         for process in self.processes:
             process.start()
 
-    def harm(self):
+    def harm(self, fault=None, factor=50):
         """Let the last car spoil the versions from now on, up to a rollback."""
-        self.fault, self.harmed_after = {"mse": 900.0, AGREEMENT: 0.0}, self.history.newest()
+        self.fault = fault or {"mse": 900.0, AGREEMENT: 0.0}
+        self.harmed_after, self.harm_factor = self.history.newest(), factor
 
     def is_harmed(self, version):
         after = self.harmed_after

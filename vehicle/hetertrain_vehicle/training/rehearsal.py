@@ -188,7 +188,7 @@ class _Rehearsal:
     ) -> Path:
         cloud = self._cloud
         write_tensors(cloud.model, cloud.layout.unflatten(*version))
-        cloud.write(self._scratch / name, metadata)
+        cloud.write(self._scratch / name, metadata, is_warm=self._asked["warm_start"] is not None)
         return self._scratch / name
 
     def _new_task(self) -> Task:

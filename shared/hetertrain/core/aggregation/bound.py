@@ -23,6 +23,8 @@ from hetertrain.core.recipe import RECIPE, Recipe
 
 NORM_SLACK = 1.001
 """Clipped updates can exceed the bound by this factor, because their norms are rounded."""
+TRAINED_SHARE = 1 / 128
+"""A run's first update may move a trained model by this share of its norm."""
 _VARIANCE_MIN = np.finfo(np.float32).tiny
 
 
@@ -40,7 +42,11 @@ def shortening(norm: float, updates: float, usual: Statistics, recipe: Recipe = 
 
 
 def first_statistics(
-    vector: Vector, policy: SyncPolicy, earlier: Statistics | None = None
+    vector: Vector,
+    policy: SyncPolicy,
+    earlier: Statistics | None = None,
+    *,
+    is_trained: bool = False,
 ) -> Statistics:
     """Return the statistics of a run's first version, which no update has shown yet.
 
@@ -51,11 +57,13 @@ def first_statistics(
         vector: that version, shape ``(size,)``.
         policy: that of the job. A baseline keeps its definition, and gets no threshold either.
         earlier: the newest statistics of the run that is rolled back, which apply if they are less.
+        is_trained: the model has something to lose, so it gets ``TRAINED_SHARE`` of that threshold.
     """
     norm = norm_of(vector)
     if not (0 < norm < inf and policy.awaits_merge):
         return Statistics()
-    median = max(norm, 1.0) / RECIPE.weighing.norm_limit_medians
+    share = TRAINED_SHARE if is_trained else 1.0
+    median = share * max(norm, 1.0) / RECIPE.weighing.norm_limit_medians
     return Statistics(norm_median=min(median, (earlier and earlier.norm_median) or inf))
 
 

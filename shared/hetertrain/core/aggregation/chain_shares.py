@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-PASSING_MIN, PASSING_MAX = 0.25, 3.0
+PASSING_MIN, PASSING_MAX = 1 / 16, 3.0
 """So many usual updates' length passes in any case, of a chain on a job's first version and on a
 recent one. The second is what one clipped update may have."""
 VERSIONS_MAX = 1024
@@ -53,7 +53,9 @@ class ChainShares:
         base = chain.base_version
         since = [shares for made, shares in self.merged.items() if made > base]
         skipped = sum(end - start for start, end in self.skips if start >= base)
-        made = (version - base - skipped - len(since)) / chain.updates
+        # The first versions after the base make most of a correction.
+        rest = max(1 - (version - base - skipped - len(since)) / chain.updates, 0.0)
+        made = 0.0
         cells: dict[str, float] = {}
         for shares in (*since, beside):
             # The gateway's own earlier chain is one that this one continues.
@@ -62,8 +64,9 @@ class ChainShares:
             made += sum(share for gateway, share in shares.items() if gateway != chain.gateway)
         # A short move always passes, or a rarely connected cell would never count. The older the
         # model was at the base, the more of the move is the cell's own, and not a common error.
-        updates = PASSING_MIN + (PASSING_MAX - PASSING_MIN) * base / max(version, 1)
-        left = max(1 - made, updates * chain.usual_share)
+        age = base / max(version, 1)
+        updates = max(PASSING_MIN, PASSING_MAX * age * age * age)
+        left = max((1 - made) * rest * rest * rest, updates * chain.usual_share)
         return max(0.0, min(chain.fleet_share, left, 1 - sum(sorted(cells.values()))))
 
     def note(self, version: int, shares: Mapping[str, float]) -> None:

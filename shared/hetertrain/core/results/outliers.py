@@ -9,6 +9,7 @@ the targets, and negative for contrary ones. For accuracy it is Cohen's kappa.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, fields
 from math import inf, isfinite, sqrt
@@ -31,12 +32,19 @@ WEAK_SHARE, WEAK_FACTOR = 0.5, 3.0
 """Shares of the median agreement, and a multiple of the median error."""
 WEAK_USUAL_MIN = 0.75
 """Until the median is this high, a weak agreement may be of data that is yet to be learnt."""
-EXTREME_FACTOR = 1000.0
+EXTREME_FACTOR = 300.0
 """A node with this multiple of the median error does harm fast, and is judged from the start."""
 ALONE_FACTOR = 10.0
 """The multiple of the median error at which a node without an agreement differs."""
+GROSS_FACTOR = 1000.0
+"""Beyond this multiple, such a node counts as unrelated."""
+SERVED_SHARE = 0.25
+"""The model serves a node whose error is below this share of the median node's chance error."""
 SCORE_ERROR_MIN = 0.02
 """Of a score's ceiling: where most nodes have no error, one miss must not be a multiple of it."""
+STUCK_AGREEMENT_MAX = 0.002
+_REGRESSION = re.compile(r"(?<![a-z])(r?mse|mae|mape|l1|l2|huber|r_?2)(?![a-z])", re.IGNORECASE)
+"""By these metrics, an agreement so close to 0 shows a constant target, and not a single class."""
 _CEILINGS = (0.0, 1.0, 100.0)
 """Of a negated loss, a share or R², and a percentage."""
 
@@ -61,8 +69,14 @@ class Evidence:
     agreement: float | None = None
     usual_agreement: float | None = None
     """Both None: the node sent none, or the fleet's does not say anything yet."""
+    error: float = 0.0
+    """The distance of ``value`` from a perfect one."""
     is_worse: bool = False
     """Its error is above the median."""
+    is_stuck: bool = False
+    """No training can explain its targets, because they are constant or dwarf the outputs."""
+    is_gross: bool = False
+    """Its error is above ``GROSS_FACTOR`` medians."""
     differs: bool = False
     is_unrelated: bool = False
     """It differs, and the model's outputs are unrelated or contrary to its targets."""
@@ -125,7 +139,9 @@ def compare(
     for (result, value), error in zip(found, errors, strict=True):
         factor, own = error / max(usual_error, least), None
         differs, is_unrelated = factor > ALONE_FACTOR, False
-        if isinstance(result, Probed) and usual is not None:
+        if not isinstance(result, Probed):
+            is_unrelated = factor > max(GROSS_FACTOR, sqrt(worst_factor))
+        elif usual is not None:
             if usual >= USUAL_AGREEMENT_MIN or factor > EXTREME_FACTOR:
                 own = result.agreement
                 differs, is_unrelated = _judge(headline, own, usual, factor, worst_factor)
@@ -139,11 +155,20 @@ def compare(
             nodes=len(found),
             agreement=own,
             usual_agreement=None if own is None else usual,
+            error=error,
             is_worse=factor > 1,
+            is_stuck=own is not None and _is_stuck(headline, own),
+            is_gross=factor > GROSS_FACTOR,
             differs=differs,
             is_unrelated=is_unrelated,
         )
     return evidence
+
+
+def has_learnt(results: Iterable[Result]) -> bool:
+    """Tell whether a model's outputs are related to most of these nodes' targets."""
+    agreements = [each.agreement for each in results if isinstance(each, Probed)]
+    return bool(agreements) and median_low(agreements) >= USUAL_AGREEMENT_MIN
 
 
 def _with_own_score(headline: Headline, results: list[Result]) -> list[Result]:
@@ -201,12 +226,17 @@ def _judge(
     and by its error and the fleet's worst as multiples of the median error.
     """
     # A node with one class has no agreement, however well the model classifies it.
-    is_served = headline.direction == "max" and factor <= 1
+    is_served = (headline.direction == "max" and factor <= 1) or factor * (1 - usual) < SERVED_SHARE
+    is_served &= not _is_stuck(headline, own)
     has_none = own < UNRELATED_SHARE * max(usual, USUAL_AGREEMENT_MIN) and not is_served
     is_weak = usual >= WEAK_USUAL_MIN and own < WEAK_SHARE * usual and factor > WEAK_FACTOR
     # A node that is off by orders of magnitude drags the model away from its sound peers.
     may_be_victim = own > 0 and max(factor, ALONE_FACTOR) < sqrt(worst_factor)
     return has_none or is_weak, has_none and not may_be_victim
+
+
+def _is_stuck(headline: Headline, own: float) -> bool:
+    return abs(own) <= STUCK_AGREEMENT_MAX and _REGRESSION.search(headline.name) is not None
 
 
 def _errors(

@@ -1,4 +1,4 @@
-"""When a suspension rolls its job back, and to which version."""
+"""Who is suspended, when that rolls the job back, and to which version."""
 
 from dataclasses import replace
 from math import nan
@@ -9,12 +9,12 @@ from safetensors.numpy import save_file
 
 from hetertrain.core.frames import pack
 from hetertrain.core.results.evaluation import Headline, Result
-from hetertrain.core.results.outliers import Evidence, error_ratio
+from hetertrain.core.results.outliers import Evidence, Probed, error_ratio
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.evaluation import Candidate
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
-from hetertrain_cloud.evaluation.harm import due_rollback
+from hetertrain_cloud.evaluation.harm import Harm
 from hetertrain_cloud.evaluation.rounds import Entry, Rounds
 from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, Rollback, Suspect, write_rollbacks
 from tests.support.builders import make_state
@@ -47,8 +47,70 @@ def target(sound=1.0, best=3.0, newest=9.0, *, odd=ODD, earlier=(), first=0, is_
     }
     rounds = Rounds(entries, NEWEST, BEST, left_out=frozenset({"car-0"}))
     suspects = {"car-0": odd, "car-1": replace(ODD, num_unrelated=1, is_suspended=False)}
-    due = due_rollback(rounds, ERROR, suspects, earlier, first, lambda v: found.get(v, {}))
+    due = Harm(rounds, ERROR, suspects, earlier, first, lambda v: found.get(v, {})).due_rollback()
     return due and due.to
+
+
+def verdict(errors, *, cars=5, learnt=0.9, **odd):
+    """``errors`` are the other cars' on SOUND, BEST, PREVIOUS and NEWEST, and ``learnt`` is their
+    agreement with SOUND.
+    """
+    entries, names = {}, [f"car-{n}" for n in range(1, cars)]
+    for version, error in zip((SOUND, BEST, PREVIOUS, NEWEST), errors, strict=True):
+        said = {"metrics": {"m": error}, "agreement": learnt if version == SOUND else 0.9}
+        found = {name: Probed(node=name, **said) for name in names}
+        candidate = Candidate(request=1, version=version, blob="0" * 32)
+        entries[version] = Entry(candidate, "", 0, is_complete=True, results=found)
+    rounds = Rounds(entries, NEWEST, PREVIOUS, dict.fromkeys(["car-0", *names], 0.0))
+    suspects = {"car-0": replace(ODD, **{"is_suspended": False, "is_stalled": True} | odd)}
+    harm = Harm(rounds, ERROR, suspects, (), 0, lambda version: entries[version].results)
+    after = harm.verdicts()["car-0"]
+    return ("trial" if after.trial == "open" else "suspended") if after.is_suspended else "trains"
+
+
+STEADY, WORSE, DOUBLED, FALLING = (1, 1, 1, 1), (1, 1, 1, 1.3), (1, 2, 2, 2), (9, 4, 2, 1)
+ON_TRIAL = {"is_suspended": True, "trial": "open", "suspended_in": BEST}
+
+
+@pytest.mark.parametrize(
+    ("errors", "given", "wanted"),
+    [
+        (STEADY, {}, "trains"),
+        ((1, 0.9, 0.8, 0.7), {}, "trains"),
+        (WORSE, {}, "suspended"),
+        (WORSE, {"is_stalled": False}, "trains"),  # The model is learning the only bus.
+        (WORSE, {"is_stalled": False, "num_spans": 3}, "trial"),
+        (WORSE, {"cars": 300}, "trains"),
+        (DOUBLED, {"is_stalled": False, "cars": 300}, "suspended"),
+        (DOUBLED, {"num_unrelated": 1}, "trains"),
+        (FALLING, {"learnt": 0.0}, "trial"),
+        (STEADY, {"learnt": 0.0}, "trial"),  # The model has learnt nothing.
+        (FALLING, {"is_stalled": False}, "trains"),
+        (FALLING, {"cars": 12}, "trains"),
+        (DOUBLED, {"evidence": replace(EVIDENCE, agreement=0.03)}, "trial"),
+        (DOUBLED, {"evidence": replace(EVIDENCE, agreement=0.03), "trial": "passed"}, "suspended"),
+        ((1, 1, 1, 2), {"evidence": replace(EVIDENCE, version=PREVIOUS)}, "trains"),
+        (FALLING, ON_TRIAL, "trial"),
+        (FALLING, {"evidence": replace(EVIDENCE, is_gross=True), "cars": 12}, "suspended"),
+        ((9, 1, 1, 1), ON_TRIAL, "trains"),
+        ((9, 1, 1, 1), ON_TRIAL | {"suspended_in": PREVIOUS}, "trial"),
+        (FALLING, {"trial": "passed"}, "trains"),
+        (WORSE, {"trial": "passed"}, "suspended"),
+    ],
+)
+def test_an_unrelated_node_is_suspended_only_while_the_others_may_suffer(errors, given, wanted):
+    assert verdict(errors, **given) == wanted
+
+
+@pytest.mark.parametrize(("doubted", "best"), [((), NEWEST), (("car-0", "car-1"), BEST)])
+def test_nodes_that_may_be_faulty_have_no_say_in_the_best_version(doubted, best):
+    found = {BEST: results(9, 9, 1, 1, 1), NEWEST: results(1, 1, 1.1, 1.1, 1.1)}
+    entries = {
+        v: Entry(Candidate(request=0, version=v, blob="0" * 32), "", 0, True, each)
+        for v, each in found.items()
+    }
+    rounds = Rounds(entries, NEWEST, BEST, doubted=frozenset(doubted))
+    assert rounds.winner(ERROR) == best
 
 
 def test_a_job_goes_back_to_the_better_of_its_best_and_the_last_sound_version():

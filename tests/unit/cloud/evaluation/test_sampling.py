@@ -89,7 +89,7 @@ class Road:
             if self.plateau_at is None:
                 self.version += 1
                 model = replace(self.driver.machine.checkpoint, version=self.version)
-                on_nodes.count(SimpleNamespace(node=car.node, examples=1) for car in cars)
+                on_nodes.count([SimpleNamespace(node=car.node) for car in cars], self.version)
                 on_nodes.propose(Subject(model, "{}"), self.now, ends_sync=False)
             if self.gateway:
                 online["depot"] = replace(self.gateway, votes=(len(cars), 0))
@@ -154,7 +154,8 @@ def test_samples_reach_every_car_and_keep_buses_and_a_broken_car_in_view(make, c
     assert max(map(len, rounds)) <= 2 * SAMPLE_NODES + min(CHECKS_MAX, count / 5)
     assert max(road.open_hours.values()) <= 8
     assert BUSES | {BROKEN} <= rounds[-2]
-    assert road.on_nodes.watch.suspended == {BROKEN}
+    assert road.on_nodes.watch.doubted == {BROKEN}
+    assert not road.on_nodes.watch.suspended  # It does the others no harm.
     assert road.record.summary.sample.fleet == pytest.approx(count, rel=0.35)
     assert len(rounds[-2]) == pytest.approx(count * round_share(count, 3 * DAY), rel=0.5)
 

@@ -20,9 +20,11 @@ LAYOUT = ParameterLayout.of({"weight": np.zeros(SIZE, np.float32)}, ["weight"])
 WAYS = "direct", "bundle", "sums", "encoded", "chain"
 
 
-def cloud_at(value, layout=LAYOUT):
+def cloud_at(value, layout=LAYOUT, **more):
     first = Checkpoint(0, np.full(layout.size, value, np.float32), np.empty(0, np.int64))
-    cloud = new_machine(layout, first, SYNC_PRESETS["sap"], WeightPolicy(fleet_share=0.0), "")
+    cloud = new_machine(
+        layout, first, SYNC_PRESETS["sap"], WeightPolicy(fleet_share=0.0), "", **more
+    )
     cloud.is_apart = True
     return cloud
 
@@ -69,7 +71,8 @@ def test_late_work_is_shortened_to_the_trained_models_threshold(way, value, base
     train(cloud, [0.1] * versions)
     late = update_of(cloud, "late", 1000.0, base)
 
-    assert 0.02 < moved_by(cloud, carried(late, way, usual)) < 0.31
+    least = 0.006 if way == "chain" else 0.02  # A young chain gets a sixteenth of a usual update.
+    assert least < moved_by(cloud, carried(late, way, usual)) < 0.31
 
 
 def test_late_work_gives_the_same_bits_on_each_exact_way():
@@ -89,6 +92,14 @@ def test_a_runs_first_update_moves_the_model_by_its_norm_at_most(way):
     first = carried(update_of(cloud, "faulty", 1000.0), way, cloud.statistics[0])
 
     assert moved_by(cloud, first) == pytest.approx(2, rel=1e-3)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_runs_first_update_moves_a_trained_model_by_a_small_share_of_its_norm(way):
+    cloud = cloud_at(64 / SIZE**0.5, is_trained=True)
+    first = carried(update_of(cloud, "faulty", 1000.0), way, cloud.statistics[0])
+
+    assert moved_by(cloud, first) == pytest.approx(0.5, rel=1e-2)
 
 
 @pytest.mark.parametrize("place", [0, 1])

@@ -167,16 +167,18 @@ def train_directly(cloud, versions):
 
 
 @pytest.mark.parametrize(
-    ("versions", "share"), [(0, 0.5), (5, 0.5), (8, 0.2), (10, 0.025), (40, 0.025)]
+    ("versions", "share", "num_discounted"),
+    [(0, 0.5, 0), (2, 0.5, 0), (5, 0.125, 0), (10, 0.00625, 10), (40, 0.00625, 10)],
 )
-def test_a_chain_gets_what_the_fleet_has_left_of_its_correction(versions, share):
-    """At least a quarter of a usual update passes, and this move is as long as ten."""
+def test_a_chain_gets_what_the_fleet_has_left_of_its_correction(versions, share, num_discounted):
+    """At least a sixteenth of a usual update passes, and this move is as long as ten."""
     cloud = cloud_of(["direct", *(f"n{index}" for index in range(9))])
     train_directly(cloud, versions)
 
     made = cloud.handle(chain_of(turns(10), move=10 / SIZE**0.5), 0.0).new_version
 
     assert made.shares == {"a": pytest.approx(share, rel=1e-3)}
+    assert made.num_discounted == num_discounted
 
 
 @pytest.mark.parametrize("between", ["nothing", "restart", "power cut"])
@@ -196,13 +198,13 @@ def test_the_shares_of_cells_that_the_cloud_did_not_expect_add_up_to_one(between
 def test_more_of_a_chain_passes_the_older_the_model_was_at_its_base():
     shares = [ChainShares().divide([Chain("a", base, 10, 0.5, 0.1)], 100) for base in (0, 50, 90)]
 
-    assert [each["a"] for each in shares] == pytest.approx([0.025, 0.1625, 0.2725])
+    assert [each["a"] for each in shares] == pytest.approx([0.00625, 0.0375, 0.2187])
 
 
 def test_a_cell_that_connects_often_does_not_shut_out_one_that_connects_rarely():
     shares = ChainShares({version: {"often": 0.5} for version in range(1, 24)})
 
-    assert shares.divide([Chain("rarely", 0, 10, 0.5, 1.0)], 23) == {"rarely": 0.25}
+    assert shares.divide([Chain("rarely", 0, 10, 0.5, 1.0)], 23) == {"rarely": 0.0625}
 
 
 @pytest.mark.parametrize(

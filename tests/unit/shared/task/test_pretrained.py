@@ -1,0 +1,53 @@
+"""Which initial models count as trained, whether they come from a task or from a file."""
+
+import pytest
+import torch
+from torch import nn
+
+from hetertrain.ota.task_process import Built
+from hetertrain.task import build_model
+from hetertrain.task.pretrained import is_pretrained
+from hetertrain_cloud.aggregator.initial_model import from_file, from_task
+from tests.support.tasks.faulty_cars import FaultyCars
+
+REFERENCE = "tests.support.tasks.faulty_cars:FaultyCars"
+
+
+def layer(weights=None, *, is_frozen=False):
+    made = nn.Linear(4, 4)
+    if weights is not None:
+        made.weight.data = weights.clone()
+    return made.requires_grad_(not is_frozen)
+
+
+LOADED, ZEROS = torch.arange(16.0).reshape(4, 4), torch.zeros(4, 4)
+MODELS = {
+    "random": (lambda: [layer(), nn.LayerNorm(4), nn.Embedding(4, 4)], False),
+    "a head of zeros": (lambda: [layer(), layer(ZEROS)], False),
+    "a frozen backbone": (lambda: [layer(LOADED, is_frozen=True), layer()], False),
+    "loaded": (lambda: [layer(LOADED)], True),
+    "a new head": (lambda: [layer(LOADED), layer()], True),
+    "an adapter": (lambda: [layer(LOADED, is_frozen=True), layer(), layer(ZEROS)], True),
+}
+
+
+@pytest.mark.parametrize(("layers", "wanted"), MODELS.values(), ids=MODELS)
+def test_a_model_is_pretrained_if_training_can_spoil_loaded_weights(layers, wanted):
+    class Layers(FaultyCars):
+        def model(self):
+            return nn.Sequential(*layers())
+
+    model = build_model(task := Layers(), None)
+    before = torch.random.get_rng_state()
+
+    assert is_pretrained(task, model) is wanted
+    assert torch.equal(torch.random.get_rng_state(), before)
+
+
+@pytest.mark.parametrize(("is_loaded", "is_warm"), [(False, False), (True, False), (False, True)])
+def test_the_cloud_learns_it_from_a_task_and_from_a_packages_file(tmp_path, is_loaded, is_warm):
+    parameters, file = {"is_pretrained": is_loaded}, tmp_path / "initial.safetensors"
+    Built.of(FaultyCars, parameters).write(file, is_warm=is_warm)
+    built = from_task(REFERENCE, 7, print, parameters, file if is_warm else None)
+
+    assert built.is_pretrained is from_file(file).is_pretrained is (is_loaded or is_warm)
