@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 
 from hetertrain.errors import LogError, SignalError
 from hetertrain.logs.log import Log, Signal
@@ -41,6 +42,7 @@ _WORDS_MAX = 4
 """The longest spelling of a unit, such as ``meters per second squared``."""
 
 
+@lru_cache(maxsize=16_384)
 def unit_in_name(name: str) -> str:
     """Return the unit that a name ends in, if that ending can be nothing else."""
     for _, ending, unit in _endings(name):

@@ -129,7 +129,8 @@ def read_trips(
     for each in (reports := [*left_out, *without_repeats(skipped)]):
         report(each)
     if not trips:
-        wrong = [each.skipped for each in results if each.facts.get("lacks_signal")]
+        named_first = sorted(results, key=lambda each: not each.file.qualifiers)
+        wrong = [each.skipped for each in named_first if each.facts.get("lacks_signal")]
         if wrong and all(each.reason and not each.is_ambiguous for each in skipped):
             raise _signal_error(wrong, request.names)
         raise _no_trip_error(source, skipped, left_out)

@@ -145,6 +145,8 @@ def test_joined_files_follow_changes_and_a_damaged_one_costs_only_its_drive(tmp_
         write(tmp_path / f"{n}" / "gps.csv", 40, rate=1, column="speed")
     with pytest.raises(SignalError, match="put each file's name first"):
         read_trips(tmp_path, ["z", "speed"], rate=5)
+    with pytest.raises(SignalError, match=r"gps\.csv: .* did you mean gps\.speed"):
+        read_trips(tmp_path, ["gps.sped"], rate=5)
     assert len(read_trips(tmp_path, ["acc.z", "gps.speed"], rate=5)) == 2
     write(tmp_path / "1" / "gps.csv", 70, rate=1, column="speed")
     (tmp_path / "2" / "gps.csv").write_bytes(b"")
