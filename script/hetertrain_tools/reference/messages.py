@@ -17,7 +17,7 @@ from typing import Any
 import hetertrain
 from hetertrain.core import frames, messages
 from hetertrain.core.description import ModelDescription
-from hetertrain.core.reasons import Code, Refusal
+from hetertrain.core.reasons import Code, OffsetFailure, Refusal
 from hetertrain.core.results.pooling import Kind, Statistic
 from hetertrain.core.rules.recording import Status
 from hetertrain.ota import difference
@@ -136,7 +136,7 @@ UNSPOKEN = {
 }
 ENUMERATIONS: tuple[type[Enum], ...] = (
     *(messages.Mode, messages.Need, messages.Outcome, messages.Reason),
-    *(Code, Refusal, Status, Cause, Kind, Standing, ReasonCode, Reference),
+    *(Code, Refusal, OffsetFailure, Status, Cause, Kind, Standing, ReasonCode, Reference),
 )
 FORMATS = (ModelDescription, Statistic, Window, Paired)
 """Classes whose docstrings specify the bytes of a field or a file."""

@@ -45,6 +45,15 @@ class Code(StrEnum):
     """A gateway's local trainer has ended."""
 
 
+class OffsetFailure(StrEnum):
+    """Why a vehicle trains a head without the class offset; ``NodeState.offset_failure``."""
+
+    COMPILED = "compiled"
+    """Compiled code hides the loss, or which head it trains."""
+    TENSORS = "tensors"
+    """The loss's tensors do not support the offset. The vehicle's log names the exception."""
+
+
 class Refusal(StrEnum):
     """Why a vehicle declines a job; a value of ``NodeState.refusals``."""
 

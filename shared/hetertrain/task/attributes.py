@@ -7,12 +7,14 @@ they may own files, threads or a whole data set.
 
 from __future__ import annotations
 
+import random
 from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
-from copy import copy
+from copy import copy, deepcopy
 from typing import Any
 
-from torch import Tensor, nn
+import numpy as np
+from torch import Generator, Tensor, nn
 
 DEPTH_MAX, ITEMS_MAX = 4, 1024
 """Deeper or larger containers hold data, and are not searched for tensors."""
@@ -22,6 +24,7 @@ _SCALARS = frozenset((bool, int, float, str, type(None)))
 _CONTAINERS = (dict, list, tuple, set, deque)
 _MUTABLE = (dict, OrderedDict, defaultdict, Counter, list, set, deque)
 """Other subclasses may refuse changes, as Hugging Face's model outputs do."""
+_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, Generator)
 
 
 class AttributeCopy:
@@ -79,6 +82,16 @@ class AttributeCopy:
                 self._contents.append((value, copy(value)))
             for each in value.values() if isinstance(value, dict) else value:
                 self._record(each, depth - 1)
+
+
+def give_copies(owner: object) -> None:
+    """Give an object copies of its containers and random generators, to change as it likes."""
+    attributes = vars(owner)
+    for name in attributes.keys() - TORCH_ATTRIBUTES:
+        if type(attributes[name]) in (list, dict, set, deque):
+            attributes[name] = copy(attributes[name])
+        elif isinstance(attributes[name], _GENERATORS):
+            attributes[name] = deepcopy(attributes[name])
 
 
 def leaves_of(value: object, depth: int = DEPTH_MAX) -> Iterator[Any]:

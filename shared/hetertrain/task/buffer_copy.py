@@ -22,12 +22,11 @@ COPIED_BYTES_MAX = 4 << 20
 class BufferCopy:
     """A model's buffers and plain attributes as they were before one step."""
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, room_bytes: int = COPIED_BYTES_MAX) -> None:
         modules = list(model.modules())
         self._attributes = AttributeCopy(modules)
         buffers = [(m, name, each) for m in modules for name, each in m._buffers.items()]
         self._copies: dict[Tensor, Tensor] = {}
-        room_bytes = COPIED_BYTES_MAX
         for tensors in ([each for _, _, each in buffers], self._attributes.tensors):
             for each in sorted(filter(_is_copyable, tensors), key=lambda each: each.nbytes):
                 if each not in self._copies and each.nbytes <= room_bytes:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import random
 import sys
+import threading
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
-from contextvars import ContextVar
 from copy import copy
 from typing import Any
 
@@ -24,7 +24,8 @@ from hetertrain.errors import TrainError
 
 AUTO = "auto"
 NUMPY_SEEDS = 1 << 32
-_stays_on_device = ContextVar("stays_on_device", default=False)
+_thread = threading.local()
+"""Has ``stays_on_device``. Compiled code traces hooks, and could not read a ``ContextVar``."""
 
 
 def find_device(name: str) -> str:
@@ -66,7 +67,7 @@ def map_tensors(
         case torch.Tensor():
             return change(value)
         case dict() | UserDict():  # Hugging Face's batches and outputs are read by attribute, too.
-            same = copy(value)
+            same = {} if type(value) is dict else copy(value)  # Compiled code cannot trace a copy.
             for key, each in value.items():
                 same[key] = map_tensors(change, each, other)
             return same
@@ -87,10 +88,11 @@ def called_from_processor(model: nn.Module) -> Iterator[None]:
     device = device_of(model)
 
     def take(_model: nn.Module, inputs: Any, named: Any) -> Any:
-        return None if _stays_on_device.get() else (move(inputs, device), move(named, device))
+        stays = getattr(_thread, "stays_on_device", False)
+        return None if stays else (move(inputs, device), move(named, device))
 
     def give(_model: nn.Module, _inputs: Any, output: Any) -> Any:
-        return None if _stays_on_device.get() else move(output, "cpu")
+        return None if getattr(_thread, "stays_on_device", False) else move(output, "cpu")
 
     with model.register_forward_pre_hook(take, with_kwargs=True), model.register_forward_hook(give):
         yield
@@ -99,11 +101,11 @@ def called_from_processor(model: nn.Module) -> Iterator[None]:
 @contextmanager
 def called_on_device(model: nn.Module) -> Iterator[torch.device]:
     """Suspend ``called_from_processor`` for code that moves its batches to the yielded device."""
-    token = _stays_on_device.set(True)
+    before, _thread.stays_on_device = getattr(_thread, "stays_on_device", False), True
     try:
         yield device_of(model)
     finally:
-        _stays_on_device.reset(token)
+        _thread.stays_on_device = before
 
 
 def seed_rng(seed: int, *, seeds_devices: bool = True) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import NamedTuple
@@ -288,7 +289,7 @@ def test_the_class_offset_follows_the_formulas(version: int, fleet: list, smooth
     for _ in range(order.steps):
         x[:] = torch.from_numpy(rng.normal(size=(16, 5)))
         labels[:] = torch.from_numpy(rng.choice(4, 16, p=[0.1, 0.2, 0.7, 0]))
-        loss = offset.observe(step)
+        loss = offset.observe(step, nullcontext)
 
         z, hard, known = model(x).detach().numpy(), np.eye(4)[labels.numpy()], q > 0
         counts += hard.sum(0)

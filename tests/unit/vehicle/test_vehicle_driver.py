@@ -458,6 +458,14 @@ def test_the_heartbeat_says_whether_the_learning_rate_is_collapsed(tmp_path: Pat
         assert driver.uplink.state.rate_collapsed_after == after
 
 
+def test_the_heartbeat_says_why_the_class_offset_is_off(tmp_path: Path) -> None:
+    driver, _ = at_work(tmp_path, Wire())
+    for failure in ("compiled", None):
+        driver.trained(Trained(steps=1, seconds=0.1, offset_failure=failure), 2.0)
+        driver.report()
+        assert driver.uplink.state.offset_failure == failure
+
+
 def test_a_gateways_forged_version_binds_a_restarted_vehicle_only_in_that_cell():
     notes = {}
     store = SimpleNamespace(noted=notes.get, note=lambda k, text, **_: notes.update({k: text}))

@@ -6,13 +6,11 @@ It uses neither the training data nor the loss, so it cannot move an iterator or
 
 from __future__ import annotations
 
-import random
-from collections import UserDict, deque
+from collections import UserDict
 from collections.abc import Mapping
-from copy import copy, deepcopy
+from copy import copy
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -20,12 +18,11 @@ from hetertrain.core.results.evaluation import Result, choose_headline
 from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.results.outliers import AGREEMENT, agreement
 from hetertrain.task import Node, Task, evaluate
-from hetertrain.task.attributes import TORCH_ATTRIBUTES, AttributeCopy
+from hetertrain.task.attributes import AttributeCopy, give_copies
 from hetertrain.task.device import called_from_processor
 
 SECONDS_MAX = 10.0
 """An evaluation that took longer is not repeated."""
-_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 
 
 def probe(
@@ -51,7 +48,7 @@ def probe(
     try:
         stand_in = copy(task)
         for owner in (stand_in, *model.modules()):
-            _detach(owner)
+            give_copies(owner)
         with model.register_forward_hook(mixer), called_from_processor(model):
             chance = evaluate(stand_in, model, node)[0][headline.name]
     except Exception:  # the user's code may raise anything, above all on mixed outputs
@@ -60,16 +57,6 @@ def probe(
         attributes.restore()
     found = agreement(headline, value, chance) if mixer.has_mixed else None
     return {} if found is None else {AGREEMENT: found}
-
-
-def _detach(owner: object) -> None:
-    """Give an object copies of its containers and random generators, to change as it likes."""
-    attributes = vars(owner)
-    for name in attributes.keys() - TORCH_ATTRIBUTES:
-        if type(attributes[name]) in (list, dict, set, deque):
-            attributes[name] = copy(attributes[name])
-        elif isinstance(attributes[name], _GENERATORS):
-            attributes[name] = deepcopy(attributes[name])
 
 
 class _Mixer:

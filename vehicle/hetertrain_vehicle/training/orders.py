@@ -13,6 +13,7 @@ from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain_vehicle.training.batch_norm.holding import holding
+from hetertrain_vehicle.training.repeating import repeating
 from hetertrain_vehicle.training.trainer import Trainer
 
 
@@ -51,10 +52,11 @@ def train_order(
     started, cpu_started = time.monotonic(), time.process_time()
     loss, losses, norms = 0.0, list[float](), trainer.batch_norms
     plain = trainer.step_skipping if skips else trainer.step_strictly
+    repeats = partial(repeating, trainer)
     held = holding(trainer.model, list(norms.modules.values()), plain, norms.rules)
     with held if norms.are_fixed else nullcontext(plain) as step:
         while len(losses) < command.steps and not is_interrupted():
-            losses.append(norms.observe(partial(trainer.classes.observe, step)))
+            losses.append(norms.observe(partial(trainer.classes.observe, step, repeats), repeats))
             loss += losses[-1]
     seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
     integers = trainer.write(vector)
@@ -71,6 +73,7 @@ def train_order(
         moments=trainer.moment.pop_summary(),
         batch_norm=norms.report,
         classes=trainer.classes.report,
+        offset_failure=trainer.classes.failure,
         cpu_seconds=cpu_seconds,
         rate_collapsed_after=trainer.rate_collapsed_after,
     )

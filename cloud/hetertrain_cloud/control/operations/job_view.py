@@ -10,6 +10,7 @@ from math import inf
 
 from sqlalchemy import func, select
 
+from hetertrain.core.classes.failures import offset_warnings
 from hetertrain.core.results.collapse import collapse_warnings
 from hetertrain.core.results.divergence import Score
 from hetertrain.core.results.evaluation import NAMED_MAX, Headline
@@ -141,6 +142,7 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
     with plane.database.read() as transaction:
         replaced_by = replacement_of(transaction, job)
         about_depots = [] if version else depot_warnings(transaction, job)
+    states = [each for each in plane.live.states() if each.job == job.name]
     return JobShown.of(
         job,
         coverage=coverage,
@@ -185,9 +187,8 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
             *about_depots,
             *history.warnings(plane.key_holders),
             *_pending(job, history),
-            *collapse_warnings(
-                s.rate_collapsed_after for s in plane.live.states() if s.job == job.name
-            ),
+            *collapse_warnings(each.rate_collapsed_after for each in states),
+            *offset_warnings(each.offset_failure for each in states),
             *_quorum_warnings(job, split),
             *(() if top is None else far_behind(history, top, top)),
             *dominated(job.name, of_newest),

@@ -32,15 +32,8 @@ from hetertrain_vehicle.rules.privacy import PrivacyRules
 
 UNDISCLOSED = (
     *("label", "metrics", "steps", "step_seconds", "train_failures", "budgets", "rss_mib"),
-    *(
-        "latitude",
-        "longitude",
-        "votes",
-        "skipped_batches",
-        "skip_cause",
-        "skipped_data",
-        "rate_collapsed_after",
-    ),
+    *("latitude", "longitude", "votes", "skipped_batches", "skip_cause", "skipped_data"),
+    *("rate_collapsed_after", "offset_failure"),
 )
 """Fields of a heartbeat that depend on the vehicle's data or signals."""
 TOLERANCE = 1 + 1e-9

@@ -167,6 +167,22 @@ def test_skipped_batches_are_reported(bench):
     assert "1 vehicle has skipped bad batches: car-2." in str(asked(bench))
 
 
+def test_a_jobs_status_counts_the_vehicles_that_have_given_up_the_class_offset(bench):
+    (client := bench.client()).post("/api/v1/jobs", json=JOB)
+
+    def warnings_after(car, **said):
+        bench.plane.live.see(make_state(car, job="fleet", **said))
+        return str(client.get("/api/v1/jobs/fleet").json()["warnings"])
+
+    assert "offset" not in warnings_after("car-0", steps=8, offset_failure="of-a-later-release")
+    assert "off on 1 vehicle," in warnings_after("car-1", steps=8, offset_failure="tensors")
+    assert "off on 2 vehicles," in warnings_after("car-2", steps=8, offset_failure="tensors")
+    assert "off on 2 vehicles," in warnings_after("car-2", is_online=False)
+    assert "off on 2 vehicles," in warnings_after("car-2", steps=0)
+    assert "off on 1 vehicle," in warnings_after("car-2", steps=8)
+    assert "outside compiled code" in warnings_after("car-2", steps=9, offset_failure="compiled")
+
+
 def test_a_jobs_status_warns_of_a_collapsed_rate_until_its_vehicles_train_with_another(bench):
     (client := bench.client()).post("/api/v1/jobs", json=JOB)
 

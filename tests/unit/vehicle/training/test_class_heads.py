@@ -29,6 +29,7 @@ IMAGES = torch.randn(8, 3, 4, 4, generator=torch.Generator().manual_seed(1))
 TOKENS = torch.randint(1, 20, (8, 5), generator=torch.Generator().manual_seed(2))
 FEW = torch.arange(40).view(8, 5) % 8 == 0
 """A mask that keeps fewer tokens than the batch has examples."""
+LENGTHS = torch.tensor([5, 1, 2, 3, 4, 5, 2, 3])
 needs_stances = pytest.mark.skipif(
     not hasattr(torch.compiler, "set_stance"), reason="this PyTorch cannot suspend compiled code"
 )
@@ -68,6 +69,11 @@ CLASSIFIERS = {
     "last token's logits": lambda m: m.head(m.tokens())[torch.arange(8), torch.full((8,), 4)],
     "last output": lambda m: m.head(m.sequence()[0][-1]),
     "last state": lambda m: m.head(m.sequence()[1].squeeze(0)),
+    "last valid output": lambda m: m.head(m.sequence()[0][LENGTHS - 1, torch.arange(8)]),
+    "last valid logits": lambda m: m.head(m.sequence()[0])[LENGTHS - 1, torch.arange(8)],
+    "last step's logits": lambda m: m.head(m.sequence()[0])[-1],
+    "mean over time": lambda m: m.head(m.sequence()[0]).mean(0),
+    "peak over time": lambda m: m.head(m.sequence()[0]).max(0).values,
     "some rows": lambda m: m.pixels().mean((2, 3))[:8][torch.arange(8)],
     "two views": lambda m: m.head(torch.cat([m.stem(v).mean((2, 3)) for v in IMAGES.split(4)])),
 }
@@ -122,6 +128,18 @@ def test_heads_that_take_turns_are_both_known():
     assert trainer.classes.heads == {HEAD: 4, "other.weight": 4}
 
 
+def test_logits_that_share_a_temperature_with_a_head_are_not_taken_for_its_own():
+    def loss(net, _x, y):
+        heat, rows = net.heat, net.rows()
+        return cross_entropy(net.head(rows) / heat, y) + cross_entropy(rows[:, :4] / heat, 3 - y)
+
+    def model():
+        (net := Parts()).heat = nn.Parameter(torch.tensor(2.0))
+        return net
+
+    assert turn(start(loss, model), 4).classes == turn(start(), 4).classes
+
+
 def test_no_more_heads_are_reported_than_an_update_can_carry():
     trainer = start(
         lambda heads, x, y: sum(cross_entropy(head(x), y) for head in heads),
@@ -156,6 +174,8 @@ OTHERS = {
     "few tokens": lambda m: skewed(m.head(m.tokens())[FEW]),
     "few flattened tokens": lambda m: skewed(m.head(m.tokens()).view(-1, 4)[FEW.flatten()]),
     "few features": lambda m: skewed(m.head(m.tokens()[FEW])),
+    "chosen tokens": lambda m: skewed(m.head(m.tokens()[(TOKENS > 5).nonzero(as_tuple=True)])),
+    "time steps": lambda m: skewed(m.head(m.sequence()[0]).flatten(0, 1)),
     "tokens in a perceptron": lambda m: skewed(m.head(m.hidden(m.tokens().view(-1, 8)).relu())),
     "one text's tokens": lambda m: skewed(m.head(m.tokens())[0]),
     "vocabulary": lambda m: skewed(m.wide(m.rows())),
@@ -168,11 +188,11 @@ OTHERS = {
 }
 
 
-def assert_left_alone(trainer):
+def assert_left_alone(trainer, failure=None):
     """The first versions offset any head that is found, whatever its name."""
     report, found = turn(trainer, 3, version=0, classes={}), gradient(trainer.model)
 
-    assert (report.classes, trainer.classes.heads) == ({}, {})
+    assert (report.classes, trainer.classes.heads, report.offset_failure) == ({}, {}, failure)
     assert found.equal(gradient_of(trainer.model, lambda net: trainer.task.loss(net, (X, Y))))
 
 
@@ -231,21 +251,47 @@ def test_a_compiled_model_gets_the_offset_and_stays_compiled(backend):
 
 @needs_stances
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["eager", "aot_eager"])
-def test_a_loss_in_compiled_code_gets_the_offset(backend):
+def test_a_compiled_model_whose_layers_are_as_wide_as_its_head_gets_the_offset():
+    def model():
+        return torch.compile(nn.Sequential(nn.Linear(6, 4), nn.Linear(4, 4)), backend="aot_eager")
+
     torch.compiler.reset()
-    loss = torch.compile(
-        lambda net, x, y: cross_entropy(net(x), y), backend=backend, fullgraph=True
-    )
-    trainer = start(loss)
+    trainer = start(model=model)
 
-    turn(trainer, 3)
+    report, found = turn(trainer, 3, ["1.weight"]), gradient(trainer.model)
 
-    found, model = gradient(trainer.model), trainer.model
-    # The second step runs compiled, and its labels count only if the backend shows the loss.
-    offsets = offset_of(labels=16), offset_of(labels=24)
-    expected = [gradient_of(model, lambda net, o=each: mixed(net(X), Y, o)) for each in offsets]
-    assert any(found.allclose(each, atol=1e-6) for each in expected)
+    assert (set(report.classes), report.offset_failure) == ({"1.weight"}, None)
+    values = offset_of(labels=16)  # The first step has only shown that it needs a repeat.
+    assert_close(found, gradient_of(trainer.model, lambda net: mixed(net(X), Y, values)))
+
+
+def twins(net, _x, y):
+    both = torch.compile(lambda m: (m.head(m.rows()), m.other(m.rows())), backend="aot_eager")
+    return sum(cross_entropy(logits, y) for logits in both(net))
+
+
+def within(logits):
+    loss = torch.compile(lambda net: skewed(logits(net)), backend="aot_eager", fullgraph=True)
+    return lambda net, _x, _y: loss(net)
+
+
+@needs_stances
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("loss", "failure"),
+    [
+        (lambda: within(lambda m: m.head(m.rows())), "compiled"),
+        (lambda: twins, "compiled"),
+        (lambda: within(lambda m: m.head(m.tokens()).view(-1, 4)), None),
+    ],
+    ids=["loss", "two alike heads", "tokens"],
+)
+def test_a_head_that_compiled_code_hides_is_left_alone_and_reported(loss, failure):
+    torch.compiler.reset()
+    trainer = start(loss(), Parts)
+
+    assert_left_alone(trainer, failure)
+    assert turn(trainer, offsets_classes=False).offset_failure is None
 
 
 @needs_stances

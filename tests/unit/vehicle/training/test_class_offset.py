@@ -336,6 +336,7 @@ def test_tensors_that_do_not_support_the_offset_train_without_it():
     report = turn(trainer, 2)
 
     assert (report.steps, report.skipped_batches, report.classes) == (2, 0, {})
+    assert report.offset_failure == "tensors"
     assert_offset(trainer, torch.zeros(4))
 
 

@@ -62,6 +62,12 @@ class Drawn:
         raise TypeError(f"{type(value).__name__} cannot be copied safely")
 
 
+def copy_if_possible(batch: Batch) -> Batch:
+    """Return a copy of a batch, or the batch itself if it has unknown objects."""
+    same = Drawn(batch, (), ()).copy()
+    return batch if same is None else same
+
+
 class Replay:
     """The batches of the present attempt at a step, and those that the next attempt begins with."""
 

@@ -34,7 +34,13 @@ from hetertrain.task.failures import cause_of, causes, code_of, summarise
 from hetertrain.task.redaction import machine_fault, redacted_cause
 from hetertrain_vehicle.training.bad_batches.guard import BAD_GRADIENT, StepGuard
 from hetertrain_vehicle.training.bad_batches.libraries import LibraryState
-from hetertrain_vehicle.training.bad_batches.replay import KEPT_BYTES_MAX, Drawn, Pattern, Replay
+from hetertrain_vehicle.training.bad_batches.replay import (
+    KEPT_BYTES_MAX,
+    Drawn,
+    Pattern,
+    Replay,
+    copy_if_possible,
+)
 from hetertrain_vehicle.training.bad_batches.task_attributes import TaskAttributes
 from hetertrain_vehicle.training.batches import Batches, Unreadable
 
@@ -72,7 +78,8 @@ class Skipping:
         self._guard: StepGuard | None = None
         """The guard of the present attempt; None outside ``step``."""
         self._replay, self._before_success = Replay(), TaskAttributes(task)
-        self._probed: Iterator[Drawn] | None = None
+        self._given: Iterator[Batch] | None = None
+        self._copies: list[Batch] | None = None
         self._probe_seconds = 0.0
         self._keeps = self._is_private = self._is_compiled = False
         self._has_trained = self._scale_has_fitted = False
@@ -92,13 +99,15 @@ class Skipping:
         return self
 
     def __next__(self) -> Batch:
-        if self._probed is not None:
-            return move(next(self._probed).copy(), self._device)
+        if self._given is not None:
+            return move(next(self._given), self._device)
         try:
             drawn = self._replay.waiting.popleft() if self._replay.waiting else self._draw()
             if self._guard and self._has_own_step and drawn.pattern not in self._harmless:
                 self._guard.copy_weights()
             self._passes_at_draw = self._guard.num_passes if self._guard else 0
+            if self._copies is not None and len(self._copies) < GROUP_MAX:
+                self._copies.append(copy_if_possible(drawn.batch))
             is_watched = self._guard or self._keeps
             batch = self._replay.use(drawn, keeps=self._keeps) if is_watched else drawn.batch
             return move(batch, self._device)
@@ -143,6 +152,24 @@ class Skipping:
         return count, cause if count else ""
 
     @contextmanager
+    def copying(self) -> Iterator[list[Batch]]:
+        """Yield a list that receives copies of the first batches of the block's last attempt."""
+        outer, self._copies = self._copies, [] if self._copies is None else self._copies
+        try:
+            yield self._copies
+        finally:
+            self._copies = outer
+
+    @contextmanager
+    def given(self, batches: Iterator[Batch]) -> Iterator[None]:
+        """Let the block draw these batches in place of the task's data."""
+        self._given = batches
+        try:
+            yield
+        finally:
+            self._given = None
+
+    @contextmanager
     def _watching(self, *, is_private: bool) -> Iterator[None]:
         self._is_private, self._probe_seconds = is_private, 0.0
         self._keeps = self._has_own_step and not (is_private or self._is_compiled)
@@ -156,6 +183,8 @@ class Skipping:
         """Return the loss of one attempt, or None after it has failed and was rolled back."""
         guard = StepGuard(self._task, self._model, is_compiled=self._is_compiled)
         self._guard, self._is_fatal, rollback = guard, False, trainer.checkpoint()
+        if self._copies:
+            self._copies.clear()
         try:
             with guard.applied(is_private=self._is_private):
                 loss = trainer.step()
@@ -207,9 +236,9 @@ class Skipping:
         is_compiled = self._guard and self._guard.is_compiled
         if not are_kept or is_compiled or self._probe_seconds > PROBE_SECONDS_MAX:
             return None
-        self._probed, rollback, began = cycle(batches), trainer.checkpoint(), monotonic()
+        copies, rollback, began = map(Drawn.copy, cycle(batches)), trainer.checkpoint(), monotonic()
         try:
-            with StepGuard(self._task, self._model).probing(len(batches)):
+            with self.given(copies), StepGuard(self._task, self._model).probing(len(batches)):
                 trainer.step()
         except Exception as error:  # the user's code may raise anything
             if not _is_skippable(error):
@@ -217,7 +246,7 @@ class Skipping:
             return error
         finally:
             rollback()
-            self._probed, self._probe_seconds = None, self._probe_seconds + monotonic() - began
+            self._probe_seconds += monotonic() - began
         batches[0].is_sound |= len(batches) == 1
         return None
 

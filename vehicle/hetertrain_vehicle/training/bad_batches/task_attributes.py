@@ -30,6 +30,14 @@ class TaskAttributes:
         owners = [getattr(each, "__dict__", {}) for each in (task, *meters)]
         self._owners = [(own, {k: _shallow(each) for k, each in own.items()}) for own in owners]
 
+    def restore(self) -> None:
+        """Restore the values of the small tensors, and the attributes of the meters."""
+        for tensor, values in self._copies:
+            if not tensor.equal(values):
+                tensor.data.copy_(values)
+        for attributes, before in self._owners[1:]:
+            attributes.update(before)
+
     def restore_spoiled(self) -> None:
         """Restore or delete each attribute that has got NaN or infinity since."""
         for tensor, values in self._copies:

@@ -14,7 +14,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
-from torch.overrides import TorchFunctionMode
 
 from hetertrain.core.batch_norm.evidence import misfitting_channel
 from hetertrain.core.batch_norm.layers import FIXED, layers_of
@@ -31,7 +30,13 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import TrainCommand
 from hetertrain.core.recipe import RECIPE
 from hetertrain.task import COMPILED
-from hetertrain.task.device import uncompiled
+from hetertrain_vehicle.training.observing import (
+    BACKWARD,
+    BATCH_NORM,
+    CompiledCode,
+    Observed,
+    Repeating,
+)
 
 PAUSE_STEPS_MIN, PAUSE_STEPS_MAX, PAUSE_SHARE = 16, 512, 0.25
 """Between two measurements lies this share of a trainer's steps so far, within these bounds."""
@@ -72,13 +77,17 @@ class BatchNorms:
         """Measure on the next version, as after the start of a vehicle."""
         self._steps = self._due_at = 0
 
-    def observe(self, step: Callable[[], float]) -> float:
+    def observe(self, step: Callable[[], float], repeating: Repeating) -> float:
         """Make a ``step``, measure it if that is due, and return its loss."""
         self._steps += 1
         if self._measured is None:
             return step()
-        with uncompiled(), _Inputs(self.modules, are_fixed=self.are_fixed) as inputs:
+        inputs, compiled = _Inputs(self.modules, are_fixed=self.are_fixed), CompiledCode()
+        with repeating() as repeat, Observed({BATCH_NORM: inputs, BACKWARD: compiled}):
             loss = step()
+        if compiled.has_run and inputs.unseen:
+            inputs = _Inputs(self.modules, are_fixed=self.are_fixed)
+            repeat({BATCH_NORM: inputs})
         self._measured.append(inputs.batches())
         if len(self._measured) == 2:
             self.report, self._measured = self._summarise(*self._measured), None
@@ -106,11 +115,10 @@ class BatchNorms:
         return misfitting_channel(found, fixed) is None
 
 
-class _Inputs(TorchFunctionMode):
+class _Inputs:
     """Notes the mean and the variance of the layers' inputs during one step."""
 
     def __init__(self, modules: dict[str, Any], *, are_fixed: bool) -> None:
-        super().__init__()
         self._are_fixed = are_fixed
         self._names = {
             id(each.running_mean): name
@@ -118,28 +126,22 @@ class _Inputs(TorchFunctionMode):
             if each.running_mean is not None and _is_marked(each) == are_fixed
         }
         self._calls: dict[str, list[Batches]] = {}
+        self.unseen = set(self._names.values())
+        """The layers that have not been called."""
 
-    def __torch_function__(
-        self,
-        function: Callable[..., Any],
-        _types: object,
-        args: tuple[Any, ...] = (),
-        kwargs: dict[str, Any] | None = None,
-    ) -> object:
-        result = function(*args, **(kwargs or {}))
-        if function is nn.functional.batch_norm and not torch.compiler.is_compiling():
-            self._note(args[0], args[1], kwargs or {})
-        return result
-
-    def _note(self, inputs: Tensor, running_mean: Tensor | None, options: dict[str, Any]) -> None:
+    def __call__(self, _result: Tensor, *arguments: Any) -> None:
+        if len(arguments) < 7:  # A task has called ``torch.batch_norm`` itself, with keywords.
+            return
+        inputs, _, _, running_mean, _, is_training, momentum = arguments[:7]
         if (name := self._names.get(id(running_mean))) is None or inputs.numel() <= inputs.size(1):
             return
+        self.unseen.discard(name)
         is_raw = torch.is_grad_enabled() and not inputs.requires_grad
         if self._are_fixed:
             # The inputs of later layers rightly move away from fixed statistics during training.
             is_wanted = is_raw or next(iter(self._calls), name) == name
         else:
-            is_wanted = bool(options.get("training") and options.get("momentum"))
+            is_wanted = bool(is_training and momentum)
         if is_wanted:
             wide = inputs.detach().to(torch.promote_types(inputs.dtype, torch.float32))
             variance, mean = torch.var_mean(wide, [0, *range(2, wide.ndim)])

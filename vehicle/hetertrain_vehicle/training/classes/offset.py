@@ -3,34 +3,47 @@
 A step is watched for calls of the loss function itself, so the task and its model stay unchanged.
 Only the gradient follows the offset. The loss keeps its value, and so compares with that of other
 steps, with or without an offset.
+
+Compiled code hides how it has made its logits, so a step with it is repeated once without
+compilation, to find the heads. A loss within compiled code cannot be reached, which is reported.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import dataclass, field
-from functools import partial
+from itertools import compress
+from math import log1p
 from typing import Any
 
-import numpy as np
-import torch
 from torch import Tensor, nn
-from torch.nn import functional
-from torch.overrides import TorchFunctionMode
 
 from hetertrain.core.batch_norm.evidence import NODES_MIN
-from hetertrain.core.classes.shares import Shares, decode_shares, encode_shares
+from hetertrain.core.classes.shares import decode_shares, encode_shares
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.core.messages import HEAD_CHARACTERS_MAX, HEADS_MAX, TrainCommand
+from hetertrain.core.reasons import OffsetFailure
 from hetertrain.logging import get_logger
 from hetertrain.task import COMPILED
-from hetertrain.task.device import uncompiled
 from hetertrain_vehicle.training.classes.cross_entropy import Counts, CrossEntropy
-from hetertrain_vehicle.training.classes.heads import head_parameters, scores_positions
+from hetertrain_vehicle.training.classes.heads import (
+    head_parameters,
+    last_parameters,
+    scores_positions,
+)
+from hetertrain_vehicle.training.observing import (
+    BACKWARD,
+    CROSS_ENTROPY,
+    NLL_LOSS,
+    CompiledCode,
+    Observed,
+    Observers,
+    Repeat,
+    Repeating,
+)
 
 SEARCH_STEPS = 2
-"""Watching slows a step down. Without a head so far, only so many are watched on each version."""
+"""So many steps on each version search for heads. Without one, the others go unobserved."""
 
 
 @dataclass(slots=True)
@@ -39,23 +52,20 @@ class _Use:
 
     counts: list[Counts] = field(default_factory=list)
     """Of each call. They count only once the step has succeeded."""
-    offset: Shares | None = None
+    offset: list[float] | None = None
     """All calls get the first one's, as mixup and an optimiser's closure need."""
 
 
-def logit_offset(own: Shares, labels: int, fleet: Shares) -> Shares:
-    """Return what is added to each class's logit, shape ``(classes,)``.
+def logit_offset(own: Counts, fleet: list[float]) -> list[float]:
+    """Return what is added to each class's logit, given the ``fleet``'s shares.
 
-    Args:
-        own: the node's shares.
-        labels: how many labels they rest on. The fleet's shares count as one more for each class.
-        fleet: the fleet's shares. A class without one gets no offset.
+    These count as one more label for each class. A class without a share gets no offset.
     """
-    is_known = fleet > 0
-    counts = labels * own * is_known
-    ratios = np.divide(counts, fleet, out=np.zeros_like(fleet), where=is_known)
-    prior = max(int(is_known.sum()), 1)
-    return np.where(is_known, np.log((ratios + prior) / (counts.sum() + prior)), 0.0)
+    known = list(compress(own.weights, fleet))
+    scale = own.labels / (sum(own.weights) or 1.0) / max(len(known), 1)
+    total = log1p(scale * sum(known))
+    pairs = zip(own.weights, fleet, strict=True)
+    return [share and log1p(scale * weight / share) - total for weight, share in pairs]
 
 
 class ClassOffset:
@@ -68,19 +78,28 @@ class ClassOffset:
         self._names = {id(each): name for name, each in named if name in shared}
         self._counts: dict[str, Counts] = {}
         self._uses: dict[str, _Use] = {}
-        self._fleet: dict[str, Shares] = {}
-        self._dense: set[str] = set()
-        """The heads that have ever scored pixels or tokens. A mask can hide that in one batch."""
+        self._fleet: dict[str, list[float]] = {}
+        self._others: set[str] = set()
+        """The layers that have ever scored pixels or tokens. A mask can hide that in one batch."""
+        self._weights: set[int] = set()
+        """The ids of the weights that have made logits."""
+        self._by_last: dict[tuple[int, ...], str] = {}
+        """The heads by their ``last_parameters``, which spares most steps the search."""
+        self._confirmed: set[str] | None = None
+        """The heads that repeats have found; None: no step has needed a repeat."""
+        self._doubted: set[str] = set()
+        """The heads that this step has found behind compiled code, and that no repeat has seen."""
         self._is_on, self._searches_left = False, SEARCH_STEPS
         self._assumes_equal = False
         """Too few nodes can have reported, so the fleet's classes are taken to be equal."""
-        self._may_be_compiled = True
-        """No step has missed a head so far, as one does whose loss is in compiled code."""
+        self._is_searching = self._has_missed = False
+        """Whether this step searches for heads, and whether steps miss one that a repeat found."""
+        self._failure = ""
 
     def follow(self, command: TrainCommand, *, is_new: bool) -> None:
         """Prepare for an order, which ``is_new`` if it is the first on its version."""
         self._is_on = command.offsets_classes
-        self._fleet = {head: decode_shares(each) for head, each in command.classes.items()}
+        self._fleet = {head: decode_shares(each).tolist() for head, each in command.classes.items()}
         self._assumes_equal = command.version < NODES_MIN and not command.classes
         if is_new:
             self._searches_left = SEARCH_STEPS
@@ -98,100 +117,121 @@ class ClassOffset:
     def report(self) -> dict[str, bytes]:
         """The node's shares as ``Update.classes`` has them; empty unless the order asks."""
         heads = self._counts.items() if self._is_on else ()
-        return {head: encode_shares(each.shares) for head, each in heads if each.weights.any()}
+        return {head: encode_shares(each.shares) for head, each in heads if any(each.weights)}
 
-    def observe(self, step: Callable[[], float]) -> float:
+    @property
+    def failure(self) -> str | None:
+        """The ``OffsetFailure`` if the order asks for an offset that a head does not get."""
+        missed = OffsetFailure.COMPILED.value if self._has_missed else None
+        return (self._failure or missed) if self._is_on else None
+
+    def observe(self, step: Callable[[], float], repeating: Repeating) -> float:
         """Make a ``step`` with the offset, if the order has one, and return its loss."""
         if not self._is_on or not self._names or not (self._counts or self._searches_left):
             return step()
-        self._searches_left, self._uses = max(self._searches_left - 1, 0), {}
-        # A model without a head is never compiled a second time, for being watched.
-        is_compiled = self._counts and self._may_be_compiled
-        with nullcontext() if is_compiled else uncompiled(), _Losses(self._adjust_or_give_up):
+        self._uses, self._doubted, self._is_searching = {}, set(), self._searches_left > 0
+        if not self._is_searching:
+            return self._make(step, {})
+        self._searches_left, compiled = self._searches_left - 1, CompiledCode()
+        with repeating() as repeat:
+            loss = self._make(step, {BACKWARD: compiled})
+        if self._doubted or (compiled.has_run and self._confirmed is None):
+            self._confirm(repeat)
+        return loss
+
+    def _make(self, step: Callable[[], float], others: Observers) -> float:
+        with Observed({**self._observers(self._adjust), **others}):
             loss = step()
-        self._may_be_compiled &= self._counts.keys() <= self._uses.keys()
         for head, known in self._counts.items():
             self._counts[head] = sum(self._uses.get(head, _Use()).counts, known)
+        if self._confirmed:
+            self._has_missed = bool(self._confirmed - self._others - self._counts.keys())
         return loss
 
-    def _adjust_or_give_up(self, loss: Tensor, call: CrossEntropy) -> Tensor:
-        """Train on without any offset if the task's tensors do not support it."""
-        try:
-            return self._adjust(loss, call)
-        except Exception as error:  # A tensor's subclass or device may raise anything.
-            get_logger().warning("class_offset_failed", error=type(error).__name__)
-            self._names, self._counts = {}, {}
-            return loss
+    def _observers(self, take: Callable[[str, CrossEntropy, bool], None]) -> Observers:
+        """Return observers that pass on each call with its head, and whether that is in doubt."""
 
-    def _adjust(self, loss: Tensor, call: CrossEntropy) -> Tensor:
-        """Return a call's ``loss`` with the gradient of its offset logits."""
-        if (head := self._head_of(call)) is None:
-            return loss
-        use = self._uses.setdefault(head, _Use())
-        if call.pairs_rows or (counts := call.count(loss)) is None:
-            return loss
-        known = self._counts.setdefault(head, Counts(np.zeros_like(counts.weights)))
+        def observe(*arguments: Any) -> None:
+            if len(arguments) < 3:  # Only a direct call of the function has keywords.
+                return
+            try:
+                call = CrossEntropy(*arguments)
+                if found := self._head_of(call):
+                    take(found[0], call, found[1])
+            except Exception as error:  # A tensor's subclass or device may raise anything.
+                get_logger().warning("class_offset_failed", error=type(error).__name__)
+                self._names, self._counts, self._failure = {}, {}, OffsetFailure.TENSORS.value
+
+        return {CROSS_ENTROPY: observe, NLL_LOSS: observe}
+
+    def _confirm(self, repeat: Repeat) -> None:
+        """Find the latest step's heads without compilation, and drop those that were none."""
+        self._confirmed = confirmed = self._confirmed or set()
+        if not repeat(self._observers(lambda head, *_: confirmed.add(head))) and self._doubted:
+            self._failure = OffsetFailure.COMPILED.value
+        for head in self._doubted - confirmed:
+            self._leave_alone(head)
+
+    def _adjust(self, head: str, call: CrossEntropy, is_hidden: bool) -> None:
+        """Count a call's labels, and give it the gradient of its offset logits."""
+        is_doubted = is_hidden and head not in (self._confirmed or ())
+        if (is_doubted and not self._is_searching) or (counts := call.count()) is None:
+            return
+        if is_doubted:
+            self._doubted.add(head)
+        if head not in self._counts:
+            self._counts[head] = Counts([0.0] * len(counts.weights))
         if not counts.labels:
-            return loss
-        if not use.counts:
-            use.offset = self._offset(head, known + counts)
+            return
+        use = self._uses.setdefault(head, _Use())
+        if not use.counts and not is_doubted:
+            use.offset = self._offset(head, self._counts[head] + counts)
         if use.offset is not None:
-            loss = call.with_offset(loss, use.offset)
+            call.offset_gradient(use.offset)
         use.counts.append(counts)
-        if loss.ndim:
-            loss.register_hook(partial(call.recount, counts))  # type: ignore[no-untyped-call]  # torch leaves it untyped
-        return loss
+        if call.loss.ndim:
+            call.recount_in_backward(counts)
 
-    def _offset(self, head: str, own: Counts) -> Shares | None:
+    def _offset(self, head: str, own: Counts) -> list[float] | None:
         """Return what is added to a head's logits; None: the fleet has no shares for it."""
         classes = len(own.weights)
-        fleet = np.full(classes, 1 / classes) if self._assumes_equal else self._fleet.get(head)
+        fleet = [1 / classes] * classes if self._assumes_equal else self._fleet.get(head)
         if fleet is None or len(fleet) != classes:
             return None
-        return logit_offset(own.shares, own.labels, fleet)
+        return logit_offset(own, fleet)
 
-    def _head_of(self, call: CrossEntropy) -> str | None:
-        """Name the shared head that a call trains; None: its loss is left alone."""
-        if not call.has_few_classes:
+    def _head_of(self, call: CrossEntropy) -> tuple[str, bool] | None:
+        """Name the shared head that a call trains, and say whether compiled code hides how.
+
+        Returns:
+            None if the call's loss is left alone.
+        """
+        if not call.trains_classes:
             return None
-        names = [self._names.get(id(each), "") for each in head_parameters(call.logits)]
-        if not names or not all(names):
-            return None
-        head = names[0][-HEAD_CHARACTERS_MAX:]
-        if head in self._dense or scores_positions(call.logits):
-            self._dense.add(head)
-            self._counts.pop(head, None)
-            return None
-        if (known := self._counts.get(head)) is not None:
-            return head if len(known.weights) == call.logits.size(1) else None
-        return head if len(self._counts) < HEADS_MAX else None
+        last = last_parameters(call.logits)
+        head, is_hidden = "" if self._is_searching else self._by_last.get(last, ""), False
+        if head not in self._counts:
+            head, is_hidden = self._search(call.logits)
+            # Other logits may share these parameters, as they may a temperature.
+            self._by_last[last] = head if last and self._by_last.get(last, head) == head else ""
+        if (known := self._counts.get(head)) is None:
+            fits = len(self._counts) < HEADS_MAX
+        else:
+            fits = len(known.weights) == call.logits.size(1)
+        return (head, is_hidden) if head and fits and not call.pairs_rows else None
 
+    def _search(self, logits: Tensor) -> tuple[str, bool]:
+        """Follow the graph of some logits to their head; its name is empty if they have none."""
+        ids = [id(each) for each in head_parameters(logits, self._weights)]
+        self._weights.update(ids[:1])
+        if not ids or not all(each in self._names for each in ids):
+            return "", False
+        head = self._names[ids[0]][-HEAD_CHARACTERS_MAX:]
+        if head in self._others or (has_positions := scores_positions(logits)):
+            self._leave_alone(head)
+            return "", False
+        return head, has_positions is None
 
-class _Losses(TorchFunctionMode):
-    """Passes each cross-entropy of a step to ``adjust``, which returns the loss in its place."""
-
-    def __init__(self, adjust: Callable[[Tensor, CrossEntropy], Tensor]) -> None:
-        super().__init__()
-        self._adjust = adjust
-
-    def __torch_function__(
-        self,
-        function: Callable[..., Any],
-        _types: object,
-        args: tuple[Any, ...] = (),
-        kwargs: dict[str, Any] | None = None,
-    ) -> object:
-        result = function(*args, **(kwargs or {}))
-        if function is not functional.cross_entropy and function is not functional.nll_loss:
-            return result
-        if torch.compiler.is_compiling() or result.grad_fn is None or args[0].grad_fn is None:
-            return result
-        if function is functional.nll_loss and not _normalises_rows(args[0].grad_fn):
-            return result
-        return self._adjust(result, CrossEntropy(args[0], args[1], kwargs or {}))
-
-
-def _normalises_rows(node: Any) -> bool:
-    """Tell whether an operation is a ``log_softmax`` over the classes of each row."""
-    # Autograd shows a negative axis as an unsigned number, which keeps its parity.
-    return "LogSoftmax" in node.name() and getattr(node, "_saved_dim", 0) % 2 == 1
+    def _leave_alone(self, head: str) -> None:
+        self._others.add(head)
+        self._counts.pop(head, None)
