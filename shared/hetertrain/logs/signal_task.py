@@ -60,6 +60,13 @@ class _DefaultDirection:
         return "min" if _evaluates_by_default(kind) else None
 
 
+class _DeclaredSignals:
+    """Gives the declared ``signals`` as ``input_signals``."""
+
+    def __get__(self, task: SignalTask | None, kind: type[SignalTask]) -> object:
+        return getattr(kind if task is None else task, "signals", ())
+
+
 class SignalTask(Task):
     """Base class of a task whose model takes windows of vehicle signals.
 
@@ -111,6 +118,8 @@ class SignalTask(Task):
     """The number of rows from one window to the next, in training and evaluation."""
     batch_size: int = 64
     """The number of windows in a batch."""
+    input_signals = cast("Mapping[str, str] | Sequence[str]", _DeclaredSignals())
+    """The same as ``signals``."""
     headline_metric = cast("str | None", _DefaultHeadline())
     """The name of the metric that selects the best version. With the default ``evaluate``, it is
     ``"mae"``, or ``"loss"`` if the task has no target."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat
@@ -121,6 +121,11 @@ class Task(ABC):
     headline_direction: Direction | None = None
     """Whether a lower (``"min"``) or a higher (``"max"``) headline metric is better. It may be left
     out only if the metric's name is a known error, such as ``mae``, or a known score."""
+    input_signals: Mapping[str, str] | Sequence[str] = ()
+    """The signals of the model's input, in order: a list of names, or a mapping from each name to
+    its unit. A ``SignalTask`` takes them from ``signals``."""
+    output_classes: Sequence[str] = ()
+    """The names of the classes that the model's first output scores, in order."""
     onnx_outputs: tuple[str, ...] = ()
     """The names of the model's outputs in a release's ONNX file, in order."""
     onnx_dynamic_axes: Mapping[str | int, Mapping[int, str]] | None = None
