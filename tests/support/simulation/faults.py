@@ -341,7 +341,8 @@ def all_cases(usual: Case) -> list[list[Case]]:
 
 
 def _judge_group(group):
-    with redirect_stderr(StringIO()):  # The progress of ``try`` would break up the table.
+    # The progress of ``try`` and the faulty cars' logs would break up the table.
+    with redirect_stderr(StringIO()), capture_logs():
         return [(case, *judge(case)) for case in group]
 
 
