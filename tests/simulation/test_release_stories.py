@@ -24,8 +24,8 @@ BUGS = [
     (
         Installation,
         "_target",
-        "if self._is_usable(current):",
-        "if order and not order.offer:\n        return ''\n    if self._is_usable(current):",
+        "if self._is_working(current):",
+        "if order and not order.offer:\n        return ''\n    if self._is_working(current):",
         "rollback removes",
         0,
     ),

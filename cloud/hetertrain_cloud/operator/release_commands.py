@@ -183,7 +183,8 @@ RELEASE_COMMANDS = (
         argument(
             "--other-interface",
             action="store_true",
-            help="succeed another job's release although the inputs or outputs differ",
+            help="succeed another job's release with other signals, classes or tensors, which only "
+            "applications that declare their interfaces hold back",
         ),
         argument(
             "--shadow",

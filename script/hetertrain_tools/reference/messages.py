@@ -111,7 +111,7 @@ SECTIONS = {
         "also [packed files](#packed-files), and the manifest's "
         "[rule](../../how-to/rollout.md) `watch`.",
         {"Publishers": "inside `TaskPackage` and `Release`", "TaskPackage": f"{DOWN}, as a file"}
-        | dict.fromkeys(("Release", "Recall", "Shadows"), "inside `Assignment`")
+        | dict.fromkeys(("Release", "Recall", "Shadows", "Alternatives"), "inside `Assignment`")
         | {"ReleaseState": "inside `NodeState`"},
     ),
     "Recordings": (

@@ -45,6 +45,7 @@ NO_PREVIOUS = Why(f"{UNCHECKED}: it has no previous release", ReasonCode.UNCHECK
 SAME_MODEL = Why(f"{UNCHECKED}: both releases have the same model", ReasonCode.UNCHECKED)
 NO_SHADOWS = Why("it cannot compare, because accept_shadows is false", ReasonCode.DECLINED)
 OTHER_SIGNALS = Why("it cannot compare, because the models' signals differ", ReasonCode.DECLINED)
+OLD_UNFIT = Why("it cannot compare: its application cannot run the old model", ReasonCode.DECLINED)
 _NO_MEASURE = "no measure fits the outputs: give hetertrain.runner a working disagreement function"
 _OLD_FAILS = "the old model fails, so nothing is compared: release with another rule, or none"
 _NO_REPORTS = "no disagreement is reported: the application needs hetertrain.runner of 0.9 or later"

@@ -22,6 +22,10 @@ name it. It becomes the release in use only if an order offers it, and then need
 During a canary period that compares the models, that link leads to the previous release.
 A rollback goes only to a release that has been in use, and so was signed for use.
 
+The vehicle never switches to a release that its application cannot run (``fit``). It downloads
+such a release and keeps it waiting. If the active one becomes unfit, the vehicle switches to one
+that fits, without any verdict, and stays where it is if there is none.
+
 Which releases are on the disk follows from verdicts, and so would the downloads. A vehicle that
 hides its verdicts therefore fetches each new offer against the one before, and keeps that. The
 files of its packages follow from its orders alone, so it may use them too.
@@ -30,10 +34,11 @@ files of its packages follow from its orders alone, so it may use them too.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from hetertrain.core.retry import retry_seconds
+from hetertrain.ota.fit import Accepted
 from hetertrain.ota.probation import Trial
 from hetertrain.ota.progress import AnyReport, Inventory, Progress
 from hetertrain.ota.release import Manifest
@@ -47,6 +52,8 @@ VERIFY_SECONDS = 86_400.0
 RETELL_SECONDS = 120.0
 """After an order, past verdicts are repeated for this long: the cloud may lack them."""
 TRIALS_MAX, RECALLS_MAX = 8, 32
+UNFIT = "its application cannot run it: "
+HELD = Why("its application is ready, and the stage has enough vehicles", ReasonCode.HELD)
 Packed = Mapping[str, tuple[str | None, str]]
 """How each file comes, by its SHA-256: the file that it is a difference to, and what is fetched."""
 
@@ -73,6 +80,12 @@ class Order:
     unfit: Sequence[str] | None = None
     """The releases that an older offer replaces; None: any."""
     shadow: Offer | None = None
+    alternatives: Sequence[Offer] = ()
+    """Further releases that the vehicle may activate."""
+    held: Sequence[str] = ()
+    """The releases whose stage has no place for this vehicle yet."""
+    retries: Mapping[str, int] = field(default_factory=dict)
+    """By release, the number under which a publisher has offered it again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +156,7 @@ class Installation:
         self.signal_note, self.awaits_signals = NO_REASON, False
         """What is wrong with the offer's signals, and whether that prevents its activation; the
         driver keeps both up to date."""
-        self.order: Order | None = None
+        self._order: Order | None = None
         self._pending: Effect | None = None
         self._is_fresh = False
         """Nothing has happened since the last ``Verify``."""
@@ -153,6 +166,41 @@ class Installation:
         """By kind of effect: why it failed, when it is tried again, and its failures in a row."""
         self._avoids_differences = False
         self.waits_for = ""
+
+    @property
+    def order(self) -> Order | None:
+        """The newest order, whose ``offer`` is the latest release that the vehicle can activate."""
+        if (order := self._order) is None or not order.alternatives:
+            return order
+        wanted = self._viable()
+        ready = (each for each in wanted if not self.obstacle(each.name, each.manifest))
+        return replace(order, offer=next(ready, wanted[0] if wanted else order.offer))
+
+    @property
+    def awaited(self) -> list[Offer]:
+        """The releases on offer that are later than ``order.offer``, the latest first."""
+        chosen = self.order.offer if self.order else None
+        return [o for o in self._viable() if chosen and o.manifest.rank > chosen.manifest.rank]
+
+    def _viable(self) -> list[Offer]:
+        offers = (self._order.offer, *self._order.alternatives) if self._order else ()
+        found = (
+            o for o in offers if o and not (self.progress.is_barred(o.name) or self.refusal_of(o))
+        )
+        return sorted(found, key=lambda each: each.manifest.rank, reverse=True)
+
+    def obstacle(self, name: str, manifest: Manifest | None = None) -> Why:
+        """Return why a release waits for the application, or for its place afterwards."""
+        if misfit := self.disk.misfit(name, manifest):
+            return Why(UNFIT + misfit, ReasonCode.UNFIT)
+        is_held = self._order is not None and name in self._order.held
+        is_held = is_held and name != self.disk.current and self._is_working(self.disk.current)
+        return HELD if is_held else NO_REASON
+
+    def accept(self, accepted: Accepted) -> None:
+        """Take what the application declares now."""
+        if accepted != self.disk.accepted:
+            self.disk = replace(self.disk, accepted=accepted)
 
     @property
     def is_saved(self) -> bool:
@@ -167,14 +215,16 @@ class Installation:
 
     def take(self, order: Order, now: float) -> None:
         """Take the newest order."""
-        last = self.order
+        last = self._order
         if last is None or (last.offer, last.shadow) != (order.offer, order.shadow):
             self._failures.pop(Install, None)
             self._avoids_differences = False
-        self.order, self.retell_until = order, now + RETELL_SECONDS
+        self._order, self.retell_until = order, now + RETELL_SECONDS
         known = self.progress.recalled
         if news := [name for name in order.recalled if name not in known]:
             self.progress.recalled, self._must_save = [*known, *news][-RECALLS_MAX:], True
+        for name, number in order.retries.items():
+            self._must_save |= self.progress.retry(name, number, self.disk.current)
 
     def report(self, reports: Iterable[AnyReport]) -> None:
         """Count what the application has measured."""
@@ -220,7 +270,8 @@ class Installation:
         elif found is None:
             self._verify_at = now  # Even an effect that failed may have changed the disk.
         else:
-            self.disk, self._verify_at = found, now + VERIFY_SECONDS
+            self.disk = replace(found, accepted=self.disk.accepted)
+            self._verify_at = now + VERIFY_SECONDS
             self._note_current()
             self.is_verified = self._is_fresh = True
 
@@ -296,13 +347,20 @@ class Installation:
     def _is_usable(self, name: str) -> bool:
         return name in self.disk.whole and not self.progress.is_barred(name)
 
+    def _is_working(self, name: str) -> bool:
+        return self._is_usable(name) and not self.disk.misfit(name)
+
     def _ways_back(self) -> list[str]:
         return [name for name in self.progress.earlier(self.disk) if name in self.disk.whole]
 
+    def _fitting(self, names: Iterable[str]) -> list[str]:
+        """Filter the ways back. A damaged file of interfaces must not prevent a rollback."""
+        return [name for name in names if self.disk.accepted.damage or not self.disk.misfit(name)]
+
     def refusal_of(self, offer: Offer) -> Why:
         """Return why the vehicle refuses an offer, if it does."""
-        current, unfit = self.disk.current, self.order.unfit if self.order else None
-        stays = self._is_usable(current) and unfit is not None and current not in unfit
+        current, unfit = self.disk.current, self._order.unfit if self._order else None
+        stays = self._is_working(current) and unfit is not None and current not in unfit
         if stays and offer.manifest.rank < self.disk.whole[current].rank:
             return Why("a newer release is in use, and has not been rolled back")
         return offer.refusal
@@ -319,7 +377,8 @@ class Installation:
         shadow = self.order.shadow if self.order and self._allows_shadows else None
         if shadow is None or shadow.refusal or shadow.name == self.disk.current:
             return None
-        return None if self.progress.is_barred(shadow.name) else shadow
+        is_unfit = self.disk.misfit(shadow.name, shadow.manifest)
+        return None if is_unfit or self.progress.is_barred(shadow.name) else shadow
 
     def _shadow_target(self) -> str:
         """Return the release that should run beside the active one: a candidate, or else the
@@ -330,22 +389,24 @@ class Installation:
         stays = self.order is None and not self._hides_verdicts
         name = self.progress.candidate(self.disk) if stays else ""
         name = shadow.name if (shadow := self._wanted_shadow()) else name
-        is_ready = self._is_usable(name) and name != self.disk.current
+        is_ready = self._is_working(name) and name != self.disk.current
         return name if is_ready else self.progress.rival(self.disk)
 
     def _target(self) -> str:
         """Return the release that should be in use, of those that are here; empty: none."""
         current, offer, order = self.disk.current, self._wanted(), self.order
-        offer = None if self.awaits_signals else offer
+        if offer is not None and (self.awaits_signals or self.obstacle(offer.name, offer.manifest)):
+            offer = None
         if offer is not None and offer.name in self.disk.whole:
             return offer.name
-        if self._is_usable(current):
+        if self._is_working(current):
             return current
-        if ways_back := self._ways_back():
+        if ways_back := self._fitting(self._ways_back()):
             return ways_back[0]
         if not self.progress.is_barred(current):
             return current
-        if self.progress.verdict(current) is False and not self.progress.earlier(self.disk):
+        has_earlier = self._fitting(self.progress.earlier(self.disk))
+        if self.progress.verdict(current) is False and not has_earlier:
             return ""  # Its signed rule orders the vehicle back to where it was.
         if order is None or offer is not None:
             return current  # Until its replacement is here.
@@ -354,8 +415,9 @@ class Installation:
 
     def _kept(self) -> set[str]:
         """Return the release in use, the one before, the last good one, the next and the shadow."""
-        ways_back, coming = self._ways_back(), (self._wanted(), self._wanted_shadow())
-        kept = {self.disk.current, self.disk.shadow, *ways_back[:1]}
+        ways_back = self._ways_back()
+        coming = self._wanted(), self._wanted_shadow(), *self.awaited
+        kept = {self.disk.current, self.disk.shadow, *ways_back[:1], *self._fitting(ways_back)[:1]}
         if not (self._is_usable(self.disk.current) and self.progress.verdict(self.disk.current)):
             kept.update(
                 [name for name in ways_back if self.progress.verdict(name)][:1] or ways_back[-1:]
@@ -370,7 +432,8 @@ class Installation:
         """Return the release whose files the vehicle needs next, if any."""
         if not self._hides_verdicts:
             is_useless = self.awaits_signals and ReasonCode.LACKS_SIGNAL in self.signal_note.codes
-            wanted = None if is_useless else self._wanted(), self._wanted_shadow()
+            own = None if is_useless else self._wanted()
+            wanted = own, *self.awaited[:1], self._wanted_shadow()
             return next((o for o in wanted if o and o.name not in self.disk.whole), None)
         offer = None if self.order is None else self.order.offer
         if offer is None or offer.refusal or offer.name in self.progress.recalled:

@@ -100,3 +100,21 @@ class Shadows(Message):
     releases: Annotated[tuple[bytes, ...], Field(max_length=RELEASES_MAX)] = ()
     """Frames of ``Release``, whose signed bytes begin with ``hetertrain shadow`` instead of
     ``hetertrain release``."""
+
+
+@message(66)
+class Alternatives(Message):
+    """What a vehicle may activate if its application cannot run the release on offer, or if it has
+    rolled a release back. It travels inside a signed ``Assignment``, and an agent may skip it. Of
+    all releases under one name, a vehicle activates the latest that it can."""
+
+    earlier: Annotated[tuple[bytes, ...], Field(max_length=RELEASES_MAX)] = ()
+    """Frames of ``Release``, for earlier releases with other interfaces."""
+    held: Annotated[tuple[FileName, ...], Field(max_length=RELEASES_MAX)] = ()
+    """Releases that the vehicle keeps and reports on, but does not activate while its application
+    can run the active one."""
+    retries: Annotated[tuple[tuple[Count, bytes], ...], Field(max_length=RELEASES_MAX)] = ()
+    """Releases that are offered again, each as a number from 1 and a frame of ``Release``. Its
+    signed bytes begin with ``hetertrain retry``, a space and that number instead of ``hetertrain
+    release``. A vehicle forgets its own rollback if the number is greater than any before, and
+    never forgets a ``Recall``."""

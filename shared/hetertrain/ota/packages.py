@@ -262,9 +262,12 @@ def sign_release(
     publishers: bytes,
     *,
     is_shadow: bool = False,
+    retry: int = 0,
 ) -> Release:
-    """Sign the manifest of a release. No agent activates it on a signature that ``is_shadow``."""
-    signature = _sign(key, (_SHADOW if is_shadow else _RELEASE) + manifest)
+    """Sign the manifest of a release. No agent activates it on a signature that ``is_shadow``.
+    One with the number of a ``retry`` lets each vehicle that has rolled it back try it once more.
+    """
+    signature = _sign(key, _purpose(is_shadow, retry) + manifest)
     return Release(
         manifest=manifest, publisher=publisher, publishers=publishers, signature=signature
     )
@@ -336,15 +339,21 @@ def check_package(package: TaskPackage | PackageFile, fleet_key: str) -> Publish
     return _check(package.head, _marked(package.archive_digest), "the package", fleet_key)
 
 
-def check_release(release: Release, fleet_key: str, *, is_shadow: bool = False) -> Publishers:
-    """Insist that a publisher of the fleet has signed a release, for use or else as a shadow;
+def check_release(
+    release: Release, fleet_key: str, *, is_shadow: bool = False, retry: int = 0
+) -> Publishers:
+    """Insist that a publisher of the fleet has signed a release, as in ``sign_release``;
     return the list that names the publisher.
 
     Raises:
         CredentialError: none has.
     """
-    signed = (_SHADOW if is_shadow else _RELEASE) + release.manifest
+    signed = _purpose(is_shadow, retry) + release.manifest
     return _check(release, signed, "the release", fleet_key)
+
+
+def _purpose(is_shadow: bool, retry: int) -> bytes:
+    return b"hetertrain retry %d\n" % retry if retry else _SHADOW if is_shadow else _RELEASE
 
 
 def _check(signed: TaskPackage | Release, data: bytes, what: str, fleet_key: str) -> Publishers:

@@ -116,6 +116,8 @@ class Trial(BaseModel):
     """The comparison for the cloud, as a ``Paired`` in hexadecimal."""
     is_open: bool = False
     """Whether that comparison goes on after a pass."""
+    retry: int = 0
+    """The greatest number under which a publisher has offered the release again."""
 
     @model_validator(mode="after")
     def _keep_time(self) -> Self:

@@ -11,12 +11,14 @@ from hetertrain.ota.detections import Detections
 from hetertrain.ota.disagreement import (
     NO_PREVIOUS,
     NO_SHADOWS,
+    OLD_UNFIT,
     OTHER_SIGNALS,
     SAME_MODEL,
     DisagreementReport,
     Disagreements,
     is_same_model,
 )
+from hetertrain.ota.fit import FILE, Accepted
 from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import Manifest, WatchRule
 from hetertrain.ota.shadow import PairReport, Pairs
@@ -42,6 +44,22 @@ class Inventory:
     """The release that the link ``shadow`` leads to."""
     activated: frozenset[str] = frozenset()
     """The whole releases that are marked as having been in use."""
+    accepted: Accepted = field(default_factory=Accepted)
+    """The interfaces that the application has declared."""
+
+    def misfit(self, name: str, manifest: Manifest | None = None) -> str:
+        """Say why the application cannot run a release; empty if it can, or may. Give the
+        ``manifest`` of a release that is not here.
+
+        While its file is damaged, an application is taken to run only the active interface.
+        """
+        if (manifest := manifest or self.whole.get(name)) is None:
+            return ""
+        if damage := self.accepted.damage:
+            active = self.whole.get(self.current)
+            is_same = name == self.current or (active and active.interface == manifest.interface)
+            return "" if is_same else f"{FILE} is damaged: {damage}"
+        return self.accepted.misfit(name, manifest.interface, manifest.input)
 
     def rule(self, name: str) -> WatchRule | None:
         """Return a whole release's rule, if it has one."""
@@ -87,6 +105,18 @@ class Progress(BaseModel):
         """Tell whether a release has failed here, or was recalled."""
         return name in self.recalled or self.verdict(name) is False
 
+    def retry(self, name: str, number: int, current: str) -> bool:
+        """Forget a failure, once for each ``number``; return whether that number is new."""
+        trial = self.trials.get(name) or Trial()
+        if number <= trial.retry or name in self.recalled:
+            return False
+        if trial.is_good is False:
+            trial = Trial()
+            self.withdrawn = "" if self.withdrawn == name else self.withdrawn
+            self.used = [each for each in self.used if each != name or each == current]
+        trial.retry, self.trials[name] = number, trial
+        return True
+
     def earlier(self, disk: Inventory) -> list[str]:
         """Return the releases that were in use and are not barred, the latest first."""
         return [n for n in reversed(self.used) if n != disk.current and not self.is_barred(n)]
@@ -121,8 +151,9 @@ class Progress(BaseModel):
             watched = disk.watched(disk.current)
             if not metrics or watched in metrics or Detections.of(watched, metrics):
                 trial.dead_seconds = 0.0
-        # What damaged files answer says nothing about their release.
-        if not metrics or name not in disk.whole:
+        # What damaged files answer says nothing about their release, nor does an application
+        # that cannot run it.
+        if not metrics or name not in disk.whole or disk.misfit(name):
             return False
         if name not in self.trials:  # The application was faster than the check after a switch.
             self.trials[name] = Trial()
@@ -132,6 +163,8 @@ class Progress(BaseModel):
     def _add_pair(self, report: PairReport, disk: Inventory) -> bool:
         shadow, active = report[:2]
         if active != disk.current or active not in disk.whole or shadow not in disk.whole:
+            return False
+        if disk.misfit(active) or disk.misfit(shadow):
             return False
         if shadow == self.rival(disk):
             swapped = {name: pair[::-1] for name, pair in report.metrics.items()}
@@ -174,7 +207,8 @@ class Progress(BaseModel):
         rule = disk.rule(disk.current) if trial is not None and trial.is_running else None
         if trial is None or rule is None:
             return ""
-        name = self._previous(disk)
+        if disk.misfit(name := self._previous(disk)):
+            return ""
         if rule.limit is not None:
             return name if trial.compares_outputs(rule) and not self._lack(disk) else ""
         return name if name and disk.whole[name].input == disk.whole[disk.current].input else ""
@@ -191,6 +225,8 @@ class Progress(BaseModel):
             return SAME_MODEL
         if new.input != old.input:
             return OTHER_SIGNALS
+        if disk.misfit(name):
+            return OLD_UNFIT
         return NO_REASON if allows_shadows else NO_SHADOWS
 
     def judge(
@@ -211,7 +247,9 @@ class Progress(BaseModel):
         return is_running
 
     def _running(self, disk: Inventory) -> Trial | None:
-        return self.trials[disk.current] if disk.current in disk.whole else None
+        """Return the active release's trial, which pauses while the application cannot run it."""
+        is_running = disk.current in disk.whole and not disk.misfit(disk.current)
+        return self.trials[disk.current] if is_running else None
 
     def _trial_before(self, disk: Inventory) -> Trial:
         """Return the latest earlier trial that has the metric of the release in use."""

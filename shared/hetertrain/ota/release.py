@@ -17,13 +17,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import inf, sqrt
-from typing import Annotated
+from typing import Annotated, Any
 
 import numpy as np
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 
 from hetertrain.core.messages import NAME_PATTERN, Metrics, Name, ShortText
 from hetertrain.core.rules.comparison import ORDERS, Comparison, holds, split_ending
+from hetertrain.ota.interface import FILE as INTERFACE_FILE
+from hetertrain.ota.interface import checked, compact
 from hetertrain.ota.standing import NO_CODE, ReasonCode
 from hetertrain.signals.declaration import SignalInput
 
@@ -55,6 +57,8 @@ _OLDER_RULE = re.compile(
 """The usual form of a rule. Commands and clouds of 0.9.0 rewrite any other, and a command signs a
 manifest only if the cloud has written the rule as it would."""
 _ONNX_WEIGHTS = "model.safetensors"
+_INTERFACE = ',\n "interface": '
+"""Begins a manifest's last field, which has one line although the others are indented."""
 _SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 
@@ -234,11 +238,13 @@ def check_watch(text: str) -> str:
 
 def files_of(formats: Collection[str], names: Collection[str]) -> set[str]:
     """Return those of a release's file names that some formats need. A format is a part of a name
-    after a dot; an ONNX graph also needs the weights that it refers to.
+    after a dot. An ONNX graph also needs the weights that it refers to, and any format needs the
+    file with the interface.
     """
     found = {name for name in names if any(part in formats for part in name.split(".")[1:])}
     has_graph = any(name.endswith(".onnx") for name in found)
-    return found | ({_ONNX_WEIGHTS}.intersection(names) if has_graph else set())
+    needed = {_ONNX_WEIGHTS: has_graph, INTERFACE_FILE: bool(found)}
+    return found | {name for name in names if needed.get(name)}
 
 
 def pack_input(declared: SignalInput) -> str:
@@ -255,6 +261,12 @@ def unpack_input(value: object) -> object:
     except zlib.error as error:
         raise ValueError(f"it cannot be decompressed: {error}") from error
     return SignalInput.model_validate_json(text)
+
+
+def without_interface(manifest: str) -> str:
+    """Return a ``Manifest.text`` as a command of 0.9.0 can sign it: that refuses unknown fields."""
+    rest, found, _ = manifest.rpartition(_INTERFACE)
+    return f"{rest}\n}}" if found else manifest
 
 
 class ReleaseFile(BaseModel):
@@ -294,6 +306,10 @@ class Manifest(BaseModel):
     signal), ``rate``, ``window``, ``hold_seconds`` and ``offsets`` (by signal), and ``target``
     (null, or ``signal``, ``unit`` and ``horizon_seconds``). If the manifest would exceed 8,192
     bytes, ``input`` is a string: that JSON, compressed with zlib, in Base64.
+
+    ``interface`` has the lists ``signals``, ``units`` and ``classes``, and for an ONNX file
+    ``inputs`` and ``outputs``. If it would exceed 1,024 bytes, its longest lists are replaced by
+    their SHA-256, and the release's file ``interface.json`` has all of it.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -329,6 +345,9 @@ class Manifest(BaseModel):
     input: Annotated[SignalInput | None, BeforeValidator(unpack_input)] = Field(
         None, description="the signals that the task declares"
     )
+    interface: Annotated[dict[str, Any], AfterValidator(checked)] | None = Field(
+        None, description="what the model takes and returns; missing in a release of 0.9.0"
+    )
     runtime: str = Field(
         "",
         description="the runtime that verified its graph, such as 'onnxruntime 1.20.1'; empty if a "
@@ -357,18 +376,20 @@ class Manifest(BaseModel):
         Raises:
             ValueError: it is too long even so.
         """
-        for text in self._texts():
+        ending = f"{_INTERFACE}{compact(self.interface)}}}"
+        for rest in self._texts():
+            text = rest.removesuffix("}").rstrip() + ending if self.interface else rest
             if len(text.encode()) <= MANIFEST_BYTES_MAX:
                 return text
         raise ValueError(f"the manifest is longer than {MANIFEST_BYTES_MAX} bytes")
 
     def _texts(self) -> Iterator[str]:
-        """Yield the forms of the JSON, the most readable first."""
+        """Yield the forms of the JSON without ``interface``, the most readable first."""
         if self.input is not None:
-            yield self.model_dump_json(indent=1)
-            yield self.model_dump_json()
+            yield self.model_dump_json(indent=1, exclude={"interface"})
+            yield self.model_dump_json(exclude={"interface"})
         for left_out in ({"input"}, {"input", "basis"}, {"input", "basis", "parameters"}):
-            text = self.model_dump_json(indent=1, exclude=left_out)
+            text = self.model_dump_json(indent=1, exclude={"interface", *left_out})
             if self.input is not None:
                 fields = json.loads(text) | {"input": pack_input(self.input)}
                 text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False)

@@ -8,7 +8,7 @@ from math import inf
 from hetertrain.core.messages import ReleaseState
 from hetertrain.ota.disagreement import SAME_MODEL, is_same_model
 from hetertrain.ota.field_error import NO_WINDOW
-from hetertrain.ota.installation import Installation
+from hetertrain.ota.installation import Installation, Offer
 from hetertrain.ota.phrases import codes_of
 from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import FAILED, RECALLED, UNCHECKED
@@ -27,6 +27,7 @@ def release_states(machine: Installation, download: Why, now: float) -> list[Rel
         return []
     offer, progress = machine.order.offer if machine.order else None, machine.progress
     latest = [offer.name if offer else "", machine.disk.current, progress.withdrawn]
+    latest[:0] = (each.name for each in machine.awaited)
     names = [*latest, *(reversed(progress.trials) if now < machine.retell_until else ())]
     states = [_trial_state(machine, name, download) for name in dict.fromkeys(names) if name]
     states = [each if each.release in latest else replace(each, metrics={}) for each in states]
@@ -47,9 +48,10 @@ def failed(cause: str) -> Why:
 
 
 def _trial_state(machine: Installation, name: str, download: Why) -> ReleaseState:
-    offer = machine.order.offer if machine.order else None
+    chosen = machine.order.offer if machine.order else None
+    offer = next((each for each in (chosen, *machine.awaited) if each and each.name == name), None)
     trial = machine.progress.trials.get(name) or Trial()
-    state, why = _standing(machine, name, trial, download)
+    state, why = _standing(machine, name, offer, trial, download)
     rule = machine.disk.rule(name) if state == Standing.IN_USE else None
     window = trial.window(rule) if state == Standing.IN_USE else None
     # The comparison's bytes may not have arrived, and the pass alone would then mislead.
@@ -58,12 +60,17 @@ def _trial_state(machine: Installation, name: str, download: Why) -> ReleaseStat
         # The window replaces the verdict's figures, so heartbeats do not grow.
         is_unchecked = ReasonCode.UNCHECKED in why.codes
         why = Why(UNCHECKED, ReasonCode.UNCHECKED) if is_unchecked else NO_REASON
-    if offer is not None and name == offer.name and state in _NOTED:
+    obstacle = machine.obstacle(name, offer.manifest if offer else None)
+    if obstacle and state in _NOTED and not machine.progress.is_barred(name):
+        why = obstacle if state == Standing.IN_USE else why.then(obstacle)
+    elif offer is not None and offer is chosen and state in _NOTED:
         note = machine.signal_note
         if state == Standing.IN_USE and note.codes:  # A missing signal also explains a silence.
             why = note.then(Why(why.text, why.codes & ~ReasonCode.SILENT))
         else:
             why = why.then(Why(note.text)) if why else note
+    if trial.retry:
+        why = Why(why.text, why.codes | ReasonCode.RETRIED)
     paired = b"" if state == Standing.REPLACED else bytes.fromhex(trial.shown)
     return replace(
         plain_state(name, state, why),
@@ -75,9 +82,9 @@ def _trial_state(machine: Installation, name: str, download: Why) -> ReleaseStat
 
 
 def _standing(
-    machine: Installation, name: str, trial: Trial, download: Why
+    machine: Installation, name: str, offer: Offer | None, trial: Trial, download: Why
 ) -> tuple[Standing, Why]:
-    offer, disk = machine.order.offer if machine.order else None, machine.disk
+    disk = machine.disk
     failure, why = failed(machine.failure), Why(trial.why, codes_of(trial.why, trial.codes))
     if machine.progress.is_barred(name):
         why = why if trial.is_good is False else Why(RECALLED, ReasonCode.RECALLED)
@@ -90,12 +97,14 @@ def _standing(
         if name in disk.whole:
             return Standing.IN_USE, why
         return Standing.DAMAGED, failure or Why("its files do not match the manifest")
-    if offer is None or name != offer.name:
+    if offer is None:
         return Standing.REPLACED, why
     if refusal := machine.refusal_of(offer):
         return Standing.REFUSED, refusal
     if machine.progress.fetching and machine.to_install() is offer:
         return Standing.DOWNLOADING, failure or download
+    if machine.obstacle(name, offer.manifest):
+        return Standing.WAITING, failure
     if machine.waits_for or (machine.awaits_signals and machine.signal_note):
         return Standing.WAITING, Why("" if machine.awaits_signals else machine.waits_for)
     return Standing.READY, failure
@@ -106,8 +115,8 @@ def _shadow_state(machine: Installation, download: Why) -> ReleaseState | None:
     name = offer.name if offer else machine.progress.candidate(disk)
     if not name or machine.progress.is_barred(name):
         return None
-    if offer is not None and offer.refusal:
-        return plain_state(name, Standing.NO_SHADOW, offer.refusal)
+    if offer is not None and (refusal := offer.refusal or machine.obstacle(name, offer.manifest)):
+        return plain_state(name, Standing.NO_SHADOW, refusal)
     if name != disk.shadow or name not in disk.whole:
         return plain_state(name, Standing.DOWNLOADING, failed(machine.failure) or download)
     pairs = machine.progress.pairs_of(name, disk.current)

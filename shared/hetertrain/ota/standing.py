@@ -19,7 +19,7 @@ class Standing(StrEnum):
     READY = "ready"
     """The vehicle assembles the files."""
     WAITING = "waiting"
-    """A switch waits for the owner's rule, for a signal, or for the release's replacement."""
+    """A switch waits for the owner's rule, a signal, the application or a replacement."""
     IN_USE = "in_use"
     """The release is active."""
     DAMAGED = "damaged"
@@ -63,6 +63,12 @@ class ReasonCode(IntFlag):
     """The vehicle has compared the release with the rule's limit."""
     DEFERRED = 128
     """The release misses the limit here, but not grossly. The pass counts only with its metrics."""
+    UNFIT = 256
+    """The application has declared that it cannot run the release."""
+    HELD = 512
+    """The application has become able to run the release, whose stage has no place left."""
+    RETRIED = 1024
+    """A publisher has offered the release again, and the vehicle has forgotten its rollback."""
 
 
 NO_CODE = ReasonCode(0)

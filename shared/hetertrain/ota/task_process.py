@@ -21,6 +21,7 @@ from hetertrain.core.description import are_alike, fingerprint
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
 from hetertrain.export import GRAPH
+from hetertrain.export.signature import check_names, folder_signature, model_signature
 from hetertrain.export.verification import Verification
 from hetertrain.logs.signal_task import declared_input
 from hetertrain.ota.file_figures import Measurement, Measuring
@@ -45,6 +46,7 @@ from hetertrain.task import (
     read_weights,
     write_tensors,
 )
+from hetertrain.task.names import Names, declared_names
 from hetertrain.task.pretrained import is_pretrained
 from hetertrain.task.private import Suitability, examine
 from hetertrain.text import first_of, printable
@@ -128,6 +130,7 @@ def export_task(
     *,
     refuses_personal: bool = False,
     on_input: Callable[[SignalInput], object] = lambda _: None,
+    on_names: Callable[[Names], object] = lambda _: None,
     on_runtime: Callable[[str], object] = lambda _: None,
     on_warning: Callable[[str], object] | None = None,
     on_doubts: Callable[[dict[str, str]], object] = lambda _: None,
@@ -136,6 +139,7 @@ def export_task(
     it wrote. ``code``: where the task's code is; None: it is installed, and trusted.
     ``refuses_personal``: fail if nodes train tensors of their own, which the files cannot have.
     ``on_input`` is called with the input that a ``SignalTask`` declares for these files.
+    ``on_names`` is called with the task's signals and classes.
     ``on_runtime`` is called with the runtime that verified the graph, as "onnxruntime 1.20.1".
     ``on_doubts`` is told instead why each file that is not verified is not, by its name.
     ``on_warning`` is told if the graph differs from the model only on large values or single zeros,
@@ -155,6 +159,7 @@ def export_task(
     )
     if answer["input"] is not None:
         on_input(SignalInput.model_validate(answer["input"]))
+    on_names(TypeAdapter(Names).validate_python(answer["names"]))
     if answer["runtime"]:
         on_runtime(printable(str(answer["runtime"])[:RUNTIME_CHARACTERS_MAX]))
     if doubts := dict(answer["doubts"]):
@@ -226,7 +231,7 @@ def _answer(stages: Stages) -> None:
 
         verdict, declared = judge_export(task, rebuild, folder, verification), declared_input(task)
         told: dict[str, object] = {"runtime": verdict.runtime, "doubts": verdict.doubts}
-        told["warning"] = verification.warning
+        told |= {"warning": verification.warning, "names": asdict(declared_names(task))}
         stages.answer({"input": declared and declared.model_dump(), **told})
     else:
         built = Built.of(find_task(asked["task"]), asked["parameters"])
@@ -265,6 +270,11 @@ def export(stages: Stages, task: Task, model: Any) -> Path:
 
         shape = declared.window, len(declared.signals)
         check_windows(folder / GRAPH, shape, has_target=declared.target is not None)
+    if (names := declared_names(task)) != Names():
+        signature = folder_signature(folder)
+        if not signature and (inputs := example_of(task)) is not None:
+            signature = model_signature(model, inputs)
+        check_names(names, signature)
     return folder
 
 

@@ -10,7 +10,7 @@ from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, ReleaseState
 from hetertrain.logging import silent_logger
 from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.messages import Recall, Release, Shadows
+from hetertrain.ota.messages import Alternatives, Recall, Release, Shadows
 from hetertrain.ota.released import find_release
 from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
@@ -35,7 +35,7 @@ class Car:
         do()
         then(self.now)
 
-    def order(self, *releases: Release | Recall | Shadows) -> None:
+    def order(self, *releases: Release | Recall | Shadows | Alternatives) -> None:
         self.number += 1
         frames = tuple(pack(release) for release in releases)
         self.releases.take(Assignment(node="car", number=self.number, releases=frames))

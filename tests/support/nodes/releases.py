@@ -41,7 +41,7 @@ def make_release(
     manifest = Manifest(
         job=job, number=number, version=10 * number, files=files, watch=watch, reports=3, **more
     )
-    text = (manifest.text() if manifest.input else manifest.model_dump_json()).encode()
+    text = (manifest.text() if more else manifest.model_dump_json(exclude={"interface"})).encode()
     signed = sign_release(text, "anna", ANNA, LIST)
     release = Release(
         manifest=text,

@@ -7,6 +7,7 @@
     DIGEST.tmp/          one that is being put together
     state.json, .copy    verdicts and recalls (``release_state``)
     reports              what the program has measured (``hetertrain.ota.released``)
+    interfaces.json      what the program can run (``hetertrain.ota.fit``)
     calibration          what the program has fitted (``hetertrain.ota.calibration``)
     pending, -journal    outputs that await their truth (``hetertrain.inference.pending_file``)
     scored               the name of the scored output (``hetertrain.inference.scored_output``)
@@ -28,6 +29,7 @@ from pydantic import ValidationError
 
 from hetertrain.errors import PayloadError
 from hetertrain.ota.difference import unpack_file
+from hetertrain.ota.fit import FILE as INTERFACES
 from hetertrain.ota.installation import Install
 from hetertrain.ota.progress import Inventory
 from hetertrain.ota.release import SHADOW, Manifest
@@ -49,7 +51,7 @@ ACTIVATED = ".activated"
 """No file of a release can have this name."""
 READABLE, WRITTEN = 0o644, 0o666
 """The vehicle's program may be another user's. The folder above says who may come in."""
-PROGRAMS_FILES = REPORTS, CALIBRATION, PENDING, PENDING_JOURNAL, SCORED
+PROGRAMS_FILES = REPORTS, CALIBRATION, PENDING, PENDING_JOURNAL, SCORED, INTERFACES
 _DIGEST = re.compile("[0-9a-f]{64}")
 
 
@@ -132,6 +134,8 @@ class ModelSlot:
     def _make_programs_files(self) -> None:
         """Make the files that the program writes to, because it may be unable to create them."""
         for path in (self.folder / name for name in PROGRAMS_FILES):
+            if path.is_symlink():  # Its target is the program's own.
+                continue
             if not path.exists():
                 path.touch()
             with suppress(PermissionError):  # The program has made it, and so can write to it.

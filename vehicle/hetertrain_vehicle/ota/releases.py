@@ -8,7 +8,7 @@ import hashlib
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatch
 from functools import partial
 from itertools import chain, zip_longest
@@ -22,6 +22,7 @@ from hetertrain.errors import HetertrainError, PayloadError, StoreError
 from hetertrain.live.table import SignalTable
 from hetertrain.logging import Logger
 from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.fit_file import FitFile
 from hetertrain.ota.installation import (
     RETRY_SECONDS,
     Delete,
@@ -35,7 +36,7 @@ from hetertrain.ota.installation import (
     SwitchShadow,
     Verify,
 )
-from hetertrain.ota.messages import Publishers, Recall, Release, Shadows
+from hetertrain.ota.messages import Alternatives, Publishers, Recall, Release, Shadows
 from hetertrain.ota.progress import AnyReport, Inventory, Progress
 from hetertrain.ota.release import DECLINED, SHADOW, Manifest, files_of
 from hetertrain.ota.release_states import failed, plain_state, release_states
@@ -68,6 +69,7 @@ class JobModel:
     machine: Installation
     slot: ModelSlot
     reports: ReportFile
+    interfaces: FitFile
 
     @property
     def is_blank(self) -> bool:
@@ -82,6 +84,30 @@ class Outcome:
     found: Inventory | None = None
     failure: str = ""
     is_mismatch: bool = False
+
+
+@dataclass(slots=True)
+class _Assigned:
+    """The releases in an assignment. The keys are jobs."""
+
+    offers: dict[str, Offer] = field(default_factory=dict)
+    shadows: dict[str, Offer] = field(default_factory=dict)
+    recall: Recall | None = None
+    alternatives: list[Offer] = field(default_factory=list)
+    held: Sequence[str] = ()
+    retries: list[tuple[Offer, int]] = field(default_factory=list)
+
+    def order(self, job: str, recalled: Sequence[str]) -> Order:
+        """Return what it says about one job."""
+        return Order(
+            self.offers.get(job),
+            recalled,
+            self.recall.unfit if self.recall else None,
+            self.shadows.get(job),
+            [each for each in self.alternatives if each.manifest.job == job],
+            self.held,
+            {each.name: number for each, number in self.retries if each.manifest.job == job},
+        )
 
 
 class Releases:
@@ -103,6 +129,7 @@ class Releases:
         self._is_closed = False
         self._offers: tuple[Offer, ...] = ()
         self._shadows: tuple[Offer, ...] = ()
+        self._alternatives: tuple[Offer, ...] = ()
         self._models: dict[str, JobModel] = {}
         try:
             for path in sorted(self._folder.glob("*")):
@@ -120,7 +147,8 @@ class Releases:
         self, table: SignalTable, recorded: frozenset[str], now: float
     ) -> frozenset[str]:
         """Note which of the offers' signals and the ``recorded`` ones are known; return all."""
-        inputs = [o.manifest.input for o in self._offers if o.manifest.input and not o.refusal]
+        offers = *self._offers, *self._alternatives
+        inputs = [o.manifest.input for o in offers if o.manifest.input and not o.refusal]
         names = recorded.union(*(each.signals for each in inputs))
         holds = dict(sorted(pair for each in inputs for pair in each.hold_seconds.items()))
         self.signal_check.poll(names, replace(table, declared_holds=holds).known(now, names), now)
@@ -139,10 +167,14 @@ class Releases:
         if self._order is not None and now >= self._read_at:
             self._read(self._order, now)
         states = []
-        package_files = self._package_files.find() if self._offers or self._shadows else {}
-        for job, model in self._models.items():
+        package_files = (
+            self._package_files.find()
+            if self._offers or self._shadows or self._alternatives
+            else {}
+        )
+        for model in self._models.values():
             model.machine.package_files = package_files
-            self._check_signals(job, model.machine)
+            model.machine.accept(model.interfaces.read())
             if model.machine.is_verified:
                 self._measure(model, seconds)
             self._go_on(model, now)
@@ -168,9 +200,9 @@ class Releases:
         """Hold back an offer whose signals are missing. A vehicle without a source only says so,
         since its application must then feed the model itself.
         """
-        offers = (each for each in self._offers if each.manifest.job == job and not each.refusal)
+        offer = machine.order.offer if machine.order else None
         note, must_wait = NO_REASON, False
-        if (offer := next(offers, None)) and (declared := offer.manifest.input):
+        if offer and not offer.refusal and (declared := offer.manifest.input):
             note = Why(NO_SOURCE)
             if self._settings.signals is not None:
                 note, must_wait = self.signal_check.check(offer.name, declared)
@@ -194,46 +226,60 @@ class Releases:
         )
         reports = ReportFile(folder / REPORTS, progress.reports_read, self._log)
         slot = ModelSlot(folder, self._settings.model_formats)
-        self._models[job] = JobModel(machine, slot, reports)
+        self._models[job] = JobModel(machine, slot, reports, FitFile(folder))
 
-    def _parse(
-        self, frames: Sequence[bytes], now: float
-    ) -> tuple[dict[str, Offer], dict[str, Offer], Recall | None]:
-        """Return an order's offers and shadows by job, and its recall."""
-        offers, shadows, recall = {}, {}, None
+    def _parse(self, frames: Sequence[bytes], now: float) -> _Assigned:
+        found = _Assigned()
         for frame in frames:
             try:
                 if carries(frame, Recall):
-                    recall = unpack_as(Recall, frame)
+                    found.recall = unpack_as(Recall, frame)
                 elif carries(frame, Shadows):
                     for each in unpack_as(Shadows, frame).releases:
                         shadow = self._offer(unpack_as(Release, each), now, is_shadow=True)
-                        shadows[shadow.manifest.job] = shadow
+                        found.shadows[shadow.manifest.job] = shadow
+                elif carries(frame, Alternatives):
+                    self._add_alternatives(found, unpack_as(Alternatives, frame), now)
                 elif carries(frame, RecordPlans) or carries(frame, Publishers):
                     continue
                 elif (release := unpack_as(Release, frame)).publishers:  # Else a placeholder.
                     offer = self._offer(release, now)
-                    offers[offer.manifest.job] = offer
+                    found.offers[offer.manifest.job] = offer
             except (HetertrainError, ValidationError) as error:
                 self._log.error("release_refused", reason=str(error))
-        return offers, shadows, recall
+        return found
+
+    def _add_alternatives(self, found: _Assigned, given: Alternatives, now: float) -> None:
+        retries = [(self._offer(unpack_as(Release, f), now, retry=n), n) for n, f in given.retries]
+        found.retries = [(offer, number) for offer, number in retries if not offer.refusal]
+        for offer, _ in found.retries:  # Its list of publishers may have outdated the first one.
+            if (same := found.offers.get(offer.manifest.job)) and same.name == offer.name:
+                found.offers[offer.manifest.job] = offer
+        if self._settings.shares_verdicts:  # Otherwise its downloads would reveal its choice.
+            earlier = (self._offer(unpack_as(Release, each), now) for each in given.earlier)
+            offers = *earlier, *(offer for offer, _ in found.retries)
+            found.alternatives = [each for each in offers if not each.refusal]
+            found.held = given.held
 
     def _read(self, order: Assignment, now: float) -> None:
         self._read_at = math.inf
-        offers, shadows, recall = self._parse(order.releases, now)
+        found = self._parse(order.releases, now)
+        offers, shadows, recall = found.offers, found.shadows, found.recall
+        self._alternatives = tuple(found.alternatives)
         self._offers, self._shadows = tuple(offers.values()), tuple(shadows.values())
         trusted = [each for each in (*self._offers, *self._shadows) if not each.refusal]
+        trusted += self._alternatives
         self._downloads.expect(dict(sorted(chain(*map(_sizes, trusted)))))
         for job in [job for job, each in self._models.items() if each.is_blank]:
             if job not in offers and job not in shadows:
                 del self._models[job]
-        jobs, unfit = [each.manifest.job for each in trusted], recall.unfit if recall else None
+        jobs = [each.manifest.job for each in trusted]
         recalled = self._within_limit(recall.releases if recall else (), jobs)
-        for job in sorted({*offers, *shadows, *dict(recalled)} - self._models.keys()):
+        for job in sorted({*offers, *shadows, *jobs, *dict(recalled)} - self._models.keys()):
             self._open(job)
         for job, model in self._models.items():
             own = [name for of, name in recalled if of == job]
-            model.machine.take(Order(offers.get(job), own, unfit, shadows.get(job)), now)
+            model.machine.take(found.order(job, own), now)
 
     def _within_limit(
         self, recalled: Sequence[tuple[str, str]], trusted: Collection[str]
@@ -245,11 +291,15 @@ class Releases:
             self._log.warning("recalls_ignored", jobs=len(ignored), limit=JOBS_MAX)
         return [(job, name) for job, name in recalled if job not in ignored]
 
-    def _offer(self, release: Release, now: float, *, is_shadow: bool = False) -> Offer:
+    def _offer(
+        self, release: Release, now: float, *, is_shadow: bool = False, retry: int = 0
+    ) -> Offer:
         manifest, refusal = Manifest.model_validate_json(release.manifest), ""
         assigned = self._order.releases if self._order else ()
         try:
-            check_trust(release, self._settings, is_shadow=is_shadow, assigned=assigned)
+            check_trust(
+                release, self._settings, is_shadow=is_shadow, retry=retry, assigned=assigned
+            )
         except HetertrainError as error:
             refusal = str(error)
             self._log.error("release_refused", job=manifest.job, reason=refusal)
@@ -283,6 +333,8 @@ class Releases:
         verdicts = machine.progress.verdicts()
 
         def take(reports: list[AnyReport]) -> bool:
+            # An application declares before it reports, and may have done both since the look.
+            machine.accept(model.interfaces.read())
             machine.report(reports)
             return machine.is_saved
 
@@ -296,6 +348,7 @@ class Releases:
 
     def _go_on(self, model: JobModel, now: float) -> None:
         machine, outcome = model.machine, Outcome()
+        self._check_signals(model.slot.folder.name, machine)
         effect = machine.next(self._refusal, lambda file: bool(self._downloads.find(file)), now)
         if effect is None:
             return

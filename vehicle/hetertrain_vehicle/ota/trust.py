@@ -36,12 +36,14 @@ def check_trust(
     settings: VehicleSettings,
     *,
     is_shadow: bool = False,
+    retry: int = 0,
     was_accepted: bool = False,
     assigned: Sequence[bytes] = (),
 ) -> None:
     """Insist on a signature that counts here, by the newest list of publishers that was seen. A
-    release that ``is_shadow`` must be signed as one. A package that ``was_accepted`` may have
-    an older list. A list among the ``assigned`` frames counts even if it could not be stored.
+    release that ``is_shadow`` or a ``retry`` must be signed as one. A package that
+    ``was_accepted`` may have an older list.
+    A list among the ``assigned`` frames counts even if it could not be stored.
 
     Raises:
         CredentialError: there is none.
@@ -52,7 +54,7 @@ def check_trust(
 
     fleet_key, known = settings.fleet_key or "", settings.directory / "publishers"
     if isinstance(signed, Release):
-        publishers = check_release(signed, fleet_key, is_shadow=is_shadow)
+        publishers = check_release(signed, fleet_key, is_shadow=is_shadow, retry=retry)
     else:
         publishers = check_package(signed, fleet_key)
     newest, is_intact = _newest(known, fleet_key)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Path, Query
+from fastapi import APIRouter, Depends, Path, Query, Request
 from pydantic import Base64Bytes, Field
 
 from hetertrain.ota.lifecycle import Phase
+from hetertrain.ota.release import without_interface
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Release
@@ -37,6 +38,14 @@ READ, WRITE = [needs("releases:read")], [needs("releases:write")]
 ReleaseName = Annotated[
     str, like(r"[A-Za-z0-9][A-Za-z0-9._-]{0,75}", "MODEL-NUMBER"), Path(description="its name")
 ]
+
+
+def _is_older_command(request: Request) -> bool:
+    """Recognise a command of 0.9.0, which has its HTTP library's default name."""
+    return request.headers.get("User-Agent", "").startswith("python-httpx2/")
+
+
+IsOlder = Annotated[bool, Depends(_is_older_command)]
 
 
 class WhyBack(Body):
@@ -83,10 +92,12 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
 
 
 @router.get("/releases/{name}", dependencies=READ)
-def show_release(name: ReleaseName, plane: Plane) -> ReleaseStory:
+def show_release(name: ReleaseName, plane: Plane, is_older: IsOlder) -> ReleaseStory:
     """Show a release: its origin, its approvals and its results."""
-    release = plane.database.find(Release, name)
-    return _story(plane, release)
+    story = _story(plane, plane.database.find(Release, name))
+    if is_older and story.state == Phase.UNSIGNED:
+        return story.model_copy(update={"manifest": without_interface(story.manifest)})
+    return story
 
 
 @router.get("/releases/{name}/vehicles", dependencies=READ)
@@ -112,10 +123,12 @@ def measure_release(
 
 @router.put("/releases/{name}/signature", dependencies=WRITE)
 def sign_release(
-    name: ReleaseName, body: NewSignature, caller: Caller, plane: Plane
+    name: ReleaseName, body: NewSignature, caller: Caller, plane: Plane, is_older: IsOlder
 ) -> ReleaseStory:
     """Add the publisher's signature. The release then begins, or waits for approval."""
     with plane.change(caller.name) as change:
+        if is_older:
+            signing.drop_interface(change.find(Release, name))
         release = signing.sign(change, name, body, needs_approval=plane.needs_second_approval)
     measurements.check_not_refused(release)
     return _story(plane, release)

@@ -1,20 +1,40 @@
-"""Whether an application that was written for one release can run another."""
+"""A new release's interface, and how it differs from that of an earlier release."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from safetensors import safe_open
 
 from hetertrain.errors import TaskError
-from hetertrain.export import GRAPH, WEIGHTS
+from hetertrain.export import WEIGHTS
+from hetertrain.export.signature import folder_signature, main_graph, read_signature
+from hetertrain.ota import interface
 from hetertrain.ota.release import Manifest
 from hetertrain.signals.declaration import SignalInput
+from hetertrain.task.names import Names
 from hetertrain_cloud.store.file_store import FileStore
 
-Signature = dict[str, dict[str, str]]
-"""By kind, such as ``input``, the dtype and shape of each tensor, in their order."""
+
+def declare(exported: Path, names: Names) -> dict[str, Any]:
+    """Return an export's interface for its manifest. A long one also becomes one of its files.
+
+    Raises:
+        OSError: the disk is full or broken.
+        TaskError: the task has exported a file of that name.
+    """
+    whole = {key: list(getattr(names, key)) for key in interface.NAMES} | folder_signature(exported)
+    if (short := interface.shortened(whole)) != whole:
+        try:
+            with (exported / interface.FILE).open("x", encoding="utf-8") as file:
+                file.write(interface.compact(whole))
+        except FileExistsError:
+            raise TaskError(
+                f"the release needs the name {interface.FILE}: rename that file"
+            ) from None
+    return short
 
 
 def declared_differences(new: SignalInput | None, old: SignalInput | None) -> Iterator[str]:
@@ -29,55 +49,38 @@ def declared_differences(new: SignalInput | None, old: SignalInput | None) -> It
             yield f"{name} is {ours[name]} instead of {theirs[name]}"
 
 
+def name_differences(new: interface.Interface, old: Manifest) -> Iterator[str]:
+    """Name the changes to the names that an earlier release has, beyond those of its ``input``."""
+    keys = ("classes",) if old.input else interface.NAMES
+    known = {key: value for key in keys if (value := (old.interface or {}).get(key))}
+    return interface.differences(new, known)
+
+
 def file_differences(exported: Path, old: Manifest, files: FileStore) -> Iterator[str]:
     """Name the files, inputs and outputs in which an export differs from an earlier release.
 
     Without a graph, the application builds the model itself, so the weights' tensors must agree.
     """
-    main = GRAPH if GRAPH in old.files else WEIGHTS
+    main = main_graph(list(old.files)) or WEIGHTS
     for name in old.files:
-        if not (exported / name).is_file() and (name != WEIGHTS or name == main):
+        if not (exported / name).is_file() and name not in {WEIGHTS, interface.FILE} - {main}:
             yield f"it lacks the file {name}"
     if main not in old.files or not (exported / main).is_file():
         return
     try:
         if (path := files.fetch(old.files[main].sha256)) is None:
             raise TaskError("the earlier one is no longer kept")
-        ours, theirs = (_signature(each, main) for each in (exported / main, path))
-    except Exception as error:  # The parsers' errors have no common base.
+        if main == WEIGHTS:
+            yield from interface.tensor_differences(
+                "tensor", *map(_tensors, (exported / main, path))
+            )
+        else:
+            yield from interface.differences(*map(read_signature, (exported / main, path)))
+    except Exception as error:  # The parser's errors have no common base.
         yield f"{main} cannot be compared ({error})"
-        return
-    for kind in theirs:
-        yield from _tensor_differences(kind, ours[kind], theirs[kind])
 
 
-def _tensor_differences(kind: str, new: dict[str, str], old: dict[str, str]) -> Iterator[str]:
-    for name in old | new:
-        if name not in new:
-            yield f"it lacks the {kind} {name} ({old[name]})"
-        elif name not in old:
-            yield f"the {kind} {name} ({new[name]}) is new"
-        elif new[name] != old[name]:
-            yield f"the {kind} {name} is {new[name]} instead of {old[name]}"
-    if new == old and list(new) != list(old):
-        yield f"its {kind}s are in the order {', '.join(new)}"
-
-
-def _signature(path: Path, name: str) -> Signature:
-    if name == WEIGHTS:
-        with safe_open(path, "numpy") as file:
-            parts = {each: file.get_slice(each) for each in sorted(file.keys())}
-            return {"tensor": {n: f"{p.get_dtype()} {p.get_shape()}" for n, p in parts.items()}}
-    import onnx
-
-    def form(value: onnx.ValueInfoProto) -> str:
-        tensor = value.type.tensor_type
-        shape = ", ".join(str(each.dim_value or "any") for each in tensor.shape.dim)
-        return f"{onnx.TensorProto.DataType.Name(tensor.elem_type).lower()} [{shape}]"
-
-    graph = onnx.load(path, "protobuf", load_external_data=False).graph
-    weights = {each.name for each in graph.initializer}
-    return {
-        "input": {each.name: form(each) for each in graph.input if each.name not in weights},
-        "output": {each.name: form(each) for each in graph.output},
-    }
+def _tensors(path: Path) -> dict[str, str]:
+    with safe_open(path, "numpy") as file:
+        parts = {each: file.get_slice(each) for each in sorted(file.keys())}
+        return {name: f"{part.get_dtype()} {part.get_shape()}" for name, part in parts.items()}

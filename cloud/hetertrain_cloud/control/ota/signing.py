@@ -10,6 +10,7 @@ from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
+from hetertrain.ota.release import without_interface
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Release
@@ -38,6 +39,15 @@ class NewPromotion(NewSignature):
     share: float | None = Field(
         None, gt=0, le=1, description="of the vehicles in the first stage; unset: the shadow's"
     )
+
+
+def drop_interface(release: Release) -> None:
+    """Give an unsigned release the manifest that a command of 0.9.0 has been shown."""
+    manifest = without_interface(release.manifest)
+    if release.state == Phase.UNSIGNED and manifest != release.manifest:
+        doubt = "a command of 0.9.0 has signed it, so it has no interface for applications to check"
+        release.manifest = manifest
+        release.origin = release.origin.changed(doubts=[*release.origin.doubts, doubt])
 
 
 def sign(change: Change, name: str, given: NewSignature, *, needs_approval: bool) -> Release:

@@ -18,18 +18,25 @@ from hetertrain.export import WEIGHTS
 from hetertrain.logging import get_logger
 from hetertrain.ota.canary import WEATHER
 from hetertrain.ota.file_figures import Measurement, Measuring, digests_of, parse_headline
+from hetertrain.ota.interface import Interface
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile, WatchRule
 from hetertrain.ota.task_process import export_task, measure_task
 from hetertrain.ota.ways import Way
 from hetertrain.signals.declaration import SignalInput
+from hetertrain.task.names import Names
 from hetertrain.text import first_of
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.origin import Figure, Origin, Unverified, json_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Release, number_after
 from hetertrain_cloud.control.ota import facts, measurements
-from hetertrain_cloud.control.ota.interface import declared_differences, file_differences
+from hetertrain_cloud.control.ota.interface import (
+    declare,
+    declared_differences,
+    file_differences,
+    name_differences,
+)
 from hetertrain_cloud.control.ota.lineage import line_of
 from hetertrain_cloud.control.ota.packing import Packing
 from hetertrain_cloud.control.ota.provenance import facts_of
@@ -46,6 +53,10 @@ EARLIER = {Phase.COMPLETE: 5, Phase.TAKEN_BACK: 1}
 """By state, the releases to which a new one has differences: vehicles may have missed some."""
 CODE = "code"
 Packed = list[Way]
+WHO_WAITS = (
+    "A vehicle waits for its application only if that declares its interfaces, and otherwise "
+    "activates the release"
+)
 ATTEMPTS_MAX = 2
 """When memory runs out, a container's processes are all killed, the control plane too."""
 SIGNAL_SECONDS = 0.5
@@ -57,6 +68,7 @@ class _Told:
     """What an export says beside its files."""
 
     input: SignalInput | None = None
+    names: Names = field(default_factory=Names)
     runtime: str = ""
     unverified: Unverified | None = None
     measurement: Measurement | None = None
@@ -132,7 +144,9 @@ def _attempt(
         known = [Manifest.model_validate_json(each.manifest).files for each in before]
         with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
             exported = _export(plane, job, release, Path(folder), told)
-            doubts = told.warnings + _check_interface(plane, release, exported, told.input)
+            interface = declare(exported, told.names)
+            changes = _check_interface(plane, release, exported, told.input, interface)
+            doubts = told.warnings + changes
             packing = Packing(exported, plane.files, known, Path(folder) / CODE)
         packed, downloads = packing.ways, packing.downloads(before[0].name if before else "")
         serial = Manifest.model_validate_json(last).serial if last else 0
@@ -158,6 +172,7 @@ def _attempt(
             caveat=origin.caveat,
             parameters=origin.parameters,
             input=told.input,
+            interface=interface,
             runtime=told.runtime,
         )
         manifest = described.text()
@@ -194,7 +209,11 @@ def _record(change: Change, name: str, manifest: str, found: Measurement) -> Non
 
 
 def _check_interface(
-    plane: ControlPlane, release: Release, exported: Path, declared: SignalInput | None
+    plane: ControlPlane,
+    release: Release,
+    exported: Path,
+    declared: SignalInput | None,
+    interface: Interface,
 ) -> list[str]:
     """Warn if applications cannot run an export in place of the releases that it replaces.
 
@@ -208,16 +227,18 @@ def _check_interface(
     for old in replaced:
         manifest = Manifest.model_validate_json(old.manifest)
         of_signals = list(declared_differences(declared, manifest.input))
-        if not (found := [*of_signals, *file_differences(exported, manifest, plane.files)]):
+        of_files = file_differences(exported, manifest, plane.files)
+        if not (found := [*of_signals, *name_differences(interface, manifest), *of_files]):
             continue
         text = f"its interface differs from that of {old.name}: {first_of(found, 4)}"
         if of_signals and release.origin.is_shadow:
             advice = "A shadow must run on the same windows, so leave out --shadow"
             raise conflict("other_interface", f"{text}. {advice}")
         if old.job != release.job and not release.origin.other_interface:
-            advice = "If applications can run both, give --other-interface"
-            raise conflict("other_interface", f"{text}. {advice}")
-        warnings.append(text + _effect_on_canary(release, old, has_other_signals=bool(of_signals)))
+            advice = "If the others can run it too, give --other-interface"
+            raise conflict("other_interface", f"{text}. {WHO_WAITS}. {advice}")
+        canary = _effect_on_canary(release, old, has_other_signals=bool(of_signals))
+        warnings.append(f"{text}. {WHO_WAITS}{canary}")
     return warnings
 
 
@@ -230,8 +251,8 @@ def _effect_on_canary(release: Release, old: Release, *, has_other_signals: bool
     if has_other_signals:
         return f". The two cannot run on the same inputs: {WEATHER}"
     return (
-        f". Its rule compares with current, so vehicles offer {old.name} as the shadow during the "
-        f"canary period. Unless the application can run both, {WEATHER}"
+        f". Its rule compares with current, so {old.name} runs as the shadow during the canary "
+        f"period. Unless the application can run both, {WEATHER}"
     )
 
 
@@ -297,6 +318,7 @@ def _export(
         weights,
         refuses_personal=refuses,
         on_input=partial(setattr, told, "input"),
+        on_names=partial(setattr, told, "names"),
         on_runtime=partial(setattr, told, "runtime"),
         on_doubts=doubted.update,
         on_warning=told.warnings.append,

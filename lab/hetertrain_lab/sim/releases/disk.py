@@ -64,7 +64,8 @@ class Disk:
     def files(self) -> list[Path]:
         """Return the files that the agent has written."""
         found = (Path(top, name) for top, _, names in os.walk(self._folder) for name in names)
-        return sorted(path for path in found if path.name != "reports" and not path.is_symlink())
+        own = (path for path in found if path.name not in ("reports", "interfaces.json"))
+        return sorted(path for path in own if not path.is_symlink())
 
     def _call(self, name: str, plain: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
         mode = (given[1] if len(given) > 1 else named.get("mode", "r")) if name == "open" else ""

@@ -179,7 +179,7 @@ def test_another_interface_is_refused_by_name_unless_the_user_insists(jobs, monk
     exports(5)
     refusal = jobs.run("release create next --as fleet").err
     assert "window is 5 instead of 3" in refusal
-    assert "5, 1] instead of float [" in refusal
+    assert "5, 1] instead of float32 [" in refusal
     assert (
         "same windows" in jobs.run("release create next --as fleet --shadow --other-interface").err
     )
@@ -190,7 +190,7 @@ def test_another_interface_is_refused_by_name_unless_the_user_insists(jobs, monk
     ran = jobs.run(
         "release create next --version 7 --other-interface --watch 'mae <= current for 2h'"
     )
-    assert "vehicles offer fleet-1 as the shadow" in ran.err
+    assert "fleet-1 runs as the shadow" in ran.err
 
 
 def test_a_group_that_gets_worse_is_named_and_can_block_the_release(jobs):
