@@ -14,8 +14,19 @@ from hetertrain.core.tiers import TIERS
 from hetertrain.doctor import obstacles
 from hetertrain.doctor.checks_link import link_check
 from hetertrain.doctor.checks_node import check_control, node_checks
-from hetertrain.doctor.run import BUSY, Check, Finding, Status, failed, ok, skipped, warning
+from hetertrain.doctor.run import (
+    BUSY,
+    SECONDS_MAX,
+    Check,
+    Finding,
+    Status,
+    failed,
+    ok,
+    skipped,
+    warning,
+)
 from hetertrain.errors import NoDataError, PrivacyError, TaskError
+from hetertrain.ota.released import FOLDER, REPORTS
 from hetertrain.ota.sandbox import Sandbox, weaknesses
 from hetertrain.ota.stages import GRACE_SECONDS
 from hetertrain.task.failures import without_remedy
@@ -23,6 +34,7 @@ from hetertrain.text import printable
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain_vehicle.ota.assignment import WITHOUT_TORCH, Choice, against_sandbox
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
+from hetertrain_vehicle.ota.report_check import check_reports
 from hetertrain_vehicle.probes import END_SECONDS, WITHOUT_CUDA, Outcome, run_probe
 from hetertrain_vehicle.running_settings import running_settings
 from hetertrain_vehicle.settings import VehicleSettings, read_depot
@@ -87,6 +99,7 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
         Check(("sandbox",), lambda: [_check_sandbox(settings, sandbox, seconds)], limit, SLOW),
         Check(("gpu",), lambda: [_check_gpu(settings, sandbox, seconds)], 2 * limit, SLOW),
         *_statistics_checks(settings),
+        *_report_checks(settings.directory / FOLDER),
         *_unit_checks(settings),
     ]
 
@@ -139,6 +152,12 @@ def _statistics_checks(settings: VehicleSettings) -> list[Check]:
         ]
 
     return [Check(("statistics",), run, answering.LOAD_SECONDS + SPARE_SECONDS, advice)]
+
+
+def _report_checks(folder: Path) -> list[Check]:
+    """Return a row for the application's reports, if the vehicle has had a release."""
+    row = Check(("reports",), lambda: [check_reports(folder)], SECONDS_MAX, BUSY)
+    return [row] if any(folder.glob(f"*/{REPORTS}")) else []
 
 
 def _unit_checks(settings: VehicleSettings) -> list[Check]:

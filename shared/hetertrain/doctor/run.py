@@ -37,6 +37,7 @@ EXIT_CODES = {
     "sandbox": 32,
     "gpu": 33,
     "statistics": 34,
+    "reports": 35,
 }
 """By layer: the first that failed gives the command's exit code. Part of the interface."""
 SECONDS_MAX = 27.0

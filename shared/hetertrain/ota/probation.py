@@ -157,11 +157,14 @@ class Trial(BaseModel):
         self.counts = counts.plus(self.counts or Detections())
         self.means[watched].value = self.counts.score
 
-    def add_pair(self, metrics: Mapping[str, tuple[float, float]], watched: str) -> None:
-        """Take this release's values and the previous one's on the same inputs, in this order."""
+    def add_pair(self, metrics: Mapping[str, tuple[float, float]], watched: str) -> bool:
+        """Take this release's values and the previous one's on the same inputs, in this order.
+        Return whether the pair has counted.
+        """
         self.pairs = self.pairs or Pairs(metric=watched)
-        if self.pairs.add(metrics):
+        if has_counted := self.pairs.add(metrics):
             self.paired_seconds = self.measured_seconds
+        return has_counted
 
     def _add(self, metrics: Mapping[str, float], watched: str, weight: int) -> None:
         for name, value in metrics.items():

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from pydantic import BaseModel
 
+from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.ota.detections import Detections
 from hetertrain.ota.disagreement import (
     NO_PREVIOUS,
@@ -18,15 +19,22 @@ from hetertrain.ota.disagreement import (
     Disagreements,
     is_same_model,
 )
+from hetertrain.ota.field_error import VALUE_MAX
 from hetertrain.ota.fit import FILE, Accepted
 from hetertrain.ota.probation import Trial
-from hetertrain.ota.release import Manifest, WatchRule
+from hetertrain.ota.release import DISAGREEMENT, Manifest, WatchRule
 from hetertrain.ota.shadow import PairReport, Pairs
 from hetertrain.ota.standing import NO_REASON, Why
+from hetertrain.ota.unused_reports import Cause, Unused, UnusedCount
 
 Report = tuple[str, Mapping[str, float]]
 """A release's digest, and the metrics that the application has measured with it."""
-AnyReport = Report | PairReport | DisagreementReport
+AnyReport = Report | PairReport | DisagreementReport | Unused
+_GONE = Unused(Cause.OUTDATED, "its release is deleted or damaged")
+_OTHER_LINKS = Unused(
+    Cause.OUTDATED, "release and shadow are not the targets of current and shadow"
+)
+_NOT_COMPARED = Unused(Cause.OUTDATED, "no rule needs the disagreement of these models")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +99,8 @@ class Progress(BaseModel):
     """The last shadow's comparison."""
     disagreements: Disagreements | None = None
     """The same without true values."""
+    unused: dict[str, UnusedCount] = {}
+    """The reports that have not counted, by their ``Cause``."""
 
     def verdicts(self) -> dict[str, bool]:
         """Return whether each release that has a verdict has passed."""
@@ -139,53 +149,94 @@ class Progress(BaseModel):
             pairs.pass_time(seconds)
         if (disagreements := self.disagreements_of(disk.shadow, disk.current)) is not None:
             disagreements.pass_time(seconds)
+        for each in self.unused.values():
+            each.quiet_seconds += seconds
 
     def add(self, report: AnyReport, disk: Inventory) -> bool:
-        """Count a report for the release that it names; return whether it has counted."""
-        if isinstance(report, PairReport):
-            return self._add_pair(report, disk)
-        if isinstance(report, DisagreementReport):
-            return self._add_disagreement(report, disk)
-        (name, metrics), trial = report, self._running(disk)
-        if trial is not None:
+        """Count a report for the release that it names, or as unused. Return whether it is worth
+        saving, which a mere sign of life is not.
+        """
+        unused: Unused | None
+        if isinstance(report, Unused):
+            unused = report
+        elif isinstance(report, PairReport):
+            unused = self._unknown(report[:2], disk) or self._add_pair(report, disk)
+        elif isinstance(report, DisagreementReport):
+            names = report.active, report.shadow or report.active
+            unused = self._unknown(names, disk) or self._add_disagreement(report, disk)
+        elif not (unused := self._add_metrics(*report, disk)):
+            return bool(report[1])
+        if unused:
+            self.unused.setdefault(unused.cause.value, UnusedCount()).add(unused)
+        return True
+
+    def _unknown(self, names: Iterable[str], disk: Inventory) -> Unused | None:
+        for name in names:
+            if not (name in disk.whole or name in self.trials or name in self._compared()):
+                return Unused(Cause.UNKNOWN_RELEASE, f"no release here has the digest {name!r}")
+        return None
+
+    def _compared(self) -> list[str]:
+        """Return the last candidates, whose pairs can arrive after their files are deleted."""
+        both = self.pairs, self.disagreements and self.disagreements.pairs
+        return [each.shadow for each in both if each]
+
+    def _add_metrics(
+        self, name: str, metrics: Mapping[str, float], disk: Inventory
+    ) -> Unused | None:
+        if (trial := self._running(disk)) is not None:
             watched = disk.watched(disk.current)
             if not metrics or watched in metrics or Detections.of(watched, metrics):
                 trial.dead_seconds = 0.0
-        # What damaged files answer says nothing about their release, nor does an application
-        # that cannot run it.
-        if not metrics or name not in disk.whole or disk.misfit(name):
-            return False
+        if name not in disk.whole:  # What damaged files answer says nothing about their release.
+            return self._unknown((name,), disk) or _GONE
+        if not metrics:
+            return None
+        if misfit := disk.misfit(name):
+            return Unused(Cause.UNFIT, misfit)
         if name not in self.trials:  # The application was faster than the check after a switch.
             self.trials[name] = Trial()
-        self.trials[name].add(metrics, disk.watched(name))
-        return True
+        trial, watched = self.trials[name], disk.watched(name)
+        trial.add(metrics, watched)
+        for metric, value in metrics.items():
+            if metric not in trial.means and abs(value) <= VALUE_MAX:
+                text = f"a release keeps {METRICS_MAX} metrics, so {metric!r} is left out"
+                return Unused(Cause.TOO_MANY_METRICS, text)
+        # An application may report each of its metrics in a line of its own.
+        is_known = not watched or watched in trial.means or trial.num_undefined
+        return None if is_known or trial.compares_outputs(disk.rule(name)) else _lacks(watched)
 
-    def _add_pair(self, report: PairReport, disk: Inventory) -> bool:
+    def _add_pair(self, report: PairReport, disk: Inventory) -> Unused | None:
         shadow, active = report[:2]
         if active != disk.current or active not in disk.whole or shadow not in disk.whole:
-            return False
-        if disk.misfit(active) or disk.misfit(shadow):
-            return False
+            return _OTHER_LINKS
+        if misfit := disk.misfit(active) or disk.misfit(shadow):
+            return Unused(Cause.UNFIT, misfit)
         if shadow == self.rival(disk):
             swapped = {name: pair[::-1] for name, pair in report.metrics.items()}
-            self.trials[active].add_pair(swapped, disk.watched(active))
+            has_counted = self.trials[active].add_pair(swapped, disk.watched(active))
+            pairs = self.trials[active].pairs
         elif shadow == self.candidate(disk):
             new = Pairs(shadow=shadow, active=active, metric=disk.watched(shadow))
-            self.pairs = self.pairs_of(shadow, active) or new
-            self.pairs.add(report.metrics)
+            self.pairs = pairs = self.pairs_of(shadow, active) or new
+            has_counted = pairs.add(report.metrics)
         else:
-            return False
-        return True
+            return _OTHER_LINKS
+        if has_counted or pairs is None:
+            return None
+        if report.metrics and not pairs.num and pairs.metric not in (*report.metrics, DISAGREEMENT):
+            return _lacks(pairs.metric)
+        return Unused(Cause.NO_REFERENCE, f"the older model has no finite {pairs.metric!r}")
 
-    def _add_disagreement(self, report: DisagreementReport, disk: Inventory) -> bool:
+    def _add_disagreement(self, report: DisagreementReport, disk: Inventory) -> Unused | None:
         shadow, active = report[:2]
         if active not in disk.whole or (shadow and active != disk.current):
-            return False
+            return _OTHER_LINKS
         trial = self.trials.setdefault(active, Trial())  # The switch may not be verified yet.
         trial.dead_seconds = 0.0
         if shadow in disk.whole and shadow == self.candidate(disk):
             if is_same_model(disk.whole[shadow], disk.whole[active]):
-                return False
+                return _NOT_COMPARED
             new = Disagreements(pairs=Pairs(shadow=shadow, active=active))
             self.disagreements = self.disagreements_of(shadow, active) or new
             self.disagreements.add(report, shadow)
@@ -193,9 +244,11 @@ class Progress(BaseModel):
             trial.disagreements = trial.disagreements or Disagreements()
             if shadow and shadow == self.rival(disk):
                 trial.disagreements.add(report, active)
-        else:
-            return False
-        return True
+            elif shadow:
+                return _OTHER_LINKS
+        elif shadow:
+            return _NOT_COMPARED
+        return None
 
     def candidate(self, disk: Inventory) -> str:
         """Return the release that runs as the shadow, unless it has been in use before."""
@@ -256,3 +309,7 @@ class Progress(BaseModel):
         measured = (self.trials[name] for name in self.earlier(disk))
         metric = disk.watched(disk.current)
         return next((each for each in measured if metric in each.means), None) or Trial()
+
+
+def _lacks(metric: str) -> Unused:
+    return Unused(Cause.UNKNOWN_METRIC, f"it lacks {metric!r}, by which the release is judged")

@@ -7,19 +7,7 @@
     ...
     model.report(error=0.12)
 
-A program in another language reads ``STATE/NODE/releases/JOB/current/manifest.json``. To report, it
-adds a line to ``STATE/NODE/releases/JOB/reports``::
-
-    {"release": "DIGEST", "metrics": {"error": 0.12}}
-
-The digest is the SHA-256 of the manifest, and the name of the folder that ``current`` leads to. The
-link ``shadow`` beside it leads to a candidate, for which the program reports pairs::
-
-    {"release": "DIGEST", "shadow": "DIGEST", "candidate": {"error": 0.1}, "active": {"error": 0.2}}
-
-Without true values, it reports how far the two models' outputs are apart::
-
-    {"release": "DIGEST", "shadow": "DIGEST", "disagreement": 0.08}
+``docs/reference/application.md`` describes the files behind this module, for other languages.
 """
 
 from __future__ import annotations
@@ -28,8 +16,10 @@ import json
 import logging
 import math
 import re
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, SupportsFloat
 
@@ -50,7 +40,8 @@ PENDING, PENDING_JOURNAL, SCORED = "pending", "pending-journal", "scored"
 FOLDER = "releases"
 """In a node's folder."""
 REPORTS_BYTES_MAX = 1 << 20
-"""More is not kept while no agent reads it."""
+"""In a file of this size, a report leaves only an empty line, by which the agent counts it as
+dropped. At twice the size, it leaves nothing."""
 
 
 class _Place(Settings):
@@ -280,9 +271,16 @@ def _append(folder: Path, *reports: Mapping[str, object]) -> bool:
         fcntl.flock(file, fcntl.LOCK_EX)
         if has_room := file.tell() < REPORTS_BYTES_MAX:
             file.write(lines)
-        else:
-            logging.getLogger("hetertrain").warning("report dropped: is the agent running?")
+        elif file.tell() < 2 * REPORTS_BYTES_MAX:
+            file.write("\n" * len(reports))
+    if not has_room:
+        _warn_once(folder, time.monotonic() // 60)
     return has_room
+
+
+@lru_cache(maxsize=16)
+def _warn_once(folder: Path, _minute: float) -> None:
+    logging.getLogger("hetertrain").warning("report dropped in %s: is the agent running?", folder)
 
 
 def release(

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from itertools import takewhile
 
 import pytest
 
@@ -23,7 +24,7 @@ def test_each_command_of_a_guide_exists_with_its_flags(guide):
     commands = cli.installed_commands()
     lines = [line for block in sessions(guide) for line in block]
     for line in (each for each in lines if each.startswith("$ hetertrain ")):
-        words = shlex.split(re.split(r" [>&|]", line)[0], comments=True)[2:]
+        words = takewhile(lambda word: word[:1] not in (">", "&", "|"), shlex.split(line, True)[2:])
         words = ["1" if word == "VERSION" else word for word in words]
         if words != ["--version"]:
             assert cli._parse(words, commands).command, line

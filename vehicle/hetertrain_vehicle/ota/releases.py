@@ -224,7 +224,7 @@ class Releases:
         machine = Installation(
             progress, is_saved=is_saved, hides_verdicts=hides, allows_shadows=allows
         )
-        reports = ReportFile(folder / REPORTS, progress.reports_read, self._log)
+        reports = ReportFile(folder / REPORTS, progress, self._log)
         slot = ModelSlot(folder, self._settings.model_formats)
         self._models[job] = JobModel(machine, slot, reports, FitFile(folder))
 
@@ -341,6 +341,7 @@ class Releases:
         machine.progress.pass_time(seconds, machine.disk)
         model.reports.drain(take)
         machine.progress.reports_read = model.reports.read
+        model.reports.log_unused(machine.progress.unused, seconds)
         machine.judge()
         for name, trial in machine.progress.trials.items():
             if trial.is_good != verdicts.get(name):
