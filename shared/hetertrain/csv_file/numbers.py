@@ -30,6 +30,7 @@ def _cell(digits: str) -> re.Pattern[str]:
 TWO_WAYS = _cell(r"[1-9]\d{0,2}[.,]\d{3}")
 """A number that can be read in two ways."""
 _WHOLE, _PADDED = _cell(r"[1-9]\d*"), _cell(r"[1-9]\d{0,2}[.,]\d\d0")
+_MISSING_CODE = re.compile(r"^-(1|99+)$", re.MULTILINE)
 _SMALL = _cell(r"[1-9]\d?[.,]\d{3}")
 _DOUBTFUL = {mark: _cell(rf"[1-9]\d{{0,2}}[{mark}]\d{{3}}") for mark in _OTHER}
 _GROUPS = {mark: _cell(rf"[1-9]\d{{0,2}}(?:[{mark}]\d{{3}}){{2,}}") for mark in _OTHER}
@@ -118,11 +119,11 @@ def mark_of(column: str, of_table: set[Mark], separator: str) -> Mark | None:
         # One cell that was typed with a point is likelier than thousands in only some cells.
         is_mixed = own == {","} and "." in written and not re.search(r"\.\d{3},", column)
         return own.pop() if len(own) == 1 and not is_mixed else None
-    mark, wholes = written.pop(), set(_WHOLE.findall(column))
+    mark, wholes = written.pop(), set(_WHOLE.findall(_MISSING_CODE.sub("", column)))
     is_padded = bool(wholes and _PADDED.search(column))
     has_jump = any(len(each) > 2 for each in wholes - {"100"}) and bool(_SMALL.search(column))
     if mark in of_table and (mark == "." or (separator != "," and "." not in of_table)):
-        # A single whole number may stand for a missing value, as -999 does.
+        # A single whole number may stand for a missing value, as 255 does.
         return None if is_padded and has_jump and len(wholes) > 1 else mark
     if mark == ",":
         return "." if of_table == {"."} and (is_padded or has_jump) else None

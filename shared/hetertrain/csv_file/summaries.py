@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 
 from hetertrain.csv_file.cells import MISSING, Mark, split_quantity
 from hetertrain.csv_file.numbers import number_in_column
+from hetertrain.csv_file.subtotals import begins_with_sum, groups_of
 from hetertrain.csv_file.summary_words import Label, labels_in
 
 _BLANK, _LARGE = Label("blank", "", ""), Label("large", "", "")
@@ -91,6 +92,25 @@ class Summaries:
             cells = self._cells(0)[rest.start :]
             self.proven.update(() if any(_DIGITS.search(c) or not c for c in cells) else rest)
         self.doubtful -= self.proven
+
+    def prove_groups(self) -> None:
+        """Add the rows that divide the whole table into groups and hold their sums."""
+        ends = (each for first, last in self._ends.values() for each in (first, last[::-1]))
+        if not (self.unusual_ends or any(map(begins_with_sum, ends))):  # This saves the parsing.
+            return
+        totals = (row for row in self._candidates if self._named[row] and self._is_at_end(row))
+        rows = np.flatnonzero(~self._mask(totals))
+        for order in (rows, rows[::-1]):
+            for column in np.nan_to_num(self._values[order]).T:
+                groups = [order[each] for each in groups_of(column.tolist())]
+                score = sum(
+                    _evidence("sum", values[-1], values[:-1], is_beside_summary=False)
+                    for each in groups[:_TRIED_ROWS]
+                    for values in self._values[each].T
+                )
+                if score > _BITS["large"][1]:
+                    self.proven.update(int(each[-1]) for each in groups)
+                    return
 
     def _classify(self, index: int, text: str) -> None:
         size = _NEAR_ROWS + 3

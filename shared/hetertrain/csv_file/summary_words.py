@@ -10,13 +10,14 @@ _WORDS = {
     "sum": r"(sub|grand|sous|sotto|del)?tot(al[est]?|ales|aal|aux|ais)|sum(s|m?a|me|men)?|som(m?a)?"
     r"|\w+summ[ea]|(ins)?gesamt\w*|(teil)?ergebnis|eindtotaal|overall|all|alle|razem|ogółem|łącznie"
     r"|celkem|spolu|(mezi)?součet|összesen|\w*összeg|yhteensä|ialt|samlet|toplam|ukupno|skupaj"
+    r"|carried|übertrag"
     r"|kokku|jumlah|tổng|итог[ои]?|всего|сумма|разом|всього|общо|σύνολο|σ|∑|المجموع|الإجمالي"
     r"|סה|कुल|รวม|\w*([合小総总總累][計计]|[総总總]和|汇总|集計|합계|소계|총계)",
     "mean": r"averages?|avg|mean|mittel(wert)?|(durch)?schnitt|ø|⌀|moyenne|m[eé]dia|promedio"
     r"|gemiddelde?|medel(värde)?|g[ej]ennemsnit|gjennomsnitt|keskiarvo|średnia|průměr|átlag"
     r"|ortalama|средн(ее|яя|ий)|середнє|المتوسط|\w*(平均[值値]?|평균)",
-    "max": r"max(imum|imal)?|m[aá]xim[oa]|massimo|maks(imum)?|макс(имум)?|最大[值値]?|최대",
-    "min": r"min(imum|imal)?|m[ií]nim[oa]|мин(имум)?|最小[值値]?|최소",
+    "max": r"max(imum|imal)?|highest|m[aá]xim[oa]|massimo|maks(imum)?|макс(имум)?|最大[值値]?|최대",
+    "min": r"min(imum|imal)?|lowest|m[ií]nim[oa]|мин(имум)?|最小[值値]?|최소",
     "median": r"m[eé]dian[ae]?|медиана|中央値|中位数",
     "count": r"count|anzahl|nombre|aantal|количество",
     "std": r"std(d?ev)?|sd|stabw|standardabweichung|deviation|[257][05]%",

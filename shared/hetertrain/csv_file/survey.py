@@ -76,6 +76,7 @@ class Survey:
         if not self._columns:
             return set()
         found = Summaries(self._columns, self.marks)
+        found.prove_groups()
         found.judge()
         if found.doubtful and not in_doubt:
             raise TableError(

@@ -66,6 +66,17 @@ TABLES = {
     "below a brand": [*BRANDS[:2], "Total,40.0,68.1", *BRANDS[2:], "!Total,202.7,346.0"],
     "below Max": [*NAMES, "Max,20,1.9", "!Total,149,13.4"],
     "a footer with unknown words": [*ROWS, "!Mean,13.5,1.35", "!Spread,7,0.7"],
+    "subtotals with names": [*NAMES[:3], "!May,60,5.4", *NAMES[3:], "!June,69,6.1"],
+    "long groups with names": [
+        *(*NAMES * 6, "!Week 1,774,69.0", *NAMES * 5, "!Week 2,645,57.5", "!Total,1419,126.5")
+    ],
+    "a pivot table": [
+        *("!Golf,60,5.4", *NAMES[:3], "!Polo,69,6.1", *NAMES[3:], "!Up,12,1.1", NAMES[0]),
+        "!Grand Total,141,12.6",
+    ],
+    "carried forward": [*NAMES[:3], "!Carried forward,60,5.4", *NAMES[3:], "!Total,129,11.5"],
+    "lowest and highest": [*NAMES, "!Total,129,11.5", "!Lowest,12,1.1", "!Highest,44,3.8"],
+    "groups by chance": ["a,1,7", "b,2,5", "c,3,6", "d,2,9", "e,2,4", "f,4,8"],
     "a brand among numbered ones": ["A1,40,7", "A2,35,6", "Total,42,8", "A3,38,7", "Total,31,5"],
     "a brand last": [*BRANDS, "Total,44.0,75.5"],
     "a brand first": ["Total,54.0,95.5", *BRANDS],

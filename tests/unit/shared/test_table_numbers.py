@@ -127,3 +127,9 @@ def test_only_text_in_parquet_has_thousands(tmp_path):
         1.251,
         1.251,
     )
+
+
+@pytest.mark.parametrize("code", ["-1", "-999", "-9999"])
+def test_a_code_for_a_missing_value_is_no_sign_of_thousands(tmp_path, code):
+    (path := tmp_path / "cells.csv").write_text(f"cell,volts\na,3.712\nb,{code}\nc,3.710\n")
+    assert [row.number("volts") for row in read_table(path)] == [3.712, int(code), 3.71]
