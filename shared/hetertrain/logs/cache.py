@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from hetertrain.logs import cache_files
 from hetertrain.logs.log import Rows
 
-FORMAT = 8
+FORMAT = 9
 """Raise it when a file would be decoded differently."""
 FREE_BYTES_MIN = 256 << 20
 """The cache leaves this much of a disk to others."""

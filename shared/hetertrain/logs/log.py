@@ -166,6 +166,8 @@ class Log:
                 text = f"there is no signal {name!r}"
                 raise SignalError(f"{text}: {self.left_out[name]}").data_free(text)
             names = (n for each in self.sources.values() or [self] for n in each.names())
+            if self.is_qualified:
+                names = (each.full_name for each in self.signals)
             raise SignalError(unknown_signal(name, names)).data_free(f"there is no signal {name!r}")
         return found
 

@@ -14,11 +14,13 @@ from hetertrain.errors import LogError, SignalError
 from hetertrain.logs.log import Log, Signal
 from hetertrain.signals.units import is_same_unit, is_unit, standard_unit, units_like
 
-_SEPARATORS = " _-.,:;|/()[]{}<>"
+_SEPARATORS = " _-.,:;*|/()[]{}<>"
 _SEPARATOR = f"[{re.escape(_SEPARATORS)}]"
 _GAP = re.compile(f"{_SEPARATOR}+")
+_JOINED = r"(?i:(?=(?:k?mph|kph|kmh)$)|(?<=temp)(?=[cf]$))|(?<=[A-Z\d])(?=mV$)"
+"""The places where a unit is clear without a separator, as in ``speedmph`` and ``Cell1mV``."""
 _WORD_START = re.compile(
-    f"(?:^|(?<={_SEPARATOR})|(?<=[a-z])(?=[A-Z])|(?=[°º℃℉%]))(?!{_SEPARATOR}|$)"
+    f"(?:^|(?<={_SEPARATOR})|(?<=[a-z])(?=[A-Z])|(?=[°º℃℉%])|{_JOINED})(?!{_SEPARATOR}|$)"
 )
 _ALSO_WORDS = re.compile(
     r"(?:(?:[a-z1]|mins?|minute|in|atm|volt|amp|bar|ps|hp|pa|cc|lb|k[nt]|m[ilmsgw]|ft|ah|[unw]s"
@@ -29,10 +31,11 @@ _ALSO_WORDS = re.compile(
 _DOUBTFUL = re.compile(
     r".|.*\b(min|in|atm|volt|amp|t)|(?!.*(curr|amp|strom|\bi\b)).*\ba|.*phase.*\b[avw]"
     r"|.*(t[iy]re|wheel|brake|axle|disc|rotor|motor|inverter|damper|seat).*\bf"
+    r"|.*(sensor|probe|channel|zone) [cfgkm]"
 )
 """Names, as words in lower case, whose last word is as likely no unit."""
-_OTHER_LABELS = {"f": "r|b|h|rear", "a": "b", "c": "b", "k": "j", "l": "r", "m": "l|r"}
-_OTHER_LABELS |= {"v": "u", "w": "u", "min": "max|mean|avg", "in": "out"}
+_OTHER_LABELS = {"f": "r|b|e|h|rear", "a": "b", "c": "b", "k": "j|l", "l": "r", "m": "l|n|r"}
+_OTHER_LABELS |= {"g": "f|h", "v": "u", "w": "u", "min": "max|mean|avg", "in": "out"}
 """An ending is a label if another signal's name has one of these in its place."""
 _QUALIFIER = re.compile(r"|\d+|[xyz]|avg|mean|min|max|raw|filt\w*")
 """What may follow even a unit that is also a word, as in ``accel_g_x``."""
@@ -77,7 +80,10 @@ def stored_unit(log: Log, signal: Signal, name: str, wanted: str, given: str) ->
     if is_stated:
         if " or " in unit or unit[0].isdigit():
             raise LogError(f"its header gives {name!r} the unit {unit!r}: {remedy}").ambiguous()
-        return unit
+        raise SignalError(
+            f"{name!r} is in {unit!r}, which cannot be converted to {wanted!r}: if that unit is "
+            f"wrong or has another spelling, {remedy}"
+        )
     found, is_certain = _readings(log, signal.name, wanted)
     if all(is_same_unit(each, wanted) for each in found):
         # The name may give only a part of the unit, as ``temp_deg`` does.
@@ -128,7 +134,7 @@ def _endings(name: str) -> Iterator[tuple[str, str, str]]:
     for start in [each.start() for each in _WORD_START.finditer(name)][-_WORDS_MAX:]:
         ending = name[start:]
         if not re.fullmatch(r"[cmk][ _.-](?!s)\w{1,3}", ending):  # In dist_c_m, c is no prefix.
-            spellings = (_GAP.sub("/", ending), ending.replace("_", ""), ending, ending.casefold())
+            spellings = (_GAP.sub("/", ending), ending.replace("_", ""), ending, _words(ending))
             yield _words(name[:start]), ending, next(filter(is_unit, spellings), "")
 
 

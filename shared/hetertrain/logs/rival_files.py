@@ -6,8 +6,9 @@ Two files whose values are no copies are *rivals* in these cases:
 - Their paths differ only in words for sensors or places, as ``left`` and ``right``. They also cover
   the same time, or the signal's name says nothing, as ``x`` or ``value``.
 - They are numbered parts such as ``can0`` and ``can1``, and begin and end together.
-- They lie in one folder, and differ in any other words. They begin and end at the same dates, or do
-  so without dates in drives of different lengths, or a name that says nothing has unlike values.
+- They lie in one folder, and differ in any other words. They begin and end together in drives of
+  different lengths, or show two of three signs: the same first and last dates, a name that says
+  nothing, and unlike values.
 """
 
 from __future__ import annotations
@@ -37,8 +38,9 @@ _SENSOR = re.compile(
     r"|pressur|volt|torque|throttl|steer|uncal)\w*"
     r"|left|right|front|rear|[fr][lr]|lf|links|rechts|vorne?|hinten"
     r"|engine|motor|battery|inverter|powertrain|pt|chassis|body"
+    r"|coolant|oil|water|fuel|cabin|ambient|intake|exhaust|(in|out)(let|side)|pitch|roll|yaw"
 )
-_PART = re.compile("can|bus|ch|channel|wheel|t[iy]re|axle|cell|motor|sensor|probe")
+_PART = re.compile("can|ch|channel|ecu|wheel|t[iy]re|axle|cell|motor|sensor|probe|thermocouple")
 _FILLERS = frozenset(("data", "log", "raw", "sensor", "wheel", "field", "rate", "vector"))
 _MANOEUVRE = re.compile(r"turn|lane|curve|test[\d_ -]*\.", re.IGNORECASE)
 _DRIVE = re.compile("car|vehicle|truck|van|driver|route|run|trip")
@@ -139,7 +141,7 @@ def _rivals(pairs: set[Pair], signal: str) -> Iterator[Pair]:
         elif (is_dated or (coincide and one.numbers == two.numbers)) and _may_share_drive(one, two):
             values = _at_same_times(one, two, signal)
             is_distinct = not _are_copies(*values, share=0.1)
-            if is_distinct and ((is_dated and coincide) or (is_generic and _are_unlike(*values))):
+            if is_distinct and (is_dated and coincide) + is_generic + _are_unlike(*values) >= 2:
                 yield one, two
             elif is_distinct and coincide:
                 repeats[one.words ^ two.words].append((one, two))
@@ -170,7 +172,7 @@ def _name_sensors(one: Coverage, two: Coverage) -> bool:
     return (
         bool(differing)
         and have_sensors
-        and all(map(_SENSOR.fullmatch, differing))
+        and all(map(_SENSOR.fullmatch, differing - set("xyz")))
         and not is_manoeuvre
     )
 

@@ -23,15 +23,18 @@ def value(path, name, unit, **options):
 MPH, G = 80.4672, 490.3325
 CONVERTED = {
     ("°C", 10): "Pack T1 F|Temp F|temp_f|TEMP_F|packTempF|Temp°F|Temp °F|temp_deg_f|Temp℉|"
-    "Oil Fahrenheit|brake_temp_degF|temp in F|temp_f_avg|temp_degF_front",
+    "Oil Fahrenheit|brake_temp_degF|temp in F|temp_f_avg|temp_degF_front|tempf|Temp*F",
     ("°F", 122): "Temp C|cell_temp_c|Motor Temp C|coolant_celsius",
     ("°C", -223.15): "temp_K|ambient_kelvin",
-    ("V", 0.05): "Max CP mV|cell_mv|CELL_MV|cellMv|cell-millivolts|Cell 1 mV|U/mV",
+    ("V", 0.05): "Max CP mV|cell_mv|CELL_MV|cellMv|cell-millivolts|Cell 1 mV|U/mV|Cell1mV|HVmV",
+    ("m/s", 50 / 3.6): "speedkmh|SPEEDKPH|gpsspeedkmph",
+    ("rad/s", 50 * math.pi / 180): "yawRateDegPerSec",
     ("mV", 50_000): "Cell 1 V|pack_v|Pack Volts",
     ("A", 0.05): "leak_mA|current_ma",
     ("mA", 50_000): "current_A|Pack Amps|I_a",
     ("km/h", MPH): "MPH|speed.mph|Speed, mph|speedMph|Speed..mph.|Speed_mph_|Speed {mph}|"
-    "speed_miles_per_hour|speed_mph_avg|Speed [mph] GPS|Speed (mph).1|[mph] Speed|speed_l_mph",
+    "speed_miles_per_hour|speed_mph_avg|Speed [mph] GPS|Speed (mph).1|[mph] Speed|speed_l_mph|"
+    "windspeedmph",
     ("km/h", 180): "speed_m_s|speed_ms|Speed m/s|v_mps|speed_m_per_s|Speed meters per second",
     ("m/s^2", G): "accel_g|accelG|Lateral G|accel_g_x",
     ("g", 50 / 9.80665): "accel_m_s2|accel_ms2|Accel m/s²|ax_mps2|Accel m/s^2",
@@ -87,6 +90,14 @@ def test_another_unit_of_the_requested_quantity_is_converted(tmp_path, request_,
         ("t_min|t_max", "s"),
         ("dist_m|dist_l|dist_r", "cm"),
         ("level_in|level_out", "mm"),
+        ("Sensor F|Sensor E", "°C"),
+        ("Probe K|Probe L", "°C"),
+        ("Sensor G|Sensor H", "m/s^2"),
+        ("Sonar M|Sonar N", "cm"),
+        ("Sensor F", "V"),
+        ("Phase C", "A"),
+        ("Model T", "km/h"),
+        ("SystemV", "V"),
     ],
 )
 def test_a_label_or_the_requested_unit_changes_nothing(tmp_path, names, unit):
@@ -98,6 +109,8 @@ def test_a_label_or_the_requested_unit_changes_nothing(tmp_path, names, unit):
     ("name", "unit", "stored", "right"),
     [
         ("Brake Temp F", "°C", "°F", 10),
+        ("Sensor F", "°C", "°F", 10),
+        ("Probe K", "°C", "K", -223.15),
         ("Cell A", "mA", "A", 50_000),
         ("t_min", "s", "min", 3000),
         ("gap_in", "mm", "in", 1270),
@@ -119,6 +132,12 @@ def test_an_ending_with_two_meanings_is_refused(tmp_path, reports, name, unit, s
 def test_a_unit_of_another_quantity_is_refused(tmp_path):
     with pytest.raises(SignalError, match=r"'%' by its name.*stored_units"):
         value(log(tmp_path, "Fuel %"), "Fuel %", "l")
+
+
+def test_a_stated_unit_that_is_unknown_names_the_argument(tmp_path):
+    with pytest.raises(SignalError, match=r"cannot be converted to 'kW'.*stored_units"):
+        value(path := log(tmp_path, "Power (Вт)"), "Power", "kW")
+    assert value(path, "Power", "kW", stored_units={"Power": "W"}) == pytest.approx(0.05)
 
 
 def test_stored_units_yield_to_a_stated_unit(tmp_path):

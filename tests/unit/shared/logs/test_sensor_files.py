@@ -71,6 +71,11 @@ def test_a_files_name_chooses_the_sensor(tmp_path, pattern, one, two, column, st
         ("alpha.csv", "beta.csv", JUNE, 100, "value"),
         ("imu_1.csv", "imu_2.csv", JUNE, 30, "ax"),
         ("front.csv", "rear.csv", JUNE, 100, "Temp"),
+        ("coolant.csv", "oil.csv", 0, 30, "Temp"),
+        ("trip_cabin.csv", "trip_outside.csv", 0, 30, "Temp"),
+        ("intake/log.csv", "exhaust/log.csv", JUNE, 30, "value"),
+        ("thermocouple1.csv", "thermocouple2.csv", 0, 30, "Temp"),
+        ("acc_x/log.csv", "acc_y/log.csv", 0, 30, "value"),
     ],
 )
 def test_the_sensors_of_a_single_drive_are_noticed(tmp_path, one, two, start, seconds, column):
@@ -106,6 +111,8 @@ def test_two_buses_may_have_a_file_each(tmp_path, suffix):
         ("alice/log bob/log", JUNE, "z"),
         ("car_a car_b", JUNE, "Speed"),
         ("car1 car2", JUNE, "z"),
+        ("bus_12 bus_14", JUNE, "Speed"),
+        ("model_x model_y", 0, "Speed"),
         ("00000001-60FEB8E3 00000002-60FEB68B", JUNE, "Speed"),
     ],
 )
@@ -113,6 +120,13 @@ def test_drives_that_cover_the_same_time_are_all_read(tmp_path, names, start, co
     for n, name in enumerate(names := names.split()):
         write(tmp_path / f"{name}.csv", 10 * n, start, column=column)
     assert sorted(means(tmp_path, column)) == [10 * n for n in range(len(names))]
+
+
+@pytest.mark.parametrize("names", ["golf polo", "B-AB-123 M-XY-77", "leader follower"])
+def test_cars_that_drive_at_the_same_time_are_all_read_whatever_their_names(tmp_path, names):
+    for n, name in enumerate(names.split()):
+        write(tmp_path / f"{name}.csv", 50 + n / 10, JUNE, column="Speed")
+    assert means(tmp_path, "Speed") == [50, 50]
 
 
 def test_routes_with_like_values_copies_and_rotated_files_are_all_read(tmp_path):
