@@ -228,7 +228,7 @@ class _OfFrames(Metric):
         """Join the batches with what shows whether they can be believed.
 
         ``sizes`` counts the frames, the targets, and the targets that are not finite. It then has
-        an mAP's objects and those without an area, or an IoU's batches and those with channels.
+        an mAP's objects and those that are no boxes, or an IoU's batches and those with channels.
         ``sample`` has an mAP's boxes for ``box_conventions``.
         """
         super().__init__(kind, argument, *batches)
@@ -272,7 +272,7 @@ class _OfFrames(Metric):
             return None
         numbers = np.concatenate(self._batches)
         if self._is_whole and self._kind is Kind.IOU:
-            pixels.check(numbers, has_channels=doubtful == parts)
+            pixels.check(numbers, has_channels=2 * doubtful >= parts)
         elif self._is_whole:
             box_conventions.check(self._sample, parts, doubtful)
         if self._kind is Kind.IOU:
@@ -378,6 +378,8 @@ def iou(outputs: Any, masks: Any, average: Literal["binary", "macro"] = "macro")
     counts, unlabelled = pixels.count(predicted, true)
     frames = len(true) if true.ndim > 2 else min(true.size, 1)
     has_channels = predicted.ndim == true.ndim and sum(size > 1 for size in true.shape[1:]) > 2
+    if predicted.ndim == true.ndim == 2:  # A tall and narrow matrix is no frame.
+        has_channels = 1 < true.shape[1] < ambiguities.SIDE_MIN <= len(true)
     if has_channels and average == "binary":  # Without a class of background, no axis matters.
         has_channels = any((true.sum(axis) == 1).all() for axis in (1, -1))
     sizes = [frames, true.size, nan if np.isnan(counts).any() else unlabelled, 1, has_channels]

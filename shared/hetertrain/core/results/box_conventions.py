@@ -1,6 +1,6 @@
 """Finds out whether boxes are in another convention or scale than the mAP takes.
 
-True boxes show that by themselves, since a box without an area is no object. Detections do not,
+True boxes show that by themselves, since an inverted box is no object. Detections do not,
 because an untrained model may predict anything. They are refused only if they find far more objects
 once they are converted, and find these in their own frames and not in any frame alike.
 """
@@ -27,6 +27,7 @@ DEVIATIONS = 4
 _CONVERSIONS: dict[str, Callable[[Table, Table], tuple[Table, Table]]] = {
     "x, y, width and height": lambda first, second: (first, first + second),
     "a centre, a width and a height": lambda at, size: (at - size / 2, at + size / 2),
+    "x1, x2, y1 and y2": lambda xs, ys: tuple(np.moveaxis(np.stack([xs, ys], -1), -2, 0)),
     "y before x": lambda first, second: (first[..., ::-1], second[..., ::-1]),
 }
 _REMEDY = "mean_average_precision takes both as x1, y1, x2 and y2, in one scale"
@@ -47,21 +48,22 @@ def sample_of(pairs: Sequence[tuple[Boxes, Boxes]]) -> Table:
 
 
 def num_empty(true: Boxes) -> int:
-    """Count the boxes that have no area as corners."""
-    return int((true.corners[:, 2:] <= true.corners[:, :2]).any(1).sum())
+    """Count the boxes that are inverted, or padding. Rounding may make a small object's flat."""
+    is_padding = (true.corners == true.corners[:, :1].clip(max=0)).all(1)
+    return int((is_padding | (true.corners[:, 2:] < true.corners[:, :2]).any(1)).sum())
 
 
 def check(sample: Table, objects: float, empty: float) -> None:
-    """Refuse an evaluation with a ``sample``, in which ``empty`` of the ``objects`` have no area.
+    """Refuse an evaluation with a ``sample``, in which ``empty`` of the ``objects`` are no boxes.
 
     Raises:
         TrainError: the boxes have another convention or scale.
     """
     if empty > EMPTY_SHARE_MAX * objects:
         raise TrainError(
-            "more than a tenth of the true boxes have x2 <= x1 or y2 <= y1, so they are no "
-            "corners. Convert widths and heights or centres to x1, y1, x2 and y2, as torchvision's "
-            "box_convert does, and give padding the label -1"
+            "more than a tenth of the true boxes have x2 < x1 or y2 < y1 or are padding, so they "
+            "are no corners. Convert widths and heights or centres to x1, y1, x2 and y2, as "
+            "torchvision's box_convert does, and give padding the label -1"
         ).data_free()
     found, true = sample[:, 0], sample[:, 1]
     most = TIGHT_WEIGHT * np.isfinite(true[..., 0]).sum()
@@ -87,6 +89,7 @@ def _readings(found: Table, true: Table) -> Iterator[tuple[str, Table, Table]]:
         yield f"the detections have {name}", ours, true
         yield f"the true boxes have {name}", found, theirs
         yield f"the detections have {name}, and {scaled}", _rescaled(ours, true), true
+        yield f"the true boxes have {name}, and {scaled}", _rescaled(found, theirs), theirs
 
 
 def _rescaled(found: Table, true: Table) -> Table:

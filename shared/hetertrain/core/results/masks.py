@@ -87,7 +87,7 @@ def check(counts: Floats, *, has_channels: bool) -> None:
 
     Args:
         counts: the sums of ``count``.
-        has_channels: whether the masks have an axis more than frames of pixels have.
+        has_channels: whether the masks have an axis that frames of pixels lack.
 
     Raises:
         TrainError: that axis may hold classes, or a void label may be one of two classes.
@@ -96,8 +96,8 @@ def check(counts: Floats, *, has_channels: bool) -> None:
     is_binary = not counts[PREDICTED : TRUE + 1, 2:].any()
     if has_channels and is_binary:
         raise TrainError(
-            "iou got masks of 0 and 1 with an axis more than (frames, height, width). If it has a "
-            "channel for each class, pass argmax(1) of both. If the classes overlap, return "
+            "iou got masks of 0 and 1 with an axis that may be neither height nor width. If it has "
+            "a place for each class, pass argmax(1) of both. If the classes overlap, return "
             'iou(outputs[:, n], masks[:, n], "binary") for each. If it is time or depth, pass '
             "flatten(0, 1) of both"
         ).data_free()

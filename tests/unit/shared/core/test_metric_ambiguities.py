@@ -131,6 +131,8 @@ CHANNELS = np.eye(3)[np.arange(2 * 8 * 8).reshape(2, 8, 8) % 3]
         (lambda: metrics.auc(*np.ones((2, 5, 3, 32, 32))), r"\(examples, labels\)"),
         (lambda: metrics.auc(*np.ones((2, 5, 65))), "flatten"),
         (lambda: metrics.iou(CHANNELS, CHANNELS), "argmax"),
+        (lambda: metrics.iou(ONE_HOT, ONE_HOT) + metrics.iou(*[ONE_HOT[:3]] * 2), "argmax"),
+        (lambda: metrics.iou(*[faults(0)[1]] * 2), r"outputs\[:, n\]"),
         (lambda: metrics.iou(*[np.moveaxis(CHANNELS, -1, 1)] * 2), "argmax"),
         (lambda: metrics.iou(*[np.moveaxis(CHANNELS, -1, 1)] * 2, "binary"), "argmax"),
     ],
@@ -196,6 +198,7 @@ CONVENTIONS = {
     "sizes": lambda b: np.hstack([b[:, :2], b[:, 2:] - b[:, :2]]),
     "centres": lambda b: np.hstack([(b[:, :2] + b[:, 2:]) / 2, b[:, 2:] - b[:, :2]]),
     "rows first": lambda b: b[:, [1, 0, 3, 2]],
+    "both x first": lambda b: b[:, [0, 2, 1, 3]],
     "shares": lambda b: b / SIZE,
     "resized": lambda b: b / SIZE * 640,
     "centres in shares": lambda b: CONVENTIONS["centres"](b / SIZE),
@@ -255,3 +258,12 @@ def test_a_poor_detector_and_a_damaged_annotation_are_not_refused():
     assert float(mean_ap(found / SIZE, true / SIZE)) == float(mean_ap(found, true))
     true[:5, 0] = true[:5, 0, ::-1]
     assert float(mean_ap(found, true)) > 0.1
+
+
+def test_boxes_that_rounding_has_made_flat_are_objects_but_padding_is_not():
+    found, true = frames(7)
+    true[:, 0, 2] = true[:, 0, 0]
+    assert float(mean_ap(found, true)) > 0.1
+    true[:, 0] = 0
+    with pytest.raises(TrainError, match="padding"):
+        float(mean_ap(found, true))
