@@ -82,10 +82,12 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
         wait_for_release(processes, cars, number)
         return fleet.json("release", "show", f"slope-{number}")["state"] == "complete"
 
-    fleet.run("release", "create", "slope")
+    old.forked("-m", "hetertrain", "release", "create", "slope", base=fleet.environment)
     ask_until(lambda: is_complete(1), "the end of the first rollout")
+    assert "has no interface" in fleet.run("release", "show", "slope-1")
     fleet.run("release", "create", "slope", "--watch", "error <= 0.2 for 2s", "--reports", "2")
     ask_until(lambda: is_complete(2), "good verdicts on the second release")
+    assert fleet.json("release", "show", "slope-2")["interface"]["classes"] == []
     for number in (2, 1):
         fleet.run("release", "rollback", f"slope-{number}", "too slow")
         wait_for_release(processes, cars, number - 1)

@@ -2,6 +2,7 @@
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment
+from hetertrain.ota.messages import Alternatives
 from hetertrain.ota.release_order import with_publishers
 from hetertrain.ota.released import find_release
 from hetertrain.ota.standing import ReasonCode
@@ -178,6 +179,7 @@ def test_an_agent_of_0_9_0_loses_a_model_only_by_a_take_back(tmp_path):
         cloud.promote(4)
         story.append((cloud.frames(), 4))
     story += [(with_publishers(frames, LIST), 4) for frames in (story[-1][0], restored)]
+    story.append(((*story[-3][0], pack(Alternatives(earlier=story[0][0][:1]))), 4))
     orders = [pack(Assignment(node="car", number=1, releases=each)).hex() for each, _ in story]
     old = extract("d8b51e9a")
     used = old.python("-c", OLD_AGENT, old.tree, tmp_path, FINGERPRINT, *orders)

@@ -16,13 +16,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from hetertrain.core.messages import ReleaseState
 from hetertrain.errors import CredentialError, HetertrainError
 from hetertrain.identity.enrolment import enrol, renew
 from hetertrain.identity.security import load_or_make_key, utc_now
 from hetertrain.ota.messages import Release
 from hetertrain.ota.packages import archive, check_release, digest_of, publish
+from hetertrain.ota.record import after_heartbeat
 from hetertrain.ota.release import Manifest
 from hetertrain_cloud.control.db import tables
+from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.control.upkeep.release_files import export_next
 from hetertrain_cloud.operator import login, publishing
@@ -38,7 +41,7 @@ URL, RULE = "https://testserver", "mae <= 1 for 2h"
 TERMS = f"--version 7 --watch '{RULE}' --reports 33"
 OF_THE_EXPORT = {
     *("files", "metrics", "basis", "headline", "caveat", "parameters", "input", "runtime", "facts"),
-    "serial",
+    *("serial", "interface"),
 }
 """What a manifest's first signature takes from the cloud. Any other field must be checked."""
 OWN = Path("own")
@@ -74,10 +77,10 @@ def signatures(world, free=frozenset()):
         parts = {name: base64.b64decode(body[name]) for name in ("publishers", "signature")}
         found.append("an unknown text")
         for text in world.cloud.manifests:
-            for is_shadow in (False, True):
+            for is_shadow, retry in ((False, 0), (True, 0), (False, body.get("number", 0))):
                 with suppress(CredentialError):
                     signed = Release(manifest=text, publisher="anna", **parts)
-                    check_release(signed, world.fleet_key, is_shadow=is_shadow)
+                    check_release(signed, world.fleet_key, is_shadow=is_shadow, retry=retry)
                     manifest = Manifest.model_validate_json(text)
                     assert manifest.serial / 1000 < time.time() + 86_400
                     fields = json.loads(text) | manifest.model_dump()
@@ -110,6 +113,15 @@ def release_promote(world):
     release(world)
     release(world, "--shadow")
     return command("release promote", "fleet-2"), lambda _: signatures(world)
+
+
+def release_retry(world):
+    release(world)
+    said = ReleaseState(release="", state="taken_back", is_good=False)
+    failed = after_heartbeat(None, said, None, time.time(), is_first=True)
+    with world.bench.plane.database.begin() as transaction:
+        verdicts.write(transaction, {("fleet-1", "car-0"): failed})
+    return command("release retry", "fleet-1"), lambda _: signatures(world)
 
 
 def release_card(world):
@@ -205,6 +217,7 @@ SCENARIOS = (
     pytest.param(release_create_shadow_with_inherited_name, marks=pytest.mark.slow),
     pytest.param(release_sign, marks=pytest.mark.slow),
     pytest.param(release_promote, marks=pytest.mark.slow),
+    pytest.param(release_retry, marks=pytest.mark.slow),
     pytest.param(release_card, marks=pytest.mark.slow),
     claim_create,
     claim_create_without_fleet_key_after_the_ca_was_extended,

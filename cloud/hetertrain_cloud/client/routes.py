@@ -132,6 +132,7 @@ measure_release = Route(
 )
 sign_release = Route("PUT", "/releases/{name}/signature", lambda: schemas.releases.ReleaseStory)
 promote_release = Route("POST", "/releases/{name}/promote", lambda: schemas.releases.ReleaseStory)
+retry_release = Route("POST", "/releases/{name}/retry", lambda: schemas.releases.ReleaseStory)
 approve_release = Route("POST", "/releases/{name}/approve", lambda: schemas.releases.ReleaseStory)
 take_back_release = Route(
     "POST", "/releases/{name}/take-back", lambda: schemas.releases.ReleaseStory

@@ -111,6 +111,13 @@ def _promote_release(client: Client, a: argparse.Namespace) -> None:
 
 
 @reading_answers()
+def _retry_release(client: Client, a: argparse.Namespace) -> None:
+    from hetertrain_cloud.operator.publishing import retry_release
+
+    show_release(a, retry_release(client, a))
+
+
+@reading_answers()
 def _release(client: Client, a: argparse.Namespace) -> None:
     show_release(a, client.send(routes.show_release(a.name)))
 
@@ -289,6 +296,13 @@ RELEASE_COMMANDS = (
             "or the default of release create if the shadow ran everywhere)",
         ),
         ACCEPT,
+        PUBLISHER,
+    ),
+    command(
+        "release retry",
+        "offer a release again to the vehicles that have rolled it back",
+        _retry_release,
+        NAME,
         PUBLISHER,
     ),
     command(

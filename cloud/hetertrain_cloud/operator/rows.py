@@ -189,7 +189,7 @@ def release_row(release: ReleaseShown) -> Row:
     return {
         "name": release.name,
         "version": release.version,
-        "state": label(release.state),
+        "state": label(release.state) + f", {release.unfit:,} unfit" * bool(release.unfit),
         "stage": release_text.stage(release),
         "vehicles": counts(release.vehicles) or None,
         "passed": release_text.num_passed(release),
@@ -205,7 +205,7 @@ def vehicle_row(vehicle: VehicleShown) -> Row:
     """Return a row of ``release vehicles``."""
     return {
         "name": vehicle.name,
-        "state": label(vehicle.state),
+        "state": label(vehicle.state) + ", unfit" * vehicle.is_unfit,
         "result": release_text.verdict(vehicle) or None,
         "disagreement?": release_text.vehicle_disagreement(vehicle) or None,
         "ratio?": release_text.vehicle_ratio(vehicle) or None,

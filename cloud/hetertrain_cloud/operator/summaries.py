@@ -312,6 +312,8 @@ def show_release(a: argparse.Namespace, release: ReleaseStory, *, has_warned: bo
     title = f"Release {name}: {label(state)}"
     if release.unchecked and not release_text.num_passed(release):
         title += ", unchecked" * (state in OFFERED)
+    if release.unfit:
+        title += f", but {release_text.unfit(release)}"
     if release.field.state == "decayed":
         title, steps[state] = f"{title}, degraded", f"release monitor {name}"
     lines = _release_lines(release, () if has_warned else release.warnings)
@@ -342,7 +344,7 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
     yield "Model", f"{release.job}, version {release.version}"
     yield "Model name", release.model * (release.model != release.job)
     yield "Began from", origin.parent or ""
-    yield from input_facts(release.input).items()
+    yield from (input_facts(release.input) | release_text.interface_facts(release)).items()
     if headline:
         yield "Headline", f"{headline.name}, {figure_text.direction(headline)}"
     yield "Metrics", figure_text.release_figures(origin) or "none"
@@ -366,6 +368,7 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
         yield "Stage ended", f"{ended}: {release_text.verdicts(stage)}"
     states = counts(release.vehicles) or "none yet"
     yield "Vehicles", f"{states}; {release_text.verdicts(release)}"
+    yield from release_text.retry_facts(release)
     yield "Created", f"{time_as_sent(release.created_at)} by {release.created_by}"
     yield "Signed by", release.publisher or ""
     yield "Approved by", release.approved_by or ""

@@ -65,6 +65,15 @@ class Promotion(Body):
     share: float = Field(description="of the vehicles in the rollout's first stage")
 
 
+class Retry(Body):
+    """Who has last offered a release again to the vehicles that had rolled it back."""
+
+    number: int = Field(description="counted from 1; each gives a vehicle one more trial")
+    by: str
+    at: str
+    frame: str = Field("", exclude=True)  # Only vehicles need it.
+
+
 class Unverified(Body):
     """A release's model files that the export could not verify, and that need a measurement."""
 
@@ -93,6 +102,7 @@ class Origin(Body):
     current: Current | None = Field(None, description="null: it replaces no release")
     is_shadow: bool = Field(False, description="it was created to run as a shadow first")
     promotion: Promotion | None = None
+    retry: Retry | None = None
     shadow: dict[str, Any] | None = Field(None, exclude=True)  # The story has these two.
     canary: dict[str, Any] | None = Field(None, exclude=True)
     other_interface: bool = Field(False, description="whoever created it has allowed one")
@@ -151,9 +161,9 @@ class ReleaseShown(Body):
     stage: int = Field(description="the current stage; 0: the first")
     num_vehicles: int = Field(description="in the current stage")
     vehicles: dict[str, int] = Field(
-        description="by reported state: downloading, ready, waiting for a rule or a signal, "
-        "in_use, damaged, replaced, taken_back, refused, undisclosed, shadow, no_shadow; offered: "
-        "nothing yet",
+        description="by reported state: downloading, ready, waiting for a rule, a signal or the "
+        "application, in_use, damaged, replaced, taken_back, refused, undisclosed, shadow, "
+        "no_shadow; offered: nothing yet",
         examples=[{"in_use": 3, "waiting": 2}],
     )
     good: int = Field(description="vehicles that keep it: they passed it, or are unchecked")
@@ -161,6 +171,9 @@ class ReleaseShown(Body):
         0, description="those of them with nothing to compare it with, or with no rule to check"
     )
     worse: int = Field(description="vehicles that have rolled it back by themselves")
+    unfit: int = Field(
+        0, description="active vehicles whose applications cannot run it, even if it is complete"
+    )
     watch: str
     reports_min: int
     vehicles_min: int
@@ -207,6 +220,7 @@ class ReleaseStory(ReleaseShown):
     manifest: str = Field(description="what a publisher signs; empty: it is not exported yet")
     publisher: str | None = Field(description="who signed it")
     input: SignalInput | None = Field(None, description="as in the manifest; null: it has none")
+    interface: dict[str, Any] | None = Field(None, description="as in the manifest")
     origin: Origin
     eligible_labels: dict[str, str] = Field({}, description="those of its job")
     stages: list[StageEnded]
@@ -305,6 +319,7 @@ class VehicleShown(Body):
         description="it has nothing to compare the release with, so `is_good` does not count as a "
         "pass",
     )
+    is_unfit: bool = Field(False, description="its application cannot run the release")
     change: float | None = Field(
         None, description="of the error under the shadow, as a share of the active release's"
     )

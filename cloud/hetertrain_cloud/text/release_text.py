@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING
 
 from hetertrain.ota.default_rule import for_pairs
 from hetertrain.ota.fleet_comparison import describe_interval
+from hetertrain.ota.interface import FILE
+from hetertrain.ota.lifecycle import OFFERED
 from hetertrain.ota.release import WatchRule
-from hetertrain.text import many
+from hetertrain.text import first_of, many
 from hetertrain_cloud.text.figure_text import number
 
 if TYPE_CHECKING:
@@ -41,6 +43,7 @@ IF_INTENDED = (
 HARMED_SHARE = 0.05
 """A release that is clearly worse on this share of the vehicles needs a look. Chance alone puts a
 few vehicles of a large fleet there, and only a part of a harmed tenth has a clear result."""
+NAMES_SHOWN = 12
 NO_RULE = "none, so nothing watches this release"
 PERIODS = {"shadow": "As a shadow", "canary": "As a canary"}
 UNVERIFIED = "not verified"
@@ -62,6 +65,37 @@ def verdicts(counts: ReleaseShown | StageEnded) -> str:
     """Count the verdicts of a release or a stage."""
     unchecked = f", {num:,} unchecked" if (num := counts.unchecked) else ""
     return f"{num_passed(counts):,} passed, {counts.worse:,} failed{unchecked}"
+
+
+def unfit(release: ReleaseShown) -> str:
+    """Count the vehicles whose applications cannot run a release; empty if there are none."""
+    who = many(release.unfit, "vehicle's application", "vehicles' applications")
+    return f"{who} cannot run it" if release.unfit else ""
+
+
+def retry_facts(release: ReleaseStory) -> Iterator[tuple[str, str]]:
+    """Yield the lines of ``release show`` about offering a release again."""
+    if retry := release.origin.retry:
+        yield "Retried", f"{retry.at} by {retry.by}"
+    if can_retry(release):
+        yield "Retry", f"hetertrain release retry {release.name} offers it again where it failed"
+
+
+def can_retry(release: ReleaseShown) -> bool:
+    """Tell whether vehicles have rolled back a release that is still on offer."""
+    return bool(release.worse) and release.state in OFFERED and release.field.state != "ended"
+
+
+def interface_facts(release: ReleaseStory) -> dict[str, str]:
+    """Return a release's named signals and classes by heading, beyond those of its ``input``."""
+
+    def listed(key: str) -> str:
+        names = (release.interface or {}).get(key, [])
+        return f"see its file {FILE}" if isinstance(names, str) else first_of(names, NAMES_SHOWN)
+
+    return {"Classes": listed("classes")} | (
+        {} if release.input else {"Signals": listed("signals")}
+    )
 
 
 def stage_share(share: float) -> str:

@@ -11,7 +11,7 @@ from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.errors import FrameError
 from hetertrain.identity.check_in import Instructions
 from hetertrain.link.upstream import Channel
-from hetertrain.ota.messages import Release, Shadows
+from hetertrain.ota.messages import Alternatives, Release, Shadows
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.cell_status import ReportWanted, in_parts
@@ -92,3 +92,6 @@ def _files(frames: Iterable[bytes]) -> Iterator[str]:
                 yield from (packed for _, _, packed in unpack_as(Release, frame).packed)
             elif carries(frame, Shadows):
                 yield from _files(unpack_as(Shadows, frame).releases)
+            elif carries(frame, Alternatives):
+                more = unpack_as(Alternatives, frame)
+                yield from _files((*more.earlier, *(each for _, each in more.retries)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from hetertrain.inference.runtime import import_runtime
 from hetertrain.inference.stream import LiveStream
 from hetertrain.logging import configure_once
 from hetertrain.logs.table_options import TABLE_OPTIONS
+from hetertrain.ota.fit_file import checked_interfaces
 from hetertrain.ota.released import releases_folder
 from hetertrain.systems import require_linux
 from hetertrain.wire.topics import check_name
@@ -31,6 +32,7 @@ def predictions(
     replay: Path | str | None = None,
     dbc: Path | str | None = None,
     calibrate: bool = False,
+    interfaces: Sequence[Mapping[str, Any]] | None = None,
     **table: Any,
 ) -> Generator[Prediction, None, None]:
     """Run a job's active release on the vehicle's signals, and yield a ``Prediction`` per window.
@@ -55,6 +57,9 @@ def predictions(
         calibrate: fit a scale and an offset for this vehicle to the declared target, and apply them
             to its output while they lower the error. They stay on the vehicle's disk. With
             ``signals``, ``replay`` or ``dbc``, the fit starts afresh and is not saved.
+        interfaces: what the application can run, as in ``release``. The status is ``"no_model"``
+            while the active release fits none of them. By default, any signals and classes
+            fit. The agent is not told of them with ``signals``, ``replay`` or ``dbc``.
         table: with ``replay``, the arguments of ``read_log`` for tables, such as ``time_unit``,
             and ``stored_units`` and ``files_are_drives`` of ``read_trips``.
 
@@ -81,12 +86,13 @@ def predictions(
         raise SettingsError(f"predictions has no argument {min(unknown)}")
     if table and replay is None:
         raise SettingsError(f"{min(table)} needs replay")
+    accepted = checked_interfaces(interfaces)
     import_runtime()
     configure_once("warning")
     releases = releases_folder(job, config, "predictions") if folder is None else Path(folder)
     owner = OwnerSettings(releases, None if config is None else Path(config), signals, dbc)
     if replay is None:
-        stream = LiveStream(releases / job, owner).run()
+        stream = LiveStream(releases / job, owner, accepted).run()
     else:
         from hetertrain.inference.replay import replay_logs
 

@@ -12,10 +12,10 @@ import numpy as np
 from hetertrain.errors import SettingsError
 from hetertrain.inference.graph_names import has_operator
 from hetertrain.inference.shadow_process import Tensors
+from hetertrain.ota.fit import UNNAMED as UNNAMED
+from hetertrain.ota.fit import shapes_agree
 
 Arrays = Mapping[str, Any]
-UNNAMED = ""
-"""Stands for the name of a graph's only input."""
 _DTYPES = {"float": "float32", "string": "object"}
 """The ONNX types that NumPy names differently."""
 _SELECTING = ("NonZero", "NonMaxSuppression", "Compress", "Unique")
@@ -75,25 +75,18 @@ class Interface(NamedTuple):
         feed = {}
         for name, (kind, shape) in self.inputs.items():
             array = given[name][None] if is_single else given[name]
-            if not _shapes_agree(shape, array.shape or (-1,)):
+            if not shapes_agree(shape, array.shape or (-1,)):
                 # Another input may be the one that lacks an axis.
                 shapes = (
                     f"{n} takes {s}, not {given[n].shape}"
                     for n, (_, s) in self.inputs.items()
-                    if not _shapes_agree(s, given[n].shape or (-1,))
+                    if not shapes_agree(s, given[n].shape or (-1,))
                 )
                 raise ValueError(f"the input {'; '.join(shapes)}")
             feed[name] = cast = array.astype(_DTYPES.get(kind, kind), copy=False)
             if cast is not array and cast.dtype.kind in "biu" and (cast != array).any():
                 raise ValueError(f"the input {name} takes {kind}, not {array.dtype}")
         return feed, is_single
-
-
-def _shapes_agree(one: Sequence[int | None], other: Sequence[int | None]) -> bool:
-    if not (one and other):  # onnxruntime gives an unknown rank as no axes.
-        return True
-    sizes = zip(one, other, strict=False)
-    return len(one) == len(other) and all(a == b or None in (a, b) for a, b in sizes)
 
 
 def as_arrays(inputs: Any) -> Arrays:

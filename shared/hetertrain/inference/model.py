@@ -9,14 +9,16 @@ from pathlib import Path
 
 from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain.export import GRAPH
+from hetertrain.inference.declaring import Declaring
 from hetertrain.inference.interface import Arrays, Interface, is_finite
 from hetertrain.inference.prediction import Prediction, Status
 from hetertrain.inference.runtime import ONE_CPU_THREAD, Runtime, import_runtime
 from hetertrain.inference.scored_output import ScoredOutput
 from hetertrain.inference.shadow_process import describe, open_session
 from hetertrain.inference.state import State, lacking
+from hetertrain.ota.fit import Accepted
 from hetertrain.ota.release import unpack_input
-from hetertrain.ota.released import CURRENT, Released, Shadow, find_release
+from hetertrain.ota.released import CURRENT, Released, Shadow, find_release, misfit
 from hetertrain.signals.declaration import SignalInput
 
 RELOAD_SECONDS = 10.0
@@ -118,7 +120,10 @@ class ActiveModel:
         runtime: Runtime = ONE_CPU_THREAD,
         state: State | None = None,
         output: str = "",
+        accepted: Accepted | None = None,
     ) -> None:
+        self._accepted = accepted or Accepted()
+        self.declaring = Declaring(folder, self._accepted, state or {}, output)
         self.runtime, self.state, self._output = runtime, state, output
         self.scored = ScoredOutput(folder, (state or {}).values(), output)
         self.folder, self._current = folder, str(folder / CURRENT)
@@ -144,6 +149,8 @@ class ActiveModel:
         try:
             if (release := find_release(self.folder)) is None:
                 raise SettingsError(NO_RELEASE.format(job=self.folder.name))
+            if why := misfit(release, self._accepted):
+                raise SettingsError(why)
             self.model = Model(release, self.runtime, self.state, self.scored)
             self._reload_at = self._reload_at if self.model.failure else math.inf
         except (HetertrainError, OSError) as error:

@@ -38,6 +38,7 @@ from hetertrain.inference.sequences import Sequences
 from hetertrain.inference.shadow_run import Answer, ShadowRun
 from hetertrain.inference.state import check_fed, checked_state
 from hetertrain.logging import configure_once
+from hetertrain.ota.fit_file import checked_interfaces
 from hetertrain.ota.release import DISAGREEMENT, SHADOW
 from hetertrain.ota.released import (
     CURRENT,
@@ -66,6 +67,7 @@ def runner(
     state: Mapping[str, str] | None = None,
     providers: Sequence[str | tuple[str, Mapping[str, Any]]] | None = None,
     threads: int = 1,
+    interfaces: Sequence[Mapping[str, Any]] | None = None,
 ) -> ModelRunner:
     """Return a ``ModelRunner``, which runs the active release on any inputs and reports its error.
 
@@ -89,6 +91,9 @@ def runner(
         providers: ONNX Runtime's execution providers for both models, each as a name or as a pair
             of a name and its options. By default, the models run on the CPU.
         threads: the number of CPU threads for each model's operators.
+        interfaces: what the application can run, as in ``release``. The status is ``"no_model"``
+            while the active release fits none of them. By default, a release waits only if it
+            cannot take the arrays that the application passes, or lacks an output that it names.
 
     Raises:
         PlatformError: this system is neither Linux nor macOS.
@@ -113,12 +118,12 @@ def runner(
         raise SettingsError(text)
     if not isinstance(output, str | None):
         raise SettingsError(f"output is the name of one of the model's outputs, not {output!r}")
-    runtime = checked_runtime(providers, threads)
+    runtime, accepted = checked_runtime(providers, threads), checked_interfaces(interfaces)
     configure_once("warning")
     releases = releases_folder(job, config, "runner") if folder is None else Path(folder)
     if state is not None:
         state = checked_state(state, releases / job / CURRENT / GRAPH)
-    active = ActiveModel(releases.absolute() / job, runtime, state, output or "")
+    active = ActiveModel(releases.absolute() / job, runtime, state, output or "", accepted)
     return ModelRunner(active, metrics, disagreement=disagreement)
 
 
@@ -161,6 +166,7 @@ class ModelRunner:
         self._closed, self._pid = threading.Event(), os.getpid()
         self._busy_since: float | None = None
         if not self._is_driven:
+            active.declaring.write(self._warn)
             start_thread("runner", self._run)
             atexit.register(self.close)
 
@@ -272,6 +278,7 @@ class ModelRunner:
         if self._is_driven:
             self._write_disagreements(now)
         else:
+            self._active.declaring.note({name: each.shape for name, each in inputs.items()})
             self._active.follow(now)
         if (model := self._active.model) is None:
             return self._unkept(key, Prediction(time.time(), Status.NO_MODEL, self._active.reason))
@@ -402,6 +409,7 @@ class ModelRunner:
 
     def _tick(self, now: float, *, is_forced: bool = False) -> None:
         with self._writing:
+            self._active.declaring.write(self._warn)
             self._observer.match_early(math.inf if self._closed.is_set() else now)
             self._pending.save(now, is_forced=is_forced)
             backlog = shadow.backlog if (shadow := self._shadow) else 0

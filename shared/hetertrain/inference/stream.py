@@ -25,6 +25,7 @@ from hetertrain.inference.prediction import Prediction, Status
 from hetertrain.inference.windows import LiveWindows
 from hetertrain.live.sources import SignalSource, source_of
 from hetertrain.live.table import POLL_SECONDS, SignalsHeard, poll_seconds, uptime
+from hetertrain.ota.fit import Accepted
 from hetertrain.signals.declaration import SignalInput
 
 STATUS_SECONDS = 1.0
@@ -37,13 +38,17 @@ LATE = "the signals are late, because this process gets too little processor tim
 class LiveStream:
     """The predictions of one job, whose releases are in ``folder``."""
 
-    def __init__(self, folder: Path, owner: OwnerSettings) -> None:
+    def __init__(
+        self, folder: Path, owner: OwnerSettings, accepted: Accepted | None = None
+    ) -> None:
         self._owner = owner
         self._settings = owner.current()
         if owner.is_rehearsal:  # A wrong argument is refused before there is any release.
             source_of(self._settings, lambda _: None)
-        self._active = ActiveModel(folder)
-        self._reports = ErrorReports(folder, Warnings(folder.name), has_bursts=False)
+        self._active = ActiveModel(folder, accepted=accepted)
+        self._active.declaring.note({UNNAMED: (None, None, None)})  # It builds any windows.
+        self._warn = Warnings(folder.name)
+        self._reports = ErrorReports(folder, self._warn, has_bursts=False)
         self._runner = ModelRunner(self._active, _errors, self._reports)
         self._declared: SignalInput | None = None
         """The active model's input, if there is a model that declares one."""
@@ -93,6 +98,8 @@ class LiveStream:
             self._adopt_model()
         if now >= self._check_at:
             self._check_at = now + STATUS_SECONDS
+            if not self._owner.is_rehearsal:
+                self._active.declaring.write(self._warn)
             if (settings := self._owner.current()) != self._settings:
                 self._settings = settings
                 self._close_source()

@@ -22,7 +22,7 @@ FILE = "interfaces.json"
 BYTES_MAX = 1 << 18
 OBJECTS_MAX = 64
 UNNAMED = ""
-"""In ``feeds``, it stands for the name of a graph's only input."""
+"""Stands for the name of a graph's only input."""
 Shape = Sequence[int | None]
 
 
@@ -109,12 +109,13 @@ def _unfed(inputs: Sequence[Mapping[str, Any]], feeds: Mapping[str, Shape]) -> I
         yield f"it takes the inputs {', '.join(shapes)}"
         return
     for name, shape in shapes.items():
-        if not (_agree(shape, fed := feeds[name]) or _agree(shape, [1, *fed])):
+        if not (shapes_agree(shape, fed := feeds[name]) or shapes_agree(shape, [1, *fed])):
             yield f"the input {name} takes {shape_text(shape)}, not {shape_text(fed)}"
 
 
-def _agree(one: Shape, other: Shape) -> bool:
-    if not (one and other):  # ONNX gives an unknown rank as no axes.
+def shapes_agree(one: Shape, other: Shape) -> bool:
+    """Tell whether two shapes can be equal. None is a free axis, and no axes are any rank."""
+    if not (one and other):
         return True
     sizes = zip(one, other, strict=False)
     return len(one) == len(other) and all(a == b or None in (a, b) for a, b in sizes)

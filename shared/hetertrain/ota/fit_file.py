@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from secrets import token_hex
 
-from hetertrain.errors import SettingsError, StoreError
+from hetertrain.errors import SettingsError
 from hetertrain.ota.fit import BYTES_MAX, FILE, Accepted
 from hetertrain.ota.interface import Interface
 from hetertrain.storage.files import write_whole
@@ -21,7 +21,9 @@ WRITTEN = 0o666
 
 
 def checked_interfaces(given: object) -> Accepted:
-    """Return an application's argument ``interfaces``; raises ``SettingsError``."""
+    """Return an application's optional argument ``interfaces``; raises ``SettingsError``."""
+    if given is None:
+        return Accepted()
     if (accepted := Accepted.of(given)).damage:
         raise SettingsError(
             f'interfaces must be a list such as [{{"classes": ["a", "b"]}}]: {accepted.damage}'
@@ -51,26 +53,30 @@ class FitFile:
             self._content, self._accepted = content, Accepted.parse(content)
         return self._accepted
 
-    def write(self, objects: Sequence[Interface]) -> None:
-        """Declare these interfaces, unless the file does already. Nothing is written while the
-        model's folder is missing and is not this user's to create.
+    def write(self, objects: Sequence[Interface]) -> bool:
+        """Declare these interfaces, unless the file does already.
+
+        Returns:
+            False if the application is another user's, and the agent has not made the file yet.
 
         Raises:
             OSError, StoreError: the file cannot be written.
         """
-        if self.read().objects == tuple(objects) or not self._has_folder():
-            return
+        if self.read().objects == tuple(objects):
+            return True
         content = json.dumps(objects).encode() + b"\n"
-        if os.access(self._path.parent, os.W_OK):
+        if self._has_folder() and os.access(self._path.parent, os.W_OK):
             write_whole(self._path, (content,), self._path.with_suffix(f".{token_hex(4)}.tmp"))
             self._path.chmod(WRITTEN)
-            return
+            return True
+        if not self._path.exists():
+            return False
         # Another user cannot rename here. Padding keeps the file valid until it is cut.
-        with suppress(FileNotFoundError), self._path.open("r+b", buffering=0) as file:
-            if file.write(content.ljust(os.fstat(file.fileno()).st_size)) < len(content):
-                raise StoreError(f"cannot write {self._path}: check the disk and its space")
+        with self._path.open("r+b") as file:
+            file.write(content.ljust(os.fstat(file.fileno()).st_size))
             file.truncate(len(content))
             os.fsync(file.fileno())
+        return True
 
     def _has_folder(self) -> bool:
         folder = self._path.parent

@@ -61,10 +61,26 @@ class Record:
         return ReasonCode.LACKS_SIGNAL in self.codes
 
     @property
+    def awaits_application(self) -> bool:
+        """Whether the vehicle's application cannot run the release, be it on offer or active."""
+        return ReasonCode.UNFIT in self.codes and self.state not in GONE
+
+    @property
+    def is_late(self) -> bool:
+        """Whether it waits for its application, or has done so and now waits for a place."""
+        is_held = ReasonCode.HELD in self.codes and self.state not in GONE
+        return is_held or self.awaits_application
+
+    @property
+    def is_retried(self) -> bool:
+        """Whether the vehicle has heard that a publisher offers the release again."""
+        return ReasonCode.RETRIED in self.codes
+
+    @property
     def is_declined(self) -> bool:
-        """Whether it will give no verdict, since it refuses, lacks a signal or cannot compare."""
+        """Whether it will give no verdict, since it refuses, cannot run it or cannot compare."""
         is_unwanted = self.state == Standing.REFUSED and ReasonCode.DECLINED in self.codes
-        is_unable = self.state == Standing.WAITING and self.lacks_signal
+        is_unable = self.is_late or (self.state == Standing.WAITING and self.lacks_signal)
         return (is_unwanted or is_unable or self.cannot_compare) and self.is_good is None
 
     @property
@@ -121,6 +137,9 @@ def after_heartbeat(
         window, paired = b"", said.recent
     window = window.removeprefix(NO_WINDOW)
     codes = codes_of(said.why, said.codes)
+    is_anew = ReasonCode.RETRIED in codes and said.is_good is not False
+    if is_anew and old and old.is_good is False and not old.is_recalled:
+        old = None  # Only a publisher's retry ends a failure.
     kept = old.paired if old else None
     if old and old.state == Standing.SHADOW != said.state and old.disagreement:
         kept = None  # A shadow's disagreement must not stand for the canary period.
@@ -171,7 +190,7 @@ def _merged(old: Record, new: Record) -> Record:
     elif new.is_good is None or old.is_good is False:
         new = replace(new, is_good=old.is_good)
     is_on_trial = new.state == Standing.IN_USE and new.is_good is None and not new.is_failing
-    is_on_trial = is_on_trial and not new.lacks_signal
+    is_on_trial = is_on_trial and not (new.lacks_signal or new.is_late)
     has_moved = (is_on_trial and new.why != old.why) or new.paired != old.paired
     if new.is_good == old.is_good and not has_moved:
         new = replace(new, progress_at=old.progress_at)
@@ -194,4 +213,5 @@ def gist(record: Record) -> tuple[object, ...]:
     window = Window.from_bytes(record.recent)
     side = window and (window.breaks("<="), window.breaks(">="))
     flags = record.is_recalled, record.is_failing, record.lacks_signal, record.is_unchecked
-    return record.state, record.is_good, *flags, side
+    waits = record.awaits_application, record.is_late, record.is_retried
+    return record.state, record.is_good, *flags, *waits, side

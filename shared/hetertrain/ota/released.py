@@ -17,7 +17,7 @@ import logging
 import math
 import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -29,7 +29,9 @@ from hetertrain.config import DEFAULT_FILE, Settings, given, load
 from hetertrain.core.results.metrics import METRICS_MAX, check_metrics
 from hetertrain.errors import SettingsError, StoreError, TrainError
 from hetertrain.ota.detections import COUNTS, counts_of
-from hetertrain.ota.release import DISAGREEMENT, SHADOW, files_of
+from hetertrain.ota.fit import Accepted
+from hetertrain.ota.fit_file import FitFile, checked_interfaces
+from hetertrain.ota.release import DISAGREEMENT, SHADOW, Manifest, files_of
 from hetertrain.systems import MACOS, require_linux
 
 if TYPE_CHECKING:
@@ -42,6 +44,8 @@ FOLDER = "releases"
 REPORTS_BYTES_MAX = 1 << 20
 """In a file of this size, a report leaves only an empty line, by which the agent counts it as
 dropped. At twice the size, it leaves nothing."""
+_asked: set[Path] = set()
+"""The models' folders for which this process has called ``release``."""
 
 
 class _Place(Settings):
@@ -289,6 +293,7 @@ def release(
     config: Path | str | None = None,
     folder: Path | str | None = None,
     format: str | None = None,  # noqa: A002  # as in model_formats
+    interfaces: Sequence[Mapping[str, Any]] | None = None,
 ) -> Released | None:
     """Find the released model of a job that is active in this vehicle.
 
@@ -299,14 +304,17 @@ def release(
         folder: the vehicle's folder ``STATE/NODE/releases``, for programs that cannot read the
             settings.
         format: the file extension that the program needs, such as ``"onnx"``.
+        interfaces: what the program can run, such as ``[{"classes": ["calm", "hasty"]}]``, with
+            the keys of the manifest's ``interface``. The vehicle keeps other releases waiting.
 
     Returns:
-        The model's folder, version and manifest, or None if the vehicle has no active release.
+        The model's folder, version and manifest. None if the vehicle has no active release, or if
+        that fits none of the ``interfaces``.
 
     Raises:
         PlatformError: this system is neither Linux nor macOS.
-        SettingsError: the vehicle's settings are not found, or the vehicle does not have the model
-            in this ``format``.
+        SettingsError: the vehicle's settings are not found, ``interfaces`` is malformed, or the
+            vehicle does not have the model in this ``format``.
         StoreError: the manifest is damaged.
 
     Example::
@@ -321,10 +329,38 @@ def release(
             released.report(mae=0.4)
     """
     require_linux("hetertrain.release", MACOS)
-    found = find_release((releases_folder(job, config) if folder is None else Path(folder)) / job)
+    accepted = checked_interfaces(interfaces)
+    place = (releases_folder(job, config) if folder is None else Path(folder)).absolute() / job
+    _asked.add(place)
+    try:
+        if accepted.objects is not None:
+            FitFile(place).write(accepted.objects)
+    except (OSError, StoreError) as error:  # A full disk must not cost the application its model.
+        logging.getLogger("hetertrain").warning("interfaces not declared: %s", error)
+    found = find_release(place)
+    if found is not None and (why := misfit(found, accepted)):
+        logging.getLogger("hetertrain").warning("%s", why)
+        return None
     if found is not None and format is not None:
         _check_format(found, job, format)
     return found
+
+
+def reads_manifests(folder: Path) -> bool:
+    """Tell whether this process looks a model up itself, and so may shape its inputs to suit it."""
+    return folder in _asked
+
+
+def misfit(model: Released, accepted: Accepted) -> str:
+    """Say why an application cannot run a release; empty if it can. Raises ``StoreError``."""
+    if accepted.objects is None:
+        return ""
+    try:
+        manifest = Manifest.model_validate(model.manifest)
+    except ValueError as error:
+        raise StoreError(f"{model.path / MANIFEST} is damaged: the agent repairs it") from error
+    why = accepted.misfit(model.digest, manifest.interface, manifest.input)
+    return why and f"the release of version {model.version} fits none of the interfaces: {why}"
 
 
 def _check_format(model: Released, job: str, wanted: str) -> None:

@@ -44,6 +44,10 @@ class Rollout:
     """The cloud has written its rule (``default_rule``)."""
     has_default_stages: bool = False
     """The cloud has chosen its shares."""
+    interface: str = ""
+    """Equal for releases with the same interface."""
+    retry: tuple[int, bytes] | None = None
+    """The entry of ``Alternatives.retries``, once a publisher has offered it again."""
 
     @property
     def rule(self) -> WatchRule | None:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import base64
+
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import ReleaseState
+from hetertrain.ota.packages import sign_release
 from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import releases, shadows
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from tests.support.cloud.control import Bench, enrol, say
+from tests.support.nodes.publishers import ANNA, LIST
 from tests.support.nodes.releases import as_shadow, make_release
 
 ORIGIN = Origin(
@@ -36,11 +40,13 @@ class Cloud:
     def restart(self) -> None:
         self.rollouts = Rollouts(self.bench.plane)
 
-    def release(self, watch="error <= 0.2 for 5s", **wanted) -> bytes:
+    def release(self, watch="error <= 0.2 for 5s", interface=None, **wanted) -> bytes:
         with self.bench.plane.change("test") as change:
             new = releases.NewRelease(job="slope", watch=watch, **wanted)
             row = releases.create(change, new, 1, ORIGIN.changed(is_shadow=new.shadow))
-            self.digests[row.number], signed, _ = make_release(self.store, row.number, row.watch)
+            more = {"interface": interface} if interface else {}
+            made = make_release(self.store, row.number, row.watch, **more)
+            self.digests[row.number], signed, _ = made
             releases.end_export(change, row.name, signed.manifest.decode(), signed.packed, "")
             self._signed = signed
             signed = unpack(as_shadow(signed).releases[0]) if new.shadow else signed
@@ -73,3 +79,11 @@ class Cloud:
     def alerts(self) -> dict[str, str]:
         self.rollouts.advance()
         return {a.code: a.text for a in alerts.alerts(self.bench.plane) if a.kind == "release"}
+
+
+def retry_body(shown, number: int) -> dict[str, object]:
+    """Return the request that offers a release again, given the API's description of it."""
+    signed = sign_release(shown["manifest"].encode(), "anna", ANNA, LIST, retry=number)
+    parts = {"publishers": LIST, "signature": signed.signature}
+    encoded = {name: base64.b64encode(each).decode() for name, each in parts.items()}
+    return {"number": number, "publisher": "anna"} | encoded

@@ -52,9 +52,9 @@ class Release:
         """Return ``hetertrain ARGUMENTS``, to be started in ``environment()``."""
         return [sys.executable, "-m", "hetertrain", *arguments]
 
-    def forked(self, *arguments: str | Path) -> str:
+    def forked(self, *arguments: str | Path, base: Mapping[str, str] = os.environ) -> str:
         """Do the same as ``python``, for tests that start many of the release's processes."""
-        done = commands.run_program([sys.executable, *arguments], env=self.environment())
+        done = commands.run_program([sys.executable, *arguments], env=self.environment(base))
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

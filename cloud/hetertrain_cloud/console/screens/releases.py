@@ -71,6 +71,8 @@ def state_cell(release: ReleaseShown) -> dict[str, str]:
         return {"text": field_card.state_text(release), "tone": "quiet"}
     if state == Phase.COMPLETE and release.field.state == "decayed":
         return {"text": "degraded", "tone": "warning"}
+    if release.unfit:
+        return {"text": f"{words.label(state)}, {release.unfit:,} unfit", "tone": "warning"}
     if state == Phase.COMPLETE and release.unchecked and not release_text.num_passed(release):
         return {"text": "complete, unchecked", "tone": "warning" if release.watch else "quiet"}
     return {"text": words.label(state), "tone": TONES.get(state, "quiet")}
@@ -121,6 +123,8 @@ def offer_cell(release: ReleaseShown) -> dict[str, str] | None:
 
 def vehicle_cell(vehicle: VehicleShown) -> dict[str, str]:
     """Return a release's state in a vehicle. It is not good while the vehicle has no result."""
+    if vehicle.is_unfit:
+        return {"text": f"{words.label(vehicle.state)}, unfit", "tone": "warning"}
     is_open = vehicle.state == Standing.IN_USE and vehicle.is_good is None
     tone = "busy" if is_open else VEHICLE_TONES.get(vehicle.state, "quiet")
     return {"text": words.label(vehicle.state), "tone": tone}
@@ -296,14 +300,29 @@ def show_news(view: View, release: ReleaseStory) -> None:
         if "current" not in release.watch:
             text = "They have no other model whose outputs the rule could compare."
         callout(f"{who} the release unchecked.", text, "warning")
+    _show_left_behind(view, release)
     show_field_news(view, release)
+
+
+def _show_left_behind(view: View, release: ReleaseStory) -> None:
+    """Say which vehicles do not run a release that is on offer, and how they come to run it."""
+    if text := release_text.unfit(release):
+        advice = CATALOGUE["release_unfit"].advice.replace("NAME", release.name)
+        _alert(view, "Release unfit", words.sentence(text), advice)
+    if release_text.can_retry(release):
+        who = words.many(release.worse, "vehicle has", "vehicles have")
+        advice = (
+            f"Remove the cause. To offer it again, run `hetertrain release retry {release.name}` "
+            "where the publisher's key is."
+        )
+        callout(f"{who} rolled the release back.", advice, "warning")
 
 
 def _news_key(release: ReleaseStory) -> object:
     """Return what ``show_news`` reads and can change."""
     return (
         (release.state, release.reason, release.waiting_for, release.is_stalled, release.aftermath),
-        release.is_rollback_confirmed,
+        (release.is_rollback_confirmed, release.unfit),
         (release.field, release.worse, release.unchecked, Standing.IN_USE in release.vehicles),
         (release.labels, release.shares, release.watch, release.origin.promotion),
         (bool(release.canary and release.stages), release.export_caveat),
@@ -369,12 +388,14 @@ def show_facts(release: ReleaseStory) -> None:
             "Model name": release.model,
             "Initial weights": parent and (lambda: link(parent, to(url_path("releases", parent)))),
             **input_facts(release.input),
+            **release_text.interface_facts(release),
             "Download": "; ".join(map(figure_text.download, origin.downloads)),
             "Rule": release.watch or release_text.NO_RULE,
             "Created": lambda: moment(release.created_at, ago=False),
             "Created by": release.created_by,
             "Signed by": release.publisher or "nobody yet",
             "Promoted by": origin.promotion.by if origin.promotion else "",
+            "Retried by": origin.retry.by if origin.retry else "",
             "Approved by": release.approved_by or "",
             **privacy_facts(origin.privacy),
             "Parameters": ", ".join(words.label_texts(origin.parameters)),

@@ -35,6 +35,7 @@ PAGES = {
     "release_outlier": ("Check the vehicle", "nodes:read"),
     "release_kept": ("Check its vehicles", "releases:read"),
     "release_stalled": ("Check its vehicles", "releases:read"),
+    "release_unfit": ("Check its vehicles", "releases:read"),
     "release_failing": ("Check its vehicles", "releases:read"),
     "release_waiting": ("Review the release", "releases:read"),
     "nodes_pending": ("Review the nodes", "claims:read"),

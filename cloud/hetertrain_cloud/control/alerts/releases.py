@@ -121,14 +121,16 @@ def _troubled(transaction: Transaction) -> Iterator[Found]:
     offered = select(Release.name).where(Release.state.in_(OFFERED))
     is_active = ReleaseVerdict.node.in_(select(Node.name).where(releases.IS_VEHICLE))
     has_returned = verdicts.has_code(ReasonCode.RECALLED) & ReleaseVerdict.release.in_(offered)
+    is_unfit = verdicts.IS_UNFIT & ReleaseVerdict.release.in_(offered)
     may_fail = or_(ReleaseVerdict.state == Standing.DAMAGED, verdicts.has_code(FAULTS))
     for code, which, text in (
         ("release_returned", has_returned, "is offered again after a restore, and refused by"),
         ("release_failing", may_fail, "has a problem in"),
+        ("release_unfit", is_unfit, "does not fit the application in"),
     ):
         found = defaultdict(list)
         for name, node, record in verdicts.read(transaction, which, is_active):
-            if record.is_failing or which is has_returned:
+            if record.is_failing or which is not may_fail:
                 found[name].append(f"{node}: {reworded(record.why)}")
         for name, nodes in found.items():
             yield code, name, f"{name} {text} {many(len(nodes), 'vehicle')} ({min(nodes)})."

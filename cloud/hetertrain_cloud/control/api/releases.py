@@ -20,7 +20,7 @@ from hetertrain_cloud.control.ota import (
     signing,
 )
 from hetertrain_cloud.control.ota import releases as rules
-from hetertrain_cloud.control.ota.signing import NewPromotion, NewSignature
+from hetertrain_cloud.control.ota.signing import NewPromotion, NewRetry, NewSignature
 from hetertrain_cloud.control.pki import publisher_list
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.fields import Body, LongLine, Name, like
@@ -141,6 +141,14 @@ def promote_release(
     """Begin a shadow's rollout, with the files that its vehicles have already."""
     with plane.change(caller.name) as change:
         release = signing.promote(change, name, body, needs_approval=plane.needs_second_approval)
+    return _story(plane, release)
+
+
+@router.post("/releases/{name}/retry", dependencies=WRITE)
+def retry_release(name: ReleaseName, body: NewRetry, caller: Caller, plane: Plane) -> ReleaseStory:
+    """Offer a release again to the vehicles that have rolled it back by themselves."""
+    with plane.change(caller.name) as change:
+        release = signing.retry(change, name, body)
     return _story(plane, release)
 
 

@@ -82,6 +82,16 @@ class Current(Document):
     groups: Groups
 
 
+class Retry(Document):
+    """Who has last offered a release again to the vehicles that had rolled it back."""
+
+    number: int
+    by: str
+    at: str
+    frame: str
+    """The signed release, in Base64."""
+
+
 class Promotion(Document):
     """Who promoted a shadow, and to which share of the vehicles."""
 
@@ -162,6 +172,7 @@ class Origin(Document):
     measurement: dict[str, Any] | None = None
     """``measured`` reads it. With one, ``metrics`` are the file's."""
 
+    retry: Retry | None = None
     promotion: Promotion | None = None
     shadow: dict[str, Any] | None = None
     """The comparison at the promotion, which ``control.ota.shadows.ShadowStatus`` parses."""

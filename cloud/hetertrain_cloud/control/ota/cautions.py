@@ -27,7 +27,7 @@ from hetertrain_cloud.control.ota.releases import (
     input_of,
     rollout_of,
 )
-from hetertrain_cloud.control.ota.verdicts import has_code, read
+from hetertrain_cloud.control.ota.verdicts import IS_UNFIT, has_code, read
 
 REASONS_SHOWN = 3
 
@@ -38,7 +38,8 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
     if release.state not in ENDED and release.tally is None:
         found += _left_out(transaction, release)
         if (declared := input_of(release)) is not None:
-            found += _beyond_predictions(release, declared) + _held_back(transaction, release)
+            found += _beyond_predictions(release, declared)
+        found += _held_back(transaction, release, has_signals=declared is not None)
     if release.state in UNDER_WAY:
         fits = rollout_of(release).fits
         nodes = {node for node, labels in active_vehicles(transaction).items() if fits(labels)}
@@ -146,13 +147,14 @@ def _beyond_predictions(release: Release, declared: SignalInput) -> list[str]:
     ]
 
 
-def _held_back(transaction: Transaction, release: Release) -> list[str]:
+def _held_back(transaction: Transaction, release: Release, *, has_signals: bool) -> list[str]:
     """Give the most frequent reasons why vehicles do not use a release, as a missing signal."""
-    why, count = ReleaseVerdict.why, func.count()
+    why, count, state = ReleaseVerdict.why, func.count(), ReleaseVerdict.state
+    lacks_signal = (state == Standing.IN_USE) & has_code(ReasonCode.LACKS_SIGNAL)
+    is_held_back = state.in_((Standing.WAITING, Standing.REFUSED)) | lacks_signal
     query = select(why, count, func.min(ReleaseVerdict.node)).where(
         ReleaseVerdict.release == release.name,
-        ReleaseVerdict.state.in_((Standing.WAITING, Standing.REFUSED))
-        | ((ReleaseVerdict.state == Standing.IN_USE) & has_code(ReasonCode.LACKS_SIGNAL)),
+        IS_UNFIT | is_held_back if has_signals else IS_UNFIT,
         why != "",
     )
     rows = transaction.execute(query.group_by(why).order_by(count.desc(), why)).all()

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from math import isnan
 from typing import Any
 
-from sqlalchemy import select
+from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import load_only
 
@@ -98,6 +98,7 @@ def story(
             origin=release.origin_json,
             eligible_labels=rules.eligible_labels(transaction, release.job),
             input=rules.input_of(release),
+            interface=rules.interface_of(release),
             reach=in_use.reach(transaction, release),
             waiting_for="" if step is None or step.ends_stage else step.reason,
             is_stalled=step is not None and step.is_stalled,
@@ -115,10 +116,16 @@ def story(
 
 
 def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
-    shown = verdicts.tally(transaction, release)
+    shown = verdicts.tally(transaction, release) | {"unfit": 0}
     silent = release.num_vehicles - sum(shown["vehicles"].values())
     if release.state in (Phase.SHADOW, *OFFERED) and silent > 0:
         shown["vehicles"] = {"offered": silent} | shown["vehicles"]
+    if release.state in (Phase.SHADOW, *OFFERED):
+        own = ReleaseVerdict.release == release.name, verdicts.IS_UNFIT, rules.IS_VEHICLE
+        unfit = select(func.count()).join_from(
+            ReleaseVerdict, Node, ReleaseVerdict.node == Node.name
+        )
+        shown["unfit"] = transaction.scalar(unfit.where(*own))
     field, last = status_of(release), None
     if not field.vehicles:
         query = select(FieldSample).where(FieldSample.release == release.name)
@@ -156,6 +163,7 @@ def _vehicle(release: Release, name: str, record: Record) -> VehicleShown:
         record,
         name=name,
         why=reworded(record.why),
+        is_unfit=record.awaits_application,
         recent=_recent(record),
         comparison=own,
         change=None if ratio is None else ratio - 1,

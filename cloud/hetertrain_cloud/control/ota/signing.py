@@ -41,6 +41,19 @@ class NewPromotion(NewSignature):
     )
 
 
+class NewRetry(Body):
+    """A publisher's signature that offers a release again. It covers `hetertrain retry`, a space,
+    the number, a line feed and the manifest.
+    """
+
+    number: int = Field(ge=1, description="one more than that of `origin.retry`; the first is 1")
+    publisher: Name
+    publishers: Base64Bytes = Field(
+        strict=False, description="the frame of the list that names the publisher"
+    )
+    signature: Base64Bytes = Field(strict=False)
+
+
 def drop_interface(release: Release) -> None:
     """Give an unsigned release the manifest that a command of 0.9.0 has been shown."""
     manifest = without_interface(release.manifest)
@@ -88,7 +101,20 @@ def promote(change: Change, name: str, given: NewPromotion, *, needs_approval: b
     return release
 
 
-def _signed(release: Release, given: NewSignature, *, is_shadow: bool = False) -> SignedRelease:
+def retry(change: Change, name: str, given: NewRetry) -> Release:
+    """Give the vehicles that have rolled a release back one more trial.
+
+    Raises:
+        ProblemError: 404; 409, its state does not allow it; 422, the signature is invalid.
+    """
+    release = change.find(Release, name)
+    rules.retry(change, release, _signed(release, given, retry=given.number), given.number)
+    return release
+
+
+def _signed(
+    release: Release, given: NewSignature | NewRetry, *, is_shadow: bool = False, retry: int = 0
+) -> SignedRelease:
     """Return the message for vehicles, unless all would refuse its signature. Which fleet key they
     know, only they know.
     """
@@ -101,7 +127,7 @@ def _signed(release: Release, given: NewSignature, *, is_shadow: bool = False) -
     )
     try:
         names = unpack_as(Publishers, signed.publishers)
-        check_release(signed, digest_of(names.fleet_key), is_shadow=is_shadow)
+        check_release(signed, digest_of(names.fleet_key), is_shadow=is_shadow, retry=retry)
     except HetertrainError as error:
         raise ProblemError(422, "signature_invalid", str(error)) from error
     return signed

@@ -11,7 +11,7 @@ from sqlalchemy import ColumnElement, RowMapping, delete, func, insert, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.record import Record
-from hetertrain.ota.standing import ReasonCode
+from hetertrain.ota.standing import GONE, ReasonCode
 from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
 
 TIMES = ("heard_at", "progress_at", "recent_at")
@@ -37,6 +37,10 @@ def parse(row: RowMapping) -> tuple[str, str, Record]:
 def has_code(codes: ReasonCode) -> ColumnElement[bool]:
     """Return the condition that a record has one of some reason codes."""
     return ReleaseVerdict.codes.bitwise_and(int(codes)) != 0
+
+
+IS_UNFIT = has_code(ReasonCode.UNFIT) & ReleaseVerdict.state.not_in(GONE)
+"""The condition of ``Record.awaits_application``."""
 
 
 def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | None]) -> None:

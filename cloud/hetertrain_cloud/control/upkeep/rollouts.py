@@ -58,6 +58,8 @@ class Rollouts:
         self._is_loaded = False
         self._expelled: dict[str, bool] = {}
         self._orders: dict[str, tuple[Labels, VehicleOrder]] = {}
+        self._admitted: dict[str, set[str]] = {}
+        """By digest, the result of ``machine.admitted``."""
         self._fields: dict[str, FieldStatus] = {}
         """By release, as they are stored."""
         self._origins: dict[str, Origin] = {}
@@ -217,6 +219,12 @@ class Rollouts:
         measured = machine.measured_vehicles(rollout, self._earlier(rollout)) if vehicles else ()
         now = self._plane.now().timestamp()
         step = machine.step(rollout, vehicles, records, now, why_keep, measured)
+        admitted = machine.admitted(step.rollout, vehicles, records) if vehicles else set()
+        for node in admitted ^ self._admitted.pop(rollout.digest, set()):
+            self._orders.pop(node, None)
+            self.revision += 1
+        if admitted:
+            self._admitted[rollout.digest] = admitted
         if step.rollout != rollout:
             with self._plane.change(ACTOR) as change:
                 release = change.find(Release, rollout.name)
@@ -244,7 +252,8 @@ class Rollouts:
 
     def _order(self, node: str, labels: Labels) -> VehicleOrder:
         rollouts = list(self._rollouts.values())
-        return order_for(node, labels, rollouts, self._records.get(node, {}))
+        admitted = [digest for digest, nodes in self._admitted.items() if node in nodes]
+        return order_for(node, labels, rollouts, self._records.get(node, {}), admitted)
 
     def _refresh(self) -> None:
         with self._plane.database.read() as transaction:

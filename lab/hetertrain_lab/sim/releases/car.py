@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections import Counter, deque
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from hetertrain.core.messages import NodeState, ReleaseState
 from hetertrain.core.tiers import TIERS
 from hetertrain.logging import silent_logger
 from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.fit import FILE
 from hetertrain.ota.probation import UNDEFINED_MIN
 from hetertrain.ota.release import SHADOW
 from hetertrain.ota.released import CURRENT, FOLDER, Released
@@ -45,6 +47,8 @@ class Car:
         self.flipped: set[str] = set()
         """Releases in which a bit has flipped."""
         self.is_memory_flipped = False
+        self.classes: list[tuple[str, ...]] = []
+        """Those of the models that its program can run; empty: it declares nothing."""
         self.answers: Counter[str] = Counter()
         self.jobs: deque[tuple[Callable[[], None], Callable[[float], None]]] = deque()
         """What the disk's thread has yet to do."""
@@ -78,6 +82,16 @@ class Car:
             return all((self.folder / release / n).read_bytes() == c for n, c in files.items())
         except FileNotFoundError:
             return False
+
+    def update_program(self, classes: list[tuple[str, ...]]) -> None:
+        """Install a program that runs only models with one of these lists of classes."""
+        self.classes = classes
+        (self.folder / FILE).write_text(json.dumps([{"classes": each} for each in classes]))
+
+    def can_run(self, release: str) -> bool:
+        """Tell whether the program can run a release."""
+        classes = self._cloud.models[release].classes
+        return not (classes and self.classes) or classes in self.classes
 
     def is_bad(self, release: str) -> bool:
         """Tell whether a release breaks its rule in this vehicle."""
@@ -125,6 +139,9 @@ class Car:
         if not (release := self.current):
             return
         kind, answers = self._cloud.models[release].kind, self.answers[release]
+        if not self.can_run(release):
+            Released(self.folder / release, 0, release, {}).report(error=math.nan)
+            return
         if kind == "silent" or (kind == "dying" and answers):
             return
         error = 0.9 if kind in ("worse", "picky") and self.is_bad(release) else 0.1

@@ -55,6 +55,7 @@ class CarWatch:
         require(new not in self._cloud.unpromoted, "a shadow is never activated", car.name)
         require(new not in self._barred, "what was rolled back never returns", car.name)
         require(not new or car.is_whole(new), "only a whole model goes to work", car.name)
+        require(not new or car.can_run(new), "only a fitting model goes to work", car.name)
         num = sum(path.name in models for path in car.folder.iterdir())
         require(num <= FOLDERS_MAX, "releases take bounded room", car.name)
         if not old:
@@ -67,7 +68,7 @@ class CarWatch:
             require(is_lost, "a car that had a working model has one", car.name)
             self._working = ""
         elif models[new].serial < models[old].serial:
-            has_reason = is_ordered or old in car.flipped | self.unfit
+            has_reason = is_ordered or old in car.flipped | self.unfit or not car.can_run(old)
             require(has_reason, "only an explicit assignment brings an older model", car.name)
 
     def check_settled(self) -> None:
@@ -107,7 +108,9 @@ def check_cloud(cloud: Cloud, steps: Sequence[Step]) -> None:
         require(kept == told, "results are durable", rollout.name)
         good = sum(told.values())
         if rollout.state == Phase.COMPLETE:
-            require(2 * good >= rollout.num_vehicles, "silence completes nothing", rollout.name)
+            # With vehicles that wait for their programs, half of a stage is rounded down.
+            is_judged = 2 * good >= rollout.num_vehicles - bool(rollout.interface)
+            require(is_judged, "silence completes nothing", rollout.name)
         is_back = rollout.state == Phase.TAKEN_BACK or rollout.digest in cloud.withdrawn
         failures = len(told) - good
         if failures > 1 and 5 * failures > max(len(records), rollout.num_vehicles):

@@ -47,6 +47,7 @@ class Model:
     serial: int
     labels: Labels
     files: dict[str, bytes]
+    classes: tuple[str, ...] = ()
 
 
 class Cloud:
@@ -77,6 +78,7 @@ class Cloud:
         now: float,
         *,
         is_shadow: bool = False,
+        classes: tuple[str, ...] = (),
     ) -> str:
         """Export, sign and begin a release; return its digest."""
         number, serial = len(self.stored.rollouts) + 1, len(self.models) + 1
@@ -92,6 +94,7 @@ class Cloud:
             files={n: ReleaseFile(sha256=digest_of(c), bytes=len(c)) for n, c in files.items()},
             watch="" if kind == "unwatched" else WATCH,
             reports=REPORTS,
+            interface={"classes": list(classes)} if classes else None,
         )
         text = manifest.text().encode()
         digest, sign = (
@@ -109,12 +112,13 @@ class Cloud:
             vehicles_min=vehicles,
             since=now,
             watch=manifest.watch,
+            interface=" ".join(classes),
         )
         if is_shadow:
             frame = pack(replace(sign(is_shadow=True), packed=tuple(packed)))
             rollout = replace(rollout, state=Phase.SHADOW, frame=b"", shadow_frame=frame)
             self.unpromoted.add(digest)
-        self.models[digest] = Model(kind, serial, labels, files | {"manifest.json": text})
+        self.models[digest] = Model(kind, serial, labels, files | {"manifest.json": text}, classes)
         stored = self.stored
         stored.rollouts = {digest: machine.fill_stage(rollout, self.fleet)} | stored.rollouts
         stored.files[digest] = {way for _, _, way in packed}
@@ -188,5 +192,11 @@ class Cloud:
     def order(self, node: str, now: float) -> Assignment:
         """Return what a vehicle is told."""
         rollouts, records = list(self.stored.rollouts.values()), self.stored.records[node]
-        order = release_order.order_for(node, self.fleet[node], rollouts, records)
+        admitted = [
+            each.digest
+            for each in rollouts
+            if each.digest in records and records[each.digest].is_late
+            if node in machine.admitted(each, self.fleet, self.records_of(each.digest))
+        ]
+        order = release_order.order_for(node, self.fleet[node], rollouts, records, admitted)
         return Assignment(node=node, number=int(now), releases=release_order.frames_of(order))

@@ -19,6 +19,10 @@ TROUBLED_TICKS, CALM_TICKS = 120, 30
 CALM_TICK_SECONDS = 60.0
 DAY_SECONDS = 86_400.0
 CARS_MAX, RELEASES_MAX = 6, 8
+GROWING_SEEDS, GROWING_TICKS = 4, 40
+"""One story in so many goes on with a new class, for so many ticks."""
+OLD, NEW = ("calm",), ("calm", "hasty")
+PROGRAMS: list[list[tuple[str, ...]]] = [[OLD], [NEW], [OLD, NEW]]
 REGIONS = ({"region": "north"}, {"region": "south"})
 
 
@@ -32,6 +36,8 @@ def simulate_releases(seed: int) -> Counter[str]:
         story = Story(folder, Random(seed))  # noqa: S311
         story.trouble()
         story.calm()
+        if seed % GROWING_SEEDS == 0:
+            story.grow()
     return story.counts
 
 
@@ -90,6 +96,34 @@ class Story:
         require(
             cloud.stored.rollouts[last].state == Phase.COMPLETE, "a good release completes", "last"
         )
+
+    def grow(self) -> None:
+        """Release a model with one more class, while programs are updated and downgraded."""
+        cloud, chance, cars = self.cloud, self._chance, [watch.car for watch in self._watches]
+        old = cloud.release("good", {}, 1.0, 20, self._now, classes=OLD)
+        self._settle()
+        for car in cars:
+            car.update_program([OLD])
+        new = cloud.release("good", {}, chance.choice((0.3, 1)), 1, self._now, classes=NEW)
+        for _ in range(GROWING_TICKS):
+            for car in cars:
+                self._travel(car)
+                if car.disk.cut_in is None and self._happens("cut", 0.06):
+                    car.disk.cut_in = chance.randrange(60)
+                if chance.random() < 0.05:
+                    car.update_program(chance.choice(PROGRAMS))
+                    self.counts["changed programs"] += 1
+            self._tick(TICK_SECONDS)
+        for car in cars:
+            car.has_link, car.drives, car.disk.cut_in = True, False, None
+        self._settle()
+        for car in (each for each in cars if not each.can_run(new)):
+            require(car.current == old, "an old program keeps a model", car.name)
+        for car in cars:
+            car.update_program([OLD, NEW])
+        self._settle()
+        for car in cars:
+            require(car.current == new, "an updated program gets the release", car.name)
 
     def _settle(self) -> None:
         """Run until no vehicle has had news for longer than any retry takes."""

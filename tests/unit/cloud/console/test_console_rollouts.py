@@ -3,6 +3,7 @@
 import pytest
 
 from hetertrain.ota.field_error import Window
+from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.console.screens import job_form, node, nodes, overview, releases
 from hetertrain_cloud.control.db.tables import Job, Node, Release
 from hetertrain_cloud.control.ota.releases import rollout_of
@@ -103,6 +104,24 @@ def test_undisclosed_and_unchecked_vehicles_are_never_green(cloud):
     cloud.say(1, 0, 1, 2, is_good=True)
     _, colours, stages = rollout(cloud)
     assert (colours, stages[0]) == (["warning"], "Stage 1 of 2ended unchecked")
+
+
+def test_unfit_and_failed_vehicles_are_named_with_their_remedies(tmp_path):
+    with control_plane(tmp_path) as bench:
+        cloud = Cloud(bench, 6)
+        cloud.release(interface={"classes": ["calm", "<hasty>"]}, share=1)
+        cloud.say(1, 0, 1, 2, 3, **PASSED)
+        cloud.say(1, 4, state="waiting", why="it adds the class <hasty>", codes=ReasonCode.UNFIT)
+        cloud.say(1, 5, state="taken_back", is_good=False)
+        cloud.rollouts.advance()
+        text = visit(bench, releases.ONE, name="slope-1")
+    for part in (
+        "complete, 1 unfit",
+        "application cannot run it",
+        "release retry slope-1",
+        "calm, <hasty>",
+    ):
+        assert part in text
 
 
 @pytest.mark.parametrize("is_promoted", [False, True])

@@ -19,7 +19,7 @@ from hetertrain.identity.check_in import (
 )
 from hetertrain.logging import silent_logger
 from hetertrain.ota.file_server import FileServer
-from hetertrain.ota.messages import Release, Shadows
+from hetertrain.ota.messages import Alternatives, Release, Shadows
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.cell_status import ReportWanted
@@ -46,7 +46,8 @@ def release(*packed: str) -> bytes:
 
 def test_a_depot_needs_offers_shadows_and_the_code_of_first_and_running_jobs(tmp_path) -> None:
     jobs = (WantedJob(job=job, package=file) for job, file in (("a", A), ("b", B), ("c", C)))
-    frames = (release(D, E), release(A)[:-1], pack(Shadows(releases=(release(F),))))
+    more = Alternatives(earlier=(release(D),), retries=((1, release(E)),))
+    frames = (pack(more), release(A)[:-1], pack(Shadows(releases=(release(F),))))
     running = [CellJob(name="c", is_running=True, certificate=None)]
     broker = {"broker_host": "a", "broker_port": 1, "broker_websocket_path": None}
     told = Instructions(is_to_drain=False, jobs=running, certificate="", rights=None, **broker)

@@ -1,0 +1,103 @@
+"""Python applications tell the agent what they can run."""
+
+import json
+import os
+
+import numpy as np
+import pytest
+
+import hetertrain
+from hetertrain.errors import SettingsError
+from hetertrain.export.signature import read_signature
+from hetertrain_lab.bench.cost.inference import linear_graph
+from tests.support.nodes.car import Car
+from tests.support.nodes.releases import make_release, whole_number
+
+CALM, BOTH = ["calm"], ["calm", "hasty"]
+
+
+class Application(Car):
+    def offer(self, width, classes=CALM):
+        """Offer a model that takes windows of this many rows; return its state."""
+        graph = linear_graph(np.ones((width, 1)))
+        (file := self.store.with_name("graph")).write_bytes(graph)
+        interface = {"classes": classes} | read_signature(file)
+        name, release, _ = make_release(
+            self.store, self.number + 1, "mae <= 1 for 1h", graph=graph, interface=interface
+        )
+        self.order(release)
+        return self.look()[name]
+
+    def runner(self, **options):
+        return hetertrain.runner("slope", folder=self.folder.parent, **options)
+
+    def predict(self, *widths, **options):
+        with self.runner(**options) as runner:
+            return [runner.predict(np.ones((width, 1))).status for width in widths]
+
+    @property
+    def declared(self):
+        return json.loads((self.folder / "interfaces.json").read_text())
+
+
+@pytest.fixture
+def car(tmp_path):
+    made = Application(tmp_path)
+    made.offer(5)
+    return made
+
+
+def test_a_runner_holds_back_only_what_cannot_take_its_inputs(car):
+    assert car.predict(5) == ["ok"]
+    assert car.offer(5, BOTH).state == "in_use"
+    assert car.offer(6).why.endswith("takes [any, 6, 1], not [5, 1]")
+    assert car.predict(*[6] * 9) == ["model_failed"] * 9, "the updated application starts"
+    assert [each.is_good for each in car.look().values()].count(False) == 0
+    assert car.predict(6) == ["ok"]
+
+
+def test_a_release_without_the_named_output_waits(car):
+    car.predict(5, output="other")
+    assert car.offer(5).why.endswith("it lacks the output other")
+
+
+def test_an_application_that_may_shape_its_inputs_blocks_nothing(car):
+    car.predict(5, 7)
+    assert car.offer(6).state == "in_use"
+    hetertrain.release("slope", folder=car.folder.parent)
+    car.predict(6)
+    assert car.offer(8).state == "in_use"
+
+
+def test_two_runners_keep_each_others_calls(car):
+    with car.runner() as first:
+        first.predict(np.ones((5, 1)))
+        first.flush()
+        car.predict(6)
+    assert [each["feeds"][""] for each in car.declared] == [[6, 1], [5, 1]]
+
+
+def test_an_applications_own_list_decides_and_outlasts_a_guess(car):
+    assert car.predict(5, interfaces=[{"classes": BOTH}]) == ["no_model"]
+    assert car.predict(5) == ["ok"]
+    assert car.declared == [{"classes": BOTH}]
+    assert hetertrain.release("slope", folder=car.folder.parent, interfaces=car.declared) is None
+    assert car.offer(5, BOTH).state == "in_use"
+    with pytest.raises(SettingsError, match=r"at 0\.class"):
+        car.runner(interfaces=[{"class": BOTH}])
+
+
+def test_a_list_from_before_the_first_release_holds_that_back(tmp_path):
+    car = Application(tmp_path)
+    car.folder.parent.mkdir(parents=True)
+    hetertrain.release("slope", folder=car.folder.parent, interfaces=[{"classes": BOTH}])
+    assert car.offer(5).state == "waiting"
+
+
+def test_an_application_that_cannot_rename_overwrites_the_agents_file(car, monkeypatch):
+    monkeypatch.setattr(os, "access", lambda *_: False)  # Root may write anywhere.
+    inode = (car.folder / "interfaces.json").stat().st_ino
+    for classes in (BOTH, CALM):
+        hetertrain.release("slope", folder=car.folder.parent, interfaces=[{"classes": classes}])
+    assert (car.folder / "interfaces.json").stat().st_ino == inode
+    assert (car.offer(5, BOTH).state, whole_number(car.folder)) == ("waiting", 1)
