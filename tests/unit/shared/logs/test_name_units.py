@@ -47,6 +47,9 @@ CONVERTED = {
     ("Wh", 50_000): "energy_kwh|energy_kW_h",
     ("kNm", 0.05): "torque_nm|Torque N m|torque_Nm",
     ("kPa", 5000): "boost_bar",
+    ("kPa", 50 * 6.894757): "boost_psig",
+    ("kg", 50_000): "load_tonnes",
+    ("rad/s", 50 * math.pi / 180): "yaw_degps",
     ("l/h", 3000): "flow_l_min|Flow l/min",
 }
 
