@@ -45,18 +45,25 @@ def test_a_faulty_fifth_costs_the_best_version_little(case):
 
 
 def test_a_job_suspends_faulty_cars_and_undoes_their_harm_without_an_operator():
-    outcome = run(Case("target_sign", PRETRAINED, model="adamw", days=5))
+    outcome = run(Case("stuck", "later", model="adamw", days=6))
 
     assert (outcome.num_suspended, outcome.num_mistaken) == (2, 0)
     assert outcome.num_rollbacks
-    assert outcome.error < 0.2  # That of the pretrained model.
+    assert outcome.error < 0.25  # The noise is 0.15.
 
 
 @pytest.mark.parametrize("route", ["direct", "offline"])
 def test_a_faulty_first_car_does_not_undo_a_pretrained_model(route):
-    outcome = run(Case("scaled", PRETRAINED, route=route, days=2))
+    outcome = run(Case("scaled", PRETRAINED, route=route, days=3))
 
     assert outcome.worst_factor <= PRETRAINED_FACTOR_MAX
+
+
+@pytest.mark.parametrize("fault", [HEALTHY, "scaled", "target_unit"])
+def test_turns_with_adam_do_not_undo_a_pretrained_model(fault):
+    outcome = run(Case(fault, PRETRAINED, model="adamw", days=2))
+
+    assert outcome.worst_factor <= (1.2 if fault == HEALTHY else PRETRAINED_FACTOR_MAX)
 
 
 def test_the_only_bus_keeps_training():

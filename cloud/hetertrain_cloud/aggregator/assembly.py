@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from hetertrain.core.aggregation.bound import Start
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.pacing.turns import Turns
@@ -38,7 +39,7 @@ class Assembly:
     """Has the job's options."""
     layout: ParameterLayout
     initial: Checkpoint
-    is_pretrained: bool = False
+    start: Start = Start.RANDOM
     run_id: str
     directory: Path
     link: Link
@@ -64,7 +65,7 @@ class Assembly:
         turns.expect(self.parked, now)
         build = partial(
             kind,
-            is_pretrained=self.is_pretrained,
+            begins=self.start,
             policy=options.sync_policy(),
             weights=options.weight_policy(self.recipe),
             strategy=options.strategy_config(),

@@ -11,14 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.arrays import HEADLINE_KEY, load_initial
+from hetertrain.core.aggregation.bound import Start
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import Fingerprint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.results.evaluation import Direction
 from hetertrain.errors import TaskError
-from hetertrain.ota.task_process import TORCH_KEY, UNTRAINED_KEY, start_warm
+from hetertrain.ota.task_process import START_KEY, TORCH_KEY, start_warm
 from hetertrain.task import FROZEN_KEY, frozen_of
-from hetertrain.task.pretrained import is_pretrained
+from hetertrain.task.pretrained import start_of
 from hetertrain.task.private import recorded_in, with_frozen
 from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
 from hetertrain_cloud.store.checkpoints import metadata_of
@@ -35,8 +36,7 @@ class InitialModel:
     headline: tuple[str | None, Direction | None]
     """What the task declares of it."""
     torch_version: str = ""
-    is_pretrained: bool = True
-    """It has trained weights, or is from a file that does not say otherwise."""
+    start: Start = Start.PARTLY_TRAINED
 
 
 def from_task(
@@ -94,7 +94,7 @@ def from_task(
         frozen_of(task, model),
         (task.headline_metric, task.headline_direction),
         str(torch.__version__),
-        warm_start is not None or is_pretrained(task, model),
+        start_of(task, model) if warm_start is None else Start.TRAINED,
     )
 
 
@@ -112,5 +112,5 @@ def from_file(path: Path) -> InitialModel:
         layout = replace(layout, frozen=frozenset(found.frozen))
     initial = Checkpoint(0, *layout.flatten(arrays))
     torch_version = metadata.get(TORCH_KEY, "")
-    headline, is_trained = (name, direction), UNTRAINED_KEY not in metadata
-    return InitialModel(layout, initial, None, frozen, headline, torch_version, is_trained)
+    start = next((each for each in Start if each == metadata.get(START_KEY)), Start.PARTLY_TRAINED)
+    return InitialModel(layout, initial, None, frozen, (name, direction), torch_version, start)

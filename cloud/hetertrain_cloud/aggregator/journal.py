@@ -11,10 +11,11 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 
-from hetertrain.core.aggregation.bound import first_statistics
+from hetertrain.core.aggregation.bound import Start, first_statistics
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.momentum import blocks_of
+from hetertrain.core.aggregation.statistics import FleetStatistics
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator, NewVersion
 from hetertrain.core.batch_norm.layers import layers_of
@@ -115,12 +116,12 @@ def new_machine(
     recipe: Recipe = RECIPE,
     earlier: Statistics | None = None,
     *,
-    is_trained: bool = False,
+    start: Start = Start.RANDOM,
 ) -> Aggregator:
-    """Return a job's machine that goes on from a checkpoint; ``earlier`` and ``is_trained`` are as
+    """Return a job's machine that goes on from a checkpoint; ``earlier`` and ``start`` are as
     for ``first_statistics``.
     """
-    first = first_statistics(checkpoint.vector, policy, earlier, is_trained=is_trained)
+    first = first_statistics(checkpoint.vector, policy, earlier, start)
     sizes = layout.size, layout.integer_size
     gate = Gate(layout.digest, *sizes, policy.max_lag, run_id, layout.name_at)
     buffers = layout.buffers()
@@ -130,6 +131,7 @@ def new_machine(
         weights=weights,
         checkpoint=checkpoint,
         statistics={checkpoint.version: first},
+        fleet=FleetStatistics.at_start(first, start),
         buffers=buffers,
         recipe=recipe,
         recipes=RECIPES,

@@ -176,7 +176,7 @@ class AggregatorService:
         self._log = get_logger(job=settings.job)
         first_model = settings.first_model(self._mailbox.put)
         self._layout, self._evaluator = first_model.layout, first_model.evaluation
-        self._is_pretrained = first_model.is_pretrained
+        self._start = first_model.start
         if frozen is not None:
             self._layout = replace(self._layout, frozen=frozenset(frozen))
         prepare_job(settings.directory, self._layout)
@@ -228,7 +228,7 @@ class AggregatorService:
             setup=self._setup,
             layout=self._layout,
             initial=initial,
-            is_pretrained=self._is_pretrained,
+            start=self._start,
             run_id=run_id_at(time.time(), secrets.randbits(16), marked_code),
             directory=settings.directory,
             link=self._link,

@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import nn
 
+from hetertrain.core.aggregation.bound import Start
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import differing
 from hetertrain.core.layout import matches
@@ -38,7 +39,7 @@ from hetertrain.task import (
 )
 from hetertrain.task.device import forked_rng
 from hetertrain.task.failures import describe
-from hetertrain.task.pretrained import is_pretrained
+from hetertrain.task.pretrained import start_of
 from hetertrain.task.private import with_frozen
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.options import JobOptions
@@ -65,10 +66,10 @@ class FleetTask:
         self.frozen = frozen_of(self.task, self._model)
 
     @cached_property
-    def is_pretrained(self) -> bool:
+    def start(self) -> Start:
         """Whether the model begins with trained weights."""
         with attributed_to("the cloud"):
-            return is_pretrained(self.task, self._model, self.seed)
+            return start_of(self.task, self._model, self.seed)
 
     @property
     def has_batch_norm(self) -> bool:

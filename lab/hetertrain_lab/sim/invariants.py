@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.core.aggregation.bound import first_statistics
+from hetertrain.core.aggregation.bound import Start, first_statistics
 from hetertrain.core.aggregation.momentum import Block
 from hetertrain.core.aggregation.relay import read_partial
 from hetertrain.core.aggregation.server_step import ServerOptimizer
@@ -63,7 +63,7 @@ class Ledger:
     blocks: tuple[Block, ...] | None = None
     recipe: Recipe = RECIPE
     layers: tuple[Layer, ...] = field(default=(), kw_only=True)
-    is_pretrained: bool = field(default=False, kw_only=True)
+    begins: Start = field(default=Start.RANDOM, kw_only=True)
     decisions: dict[int, Decision | None] = field(default_factory=dict, kw_only=True)
     shares: dict[int, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
     chains: dict[Key, PartialSums] = field(default_factory=dict, kw_only=True)
@@ -96,14 +96,15 @@ class Ledger:
     def restart(self, start: Checkpoint | None = None) -> None:
         """Begin again: with a rollback's version, or with version 0 as the cloud lost its disk."""
         earlier = None if start is None else self.statistics[self.checkpoint.version]
-        is_trained, start = self.is_pretrained and start is None, start or self.initial
+        begins, start = self.begins if start is None else Start.RANDOM, start or self.initial
         self.forgiven |= self.stored.keys() | self.counted
         self.counted.clear()
         self.announced.clear()
         self.checkpoint, self.digest = start, start.digest()
-        first = first_statistics(start.vector, self.policy, earlier, is_trained=is_trained)
+        first = first_statistics(start.vector, self.policy, earlier, begins)
         self.statistics = {start.version: first}
-        self.fleet = FleetStatistics()
+        fleet = FleetStatistics.at_start(first, begins)
+        self.fleet = fleet if earlier is None else FleetStatistics(ceiling=self.fleet.ceiling)
         self.optimizer = ServerOptimizer(self.strategy, self.buffers, blocks=self.blocks)
 
     def update_stored(self, update: Update) -> None:

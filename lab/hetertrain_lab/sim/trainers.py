@@ -14,6 +14,7 @@ import numpy as np
 import torch
 
 from hetertrain.codec.payload import Memory
+from hetertrain.core.aggregation.bound import Start
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import WHOLE, Array, Integers, ParameterLayout, Range, Vector
@@ -177,9 +178,9 @@ class Lesson:
                 self._check_arrival(fleet)
 
     @property
-    def is_pretrained(self) -> bool:
+    def start(self) -> Start:
         """Whether version 0 has trained weights."""
-        return self._fleet is not None and self._fleet.is_pretrained
+        return Start.RANDOM if self._fleet is None else self._fleet.start
 
     @property
     def model_bytes(self) -> int:

@@ -229,7 +229,7 @@ class PlainWorld(World):
             blocks_of(self.layout.places),
             self.recipe,
             layers=layers_of(self.layout.places),
-            is_pretrained=self.lesson.is_pretrained,
+            begins=self.lesson.start,
         )
         config = JobConfig(
             layout=self.layout.digest,

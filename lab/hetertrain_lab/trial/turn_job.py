@@ -10,6 +10,7 @@ from collections import Counter
 from dataclasses import replace
 
 from hetertrain.core import algorithm
+from hetertrain.core.aggregation.bound import Start
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.reports import NO_NEWS
@@ -45,12 +46,12 @@ class TurnJob:
         initial: Checkpoint,
         options: JobOptions,
         *,
-        is_pretrained: bool = False,
+        start: Start = Start.RANDOM,
     ) -> None:
         self._weights, self._short_steps = options.weight_policy(), options.turn_steps()
         policy, strategy = options.sync_policy(), options.strategy_config()
         self._machine = new_machine(
-            layout, initial, policy, self._weights, RUN_ID, strategy, is_trained=is_pretrained
+            layout, initial, policy, self._weights, RUN_ID, strategy, start=start
         )
         apply_options(
             self._machine,

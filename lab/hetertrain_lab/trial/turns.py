@@ -136,7 +136,7 @@ class TurnLoop:
             self.lesson.layout,
             self.lesson.initial,
             options,
-            is_pretrained=self.lesson.is_pretrained,
+            start=self.lesson.start,
         )
         self.log = self.lesson.log_steps()
 

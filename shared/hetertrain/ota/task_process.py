@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import TypeAdapter, ValidationError
 
 from hetertrain.arrays import HEADLINE_KEY, write_initial
+from hetertrain.core.aggregation.bound import Start
 from hetertrain.core.description import are_alike, fingerprint
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
@@ -47,7 +48,7 @@ from hetertrain.task import (
     write_tensors,
 )
 from hetertrain.task.names import Names, declared_names
-from hetertrain.task.pretrained import is_pretrained
+from hetertrain.task.pretrained import start_of
 from hetertrain.task.private import Suitability, examine
 from hetertrain.text import first_of, printable
 
@@ -59,8 +60,8 @@ EXPORTED = "exported"
 """In the scratch folder, afterwards."""
 TORCH_KEY = "hetertrain-torch"
 """In an initial model's metadata: the version of PyTorch that built its frozen tensors."""
-UNTRAINED_KEY = "hetertrain-untrained"
-"""In an initial model's metadata, if its weights are random."""
+START_KEY = "hetertrain-start"
+"""In an initial model's metadata: its ``Start``."""
 FAILURE_CHARACTERS_MAX, RUNTIME_CHARACTERS_MAX, DOUBT_CHARACTERS_MAX = 800, 64, 160
 
 
@@ -362,9 +363,8 @@ class Built:
             HEADLINE_KEY: json.dumps([task.headline_metric, task.headline_direction]),
             FROZEN_KEY: json.dumps(frozen_of(task, self.model)),
             TORCH_KEY: str(torch.__version__),
+            START_KEY: str(Start.TRAINED if is_warm else start_of(task, self.model)),
         }
-        if not (is_warm or is_pretrained(task, self.model)):
-            own[UNTRAINED_KEY] = "true"
         write_initial(
             file, self.layout, {n: tensors[n] for n in names}, {**own, **(metadata or {})}
         )

@@ -11,6 +11,7 @@ trained model. That step sees only merged sums, so its result is the same on eve
 
 from __future__ import annotations
 
+from enum import StrEnum
 from math import inf
 
 import numpy as np
@@ -26,6 +27,15 @@ NORM_SLACK = 1.001
 TRAINED_SHARE = 1 / 128
 """A run's first update may move a trained model by this share of its norm."""
 _VARIANCE_MIN = np.finfo(np.float32).tiny
+
+
+class Start(StrEnum):
+    """How much a run's first model has to lose."""
+
+    RANDOM = "random"
+    PARTLY_TRAINED = "partly_trained"
+    """It has trained weights beside a new head or an adapter, or nothing is known of it."""
+    TRAINED = "trained"
 
 
 def shortening(norm: float, updates: float, usual: Statistics, recipe: Recipe = RECIPE) -> float:
@@ -45,8 +55,7 @@ def first_statistics(
     vector: Vector,
     policy: SyncPolicy,
     earlier: Statistics | None = None,
-    *,
-    is_trained: bool = False,
+    start: Start = Start.RANDOM,
 ) -> Statistics:
     """Return the statistics of a run's first version, which no update has shown yet.
 
@@ -57,12 +66,12 @@ def first_statistics(
         vector: that version, shape ``(size,)``.
         policy: that of the job. A baseline keeps its definition, and gets no threshold either.
         earlier: the newest statistics of the run that is rolled back, which apply if they are less.
-        is_trained: the model has something to lose, so it gets ``TRAINED_SHARE`` of that threshold.
+        start: a model that is not random gets ``TRAINED_SHARE`` of that threshold.
     """
     norm = norm_of(vector)
     if not (0 < norm < inf and policy.awaits_merge):
         return Statistics()
-    share = TRAINED_SHARE if is_trained else 1.0
+    share = 1.0 if start is Start.RANDOM else TRAINED_SHARE
     median = share * max(norm, 1.0) / RECIPE.weighing.norm_limit_medians
     return Statistics(norm_median=min(median, (earlier and earlier.norm_median) or inf))
 

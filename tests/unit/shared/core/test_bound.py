@@ -1,11 +1,13 @@
 """Work passes one bound on every way into the model, however early or late it comes."""
 
+import json
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from hetertrain import codec
+from hetertrain.core.aggregation.bound import Start
 from hetertrain.core.aggregation.norm_budget import NormBudget
 from hetertrain.core.aggregation.relay import bundle_of, sums_of
 from hetertrain.core.aggregation.update import Checkpoint, Partial
@@ -96,10 +98,23 @@ def test_a_runs_first_update_moves_the_model_by_its_norm_at_most(way):
 
 @pytest.mark.parametrize("way", WAYS)
 def test_a_runs_first_update_moves_a_trained_model_by_a_small_share_of_its_norm(way):
-    cloud = cloud_at(64 / SIZE**0.5, is_trained=True)
+    cloud = cloud_at(64 / SIZE**0.5, start=Start.PARTLY_TRAINED)
     first = carried(update_of(cloud, "faulty", 1000.0), way, cloud.statistics[0])
 
     assert moved_by(cloud, first) == pytest.approx(0.5, rel=1e-2)
+
+
+def test_a_trained_models_threshold_rises_slowly_and_survives_a_restart():
+    cloud, again = cloud_at(64 / SIZE**0.5, start=Start.TRAINED), cloud_at(1.0)
+    train(cloud, [10.0] * 34)
+    again.restore(json.loads(json.dumps(cloud.snapshot())))
+
+    assert 3 * cloud.statistics[34].norm_median == pytest.approx(1.0, rel=2e-2)
+    assert again.fleet.ceiling == cloud.fleet.ceiling
+
+    train(cloud, [10.0] * 200)
+
+    assert cloud.statistics[234].norm_median == pytest.approx(10.0, rel=1e-3)
 
 
 @pytest.mark.parametrize("place", [0, 1])

@@ -4,9 +4,10 @@ import pytest
 import torch
 from torch import nn
 
+from hetertrain.core.aggregation.bound import Start
 from hetertrain.ota.task_process import Built
 from hetertrain.task import build_model
-from hetertrain.task.pretrained import is_pretrained
+from hetertrain.task.pretrained import start_of
 from hetertrain_cloud.aggregator.initial_model import from_file, from_task
 from tests.support.tasks.faulty_cars import FaultyCars
 
@@ -22,12 +23,15 @@ def layer(weights=None, *, is_frozen=False):
 
 LOADED, ZEROS = torch.arange(16.0).reshape(4, 4), torch.zeros(4, 4)
 MODELS = {
-    "random": (lambda: [layer(), nn.LayerNorm(4), nn.Embedding(4, 4)], False),
-    "a head of zeros": (lambda: [layer(), layer(ZEROS)], False),
-    "a frozen backbone": (lambda: [layer(LOADED, is_frozen=True), layer()], False),
-    "loaded": (lambda: [layer(LOADED)], True),
-    "a new head": (lambda: [layer(LOADED), layer()], True),
-    "an adapter": (lambda: [layer(LOADED, is_frozen=True), layer(), layer(ZEROS)], True),
+    "random": (lambda: [layer(), nn.LayerNorm(4), nn.Embedding(4, 4)], Start.RANDOM),
+    "a head of zeros": (lambda: [layer(), layer(ZEROS)], Start.RANDOM),
+    "a frozen backbone": (lambda: [layer(LOADED, is_frozen=True), layer()], Start.RANDOM),
+    "loaded": (lambda: [layer(LOADED), nn.LayerNorm(4)], Start.TRAINED),
+    "a new head": (lambda: [layer(LOADED), layer()], Start.PARTLY_TRAINED),
+    "an adapter": (
+        lambda: [layer(LOADED, is_frozen=True), layer(), layer(ZEROS)],
+        Start.PARTLY_TRAINED,
+    ),
 }
 
 
@@ -40,7 +44,7 @@ def test_a_model_is_pretrained_if_training_can_spoil_loaded_weights(layers, want
     model = build_model(task := Layers(), None)
     before = torch.random.get_rng_state()
 
-    assert is_pretrained(task, model) is wanted
+    assert start_of(task, model) is wanted
     assert torch.equal(torch.random.get_rng_state(), before)
 
 
@@ -50,4 +54,5 @@ def test_the_cloud_learns_it_from_a_task_and_from_a_packages_file(tmp_path, is_l
     Built.of(FaultyCars, parameters).write(file, is_warm=is_warm)
     built = from_task(REFERENCE, 7, print, parameters, file if is_warm else None)
 
-    assert built.is_pretrained is from_file(file).is_pretrained is (is_loaded or is_warm)
+    assert built.start is from_file(file).start
+    assert built.start is (Start.TRAINED if is_loaded or is_warm else Start.RANDOM)
