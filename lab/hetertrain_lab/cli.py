@@ -423,6 +423,9 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         help="month: run only whole releases; --table and --logs then replace the generated errors",
     )
     parser.add_argument(
+        "--calibration", action="store_true", help="month: measure only what calibration gains"
+    )
+    parser.add_argument(
         "--output", type=Path, metavar="DIR", help="output directory for plots (runs/bench/NAME)"
     )
     _add_json(parser)
@@ -461,14 +464,17 @@ def _bench_options(arguments: argparse.Namespace) -> dict[str, Any]:
         raise SettingsError("only the benchmarks month, site, edge and privacy take --table")
     if given("logs") and name not in ("month", "edge", "privacy"):
         raise SettingsError("only the benchmarks month, edge and privacy take --logs")
-    for flag in ("trips", "releases", "race"):
+    for flag in ("trips", "releases", "race", "calibration"):
         if given(flag) and name != "month":
             raise SettingsError(f"only 'bench month' takes --{flag}")
     if given("race") and any(map(given, ("table", "logs", "trips", "releases"))):
         raise SettingsError("--race takes none of --table, --logs, --trips and --releases")
+    if given("calibration") and any(map(given, ("logs", "trips", "releases", "race"))):
+        raise SettingsError("--calibration takes none of --logs, --trips, --releases and --race")
     if given("tune") and name != "rivals" and not given("race"):
         raise SettingsError("only 'bench rivals' and 'bench month --race' take --tune")
     switches = {"is_tuning": "tune", "is_race_only": "race", "is_releases_only": "releases"}
+    switches["is_calibration_only"] = "calibration"
     paths = {flag: given(flag) for flag in ("table", "logs", "trips")}
     return paths | {field: bool(given(flag)) for field, flag in switches.items()}
 

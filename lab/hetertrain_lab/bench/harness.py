@@ -59,6 +59,8 @@ class Bench:
     """Whether ``month`` runs nothing but its race."""
     is_releases_only: bool = False
     """Whether ``month`` runs nothing but its whole releases."""
+    is_calibration_only: bool = False
+    """Whether ``month`` measures nothing but calibration."""
 
     def choose(self, whole: T, quick: T) -> T:
         """Return how much of something is measured."""

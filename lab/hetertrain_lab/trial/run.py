@@ -43,6 +43,7 @@ from hetertrain_lab.sim.folders import Folders, find_folders
 from hetertrain_lab.sim.scenario import GROUP_MAX, parse_scenario
 from hetertrain_lab.sim.step_log import TrainingCurves
 from hetertrain_lab.sim.traffic import Traffic, measured_traffic, projected_traffic
+from hetertrain_lab.trial.calibration_gain import calibration_gains
 from hetertrain_lab.trial.comparison import (
     Chosen,
     check_values,
@@ -252,10 +253,12 @@ def _conclude(
         has_short_row=comparison is not None and comparison.has_short_row,
     )
     explanation = _explanation(chosen, pooled, remarks) if asked.explains else None
+    # A calibration would make up for much of what a model has not learnt yet.
+    gains = None if run.too_short else calibration_gains(run.probe, run.model)
     report = replace(
         report,
         advice=(*report.advice, *verdict.advice, *remarks),
-        parts=(*(() if explanation is None else (explanation.part(),)), ahead.part()),
+        parts=tuple(each.part() for each in (explanation, gains, ahead) if each is not None),
         ranks=not too_short,
     )
     model, file = write_model_file(run.probe, run.model)
@@ -271,6 +274,7 @@ def _conclude(
         "is_too_short": bool(too_short),
         "is_interrupted": verdict.is_interrupted,
         "explanation": None if explanation is None else explanation.results(),
+        "calibration": None if gains is None else gains.results(),
         "forecast": ahead.results(),
         "megabytes_per_node_month": traffic.megabytes,
         "megabytes_basis": traffic.basis,

@@ -44,7 +44,8 @@ class Definition:
 
     def methods(self) -> list[ast.FunctionDef]:
         """Return the public methods and properties of a class."""
-        found = (each for each in self.node.body if isinstance(each, ast.FunctionDef))
+        functions = (each for each in self.node.body if isinstance(each, ast.FunctionDef))
+        found = (f for f in functions if "overload" not in map(ast.unparse, f.decorator_list))
         return [each for each in found if self._is_public(each.name)]
 
     def returned(self) -> Iterator[Definition]:

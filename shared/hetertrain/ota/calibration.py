@@ -4,7 +4,7 @@ All state is one file for each job: a ring of the latest pairs of prediction and
 its release and a checksum. The application may be a user who cannot create files in the agent's
 folder, so it writes in place. A power cut can then damage only the pairs that are being written,
 and a reader skips those. Nothing else is kept in memory, so emptying the file also resets a running
-application.
+application. ``class_calibration.py`` keeps a classifier's offsets in the same file.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ import os
 import struct
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -38,6 +39,7 @@ GAIN_ERRORS_MAX = 10.0
 TESTED_PAIRS_MIN = 5
 UNTESTED_DAYS_MAX = 30
 """Without new pairs, as after a sensor has failed, nothing shows that a correction still helps."""
+LAPSED = f"no truth has arrived for {UNTESTED_DAYS_MAX} days"
 SCALE_MIN, SCALE_MAX = 0.5, 2.0
 STUCK_PAIRS = 10
 """A truth that is the same this many times in a row may come from a sensor that is stuck."""
@@ -88,7 +90,7 @@ class Calibration:
     """
 
     def __init__(self, release: str, path: Path | None) -> None:
-        self._release, self._path = hashlib.sha256(release.encode()).digest()[:8], path
+        self._release, self._path = short_digest(release), path
         self._content, self._next_number = b"", 0
         self._pairs: NDArray[np.float64] = np.empty((0, 3))
         self._correction = judge(self._pairs)
@@ -107,8 +109,7 @@ class Calibration:
             content, age_seconds = b"", 0.0
         self._take(content)
         if self._correction.is_applied and age_seconds > UNTESTED_DAYS_MAX * 86_400:
-            reason = f"no truth has arrived for {UNTESTED_DAYS_MAX} days"
-            return self._correction._replace(is_applied=False, reason=reason)
+            return self._correction._replace(is_applied=False, reason=LAPSED)
         return self._correction
 
     def apply(self, predicted: Any) -> Any:
@@ -142,7 +143,10 @@ class Calibration:
         """
         outputs, truths = _numbers("predicted", predicted), _numbers("actual", actual)
         if len(outputs) != len(truths):
-            raise TrainError(f"there are {len(outputs)} predicted and {len(truths)} actual values")
+            raise TrainError(
+                f"there are {len(outputs)} predicted and {len(truths)} actual values: for a "
+                "classifier's scores, call calibration(classes=True)"
+            )
         present = self.correction
         tested = present if correction is None else correction
         recent, pairs = self._pairs[-STUCK_PAIRS:, 1].tolist(), []
@@ -166,17 +170,14 @@ class Calibration:
                 content[place : place + PAIR_BYTES] = entry
             self._take(bytes(content))
             return
-        try:
-            with os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:
-                for place, entry in entries.items():
-                    file.seek(place)
-                    file.write(entry)
-                file.flush()
-                if (now := time.monotonic()) >= self._sync_at:
-                    self._sync_at = now + SYNC_SECONDS
-                    os.fsync(file.fileno())
-        except OSError as error:
-            raise StoreError(f"cannot save the calibration in {self._path}: {error}") from error
+        with opened(self._path) as file:
+            for place, entry in entries.items():
+                file.seek(place)
+                file.write(entry)
+            file.flush()
+            if (now := time.monotonic()) >= self._sync_at:
+                self._sync_at = now + SYNC_SECONDS
+                os.fsync(file.fileno())
 
     def _take(self, content: bytes) -> None:
         if content == self._content:
@@ -191,6 +192,21 @@ class Calibration:
         pairs = np.array([each[2:] for each in entries if each[1] == self._release]).reshape(-1, 3)
         self._pairs = pairs[np.isfinite(pairs[:, :2]).all(axis=1)]
         self._correction = judge(self._pairs)
+
+
+def short_digest(release: str) -> bytes:
+    """Return the eight bytes by which the file names a release."""
+    return hashlib.sha256(release.encode()).digest()[:8]
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[BinaryIO]:
+    """Open a calibration file to write in place. A failure in the block is a ``StoreError``."""
+    try:
+        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:
+            yield file
+    except OSError as error:
+        raise StoreError(f"cannot save the calibration in {path}: {error}") from error
 
 
 def judge(pairs: NDArray[np.float64]) -> Correction:

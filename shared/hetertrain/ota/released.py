@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, SupportsFloat
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, SupportsFloat, overload
 
 from pydantic import Field
 
@@ -36,6 +36,7 @@ from hetertrain.systems import MACOS, require_linux
 
 if TYPE_CHECKING:
     from hetertrain.ota.calibration import Calibration
+    from hetertrain.ota.class_calibration import ClassCalibration
 
 CURRENT, MANIFEST, REPORTS, CALIBRATION = "current", "manifest.json", "reports", "calibration"
 PENDING, PENDING_JOURNAL, SCORED = "pending", "pending-journal", "scored"
@@ -97,17 +98,27 @@ class Released:
             )
         return float(metrics[name])
 
-    def calibration(self) -> Calibration:
-        """Return the ``Calibration`` that adapts one output of a regression model to this vehicle.
+    @overload
+    def calibration(self, *, classes: Literal[False] = False) -> Calibration: ...
+    @overload
+    def calibration(self, *, classes: Literal[True]) -> ClassCalibration: ...
+    def calibration(self, *, classes: bool = False) -> Calibration | ClassCalibration:
+        """Return the calibration that adapts one output of this model to this vehicle.
 
-        ``Calibration.learn`` fits a scale and an offset, which stay on the vehicle's disk.
-        ``Calibration.apply`` corrects an output while that lowers the error. Use the uncorrected
-        outputs for ``learn`` and for ``report``, so that a rollout judges the released model
-        itself.
+        Its ``learn`` fits a correction, which stays on the vehicle's disk. Its ``apply`` corrects
+        an output while that lowers the error. Use the uncorrected outputs for ``learn`` and for
+        ``report``, so that a rollout judges the released model itself.
+
+        Args:
+            classes: whether the output has a classifier's scores. The result is then a
+                ``ClassCalibration``, with one offset for each class. Otherwise it is a
+                ``Calibration``, with a scale and an offset.
         """
-        from hetertrain.ota.calibration import Calibration  # It needs numpy.
+        from hetertrain.ota.calibration import Calibration  # Both need numpy.
+        from hetertrain.ota.class_calibration import shared_calibration
 
-        return Calibration(self.digest, self.path.parent / CALIBRATION)
+        path = self.path.parent / CALIBRATION
+        return shared_calibration(self.digest, path) if classes else Calibration(self.digest, path)
 
     def report(self, **metrics: SupportsFloat) -> None:
         """Report metrics that the application has measured with this model to the vehicle's agent.

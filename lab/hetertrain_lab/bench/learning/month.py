@@ -19,7 +19,7 @@ import numpy as np
 from hetertrain.errors import TableError, TaskError
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_lab.bench.harness import Bench, Results, medians, tables
-from hetertrain_lab.bench.learning import calibration, decay, shadow_cost, year
+from hetertrain_lab.bench.learning import calibration, calibration_classes, decay, shadow_cost, year
 from hetertrain_lab.bench.learning.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
 from hetertrain_lab.bench.learning.month_tasks import read_minutes
 from hetertrain_lab.bench.learning.race import runs as race
@@ -50,7 +50,14 @@ def run(bench: Bench) -> Results:
         return report_race(directory, races)
     if bench.is_releases_only:
         return _judge_releases(bench, verdicts.plan(bench), bench.new_directory())
+    if bench.is_calibration_only:
+        return _calibrate(bench)
     return _run_all(bench.part(0, 0.7), bench.part(0.7, 1))
+
+
+def _calibrate(bench: Bench) -> Results:
+    numbers, classes = calibration.measure(bench), calibration_classes.measure(bench)
+    return numbers | classes | {"failures": numbers["failures"] + classes["failures"]}
 
 
 def _judge_releases(bench: Bench, jobs: Sequence[verdicts.Job], directory: Path) -> Results:
@@ -95,7 +102,7 @@ def _run_all(bench: Bench, racing: Bench) -> Results:
     }
     # Each part has its own keys, and under "failures" a dict for each target that it misses.
     seasons = year.summarise(year_runs, is_quick=bench.is_quick)
-    parts = [seasons, decay.summarise(decays), calibration.measure(bench)]
+    parts = [seasons, decay.summarise(decays), _calibrate(bench)]
     parts += [
         _judge_releases(bench.part(0.9, 1), release_jobs, directory),
         shadow_cost.run(bench.part(1, 1)),

@@ -1,9 +1,10 @@
 """The measurement of calibration in ``bench month``."""
 
 import numpy as np
+import pytest
 
 from hetertrain_lab.bench.harness import Bench
-from hetertrain_lab.bench.learning import calibration
+from hetertrain_lab.bench.learning import calibration, calibration_classes, calibration_data, month
 from hetertrain_lab.bench.learning.month_tasks import INPUTS
 
 
@@ -34,3 +35,26 @@ def test_a_missed_target_is_a_failure_and_a_table_of_too_few_cars_is_left_out(
     assert measure(4, 10)["failures"] == []
     assert [each["limit"] for each in measure(4, 0)["failures"]] == [10]
     assert "fewer than 4 cars" in measure(3, 10)["calibration"]
+
+
+def test_a_class_is_shown_before_its_truth_is_learnt():
+    rng = np.random.default_rng(0)
+    car = calibration_data.gaussian(rng.choice(3, 150, p=[0.9, 0.1, 0]), 3, rng)
+    other = car._replace(labels=np.where(np.arange(150) < 100, car.labels, 2))
+    for delay in (0, 20):
+        case = calibration_classes.Case(None, delay=delay)
+        first, second = (calibration_classes.answers(case, each) for each in (car, other))
+        assert np.flatnonzero(first != second)[0] > 100 + delay
+
+
+@pytest.mark.slow
+def test_every_case_of_the_classifiers_has_a_row_and_a_missed_target_fails(tmp_path, monkeypatch):
+    def clothing(seed, _steps):
+        return calibration_data.gaussian(np.arange(1000) % 10, 10, np.random.default_rng(seed))
+
+    for name, value in {"clothing": clothing, "CARS": 1, "STEPS": 20}.items():
+        monkeypatch.setattr(calibration_data, name, value)
+    monkeypatch.setattr(calibration_classes, "TARGETS", {"skewed": 1, "equal": 0.5})
+    found = month.run(Bench(directory=tmp_path, seeds=(1,), is_calibration_only=True))
+    assert [row["case"] for row in found["class_calibration"]] == [*calibration_classes.CASES]
+    assert [each["case"] for each in found["failures"]] == ["calibration, equal, seed 1"]
