@@ -20,7 +20,6 @@ from urllib.parse import urlsplit
 
 import httpx2
 
-from hetertrain import __version__
 from hetertrain.errors import ControlError, SettingsError
 from hetertrain.identity.api_trust import api_context
 from hetertrain.identity.issued import pinned_authority
@@ -63,7 +62,7 @@ class ControlClient:
         context = api_context(authority_pem)
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         self._http = http_client(self.url, context, timeout_seconds)
-        self._http.headers.update(headers | {"User-Agent": f"hetertrain/{__version__}"})
+        self._http.headers.update(headers | {"User-Agent": "hetertrain"})
 
     def __enter__(self) -> ControlClient:
         return self

@@ -22,11 +22,11 @@ from hetertrain.core.description import are_alike, fingerprint
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
 from hetertrain.export import GRAPH
-from hetertrain.export.signature import check_names, folder_signature, model_signature
 from hetertrain.export.verification import Verification
 from hetertrain.logs.signal_task import declared_input
 from hetertrain.ota.file_figures import Measurement, Measuring
 from hetertrain.ota.sandbox import Sandbox
+from hetertrain.ota.signature import check_names, folder_signature, model_signature
 from hetertrain.ota.stages import Stages, run, serve
 from hetertrain.ota.task_declaration import Declaration, check_declaration
 from hetertrain.signals.declaration import SignalInput

@@ -10,9 +10,9 @@ from safetensors import safe_open
 
 from hetertrain.errors import TaskError
 from hetertrain.export import WEIGHTS
-from hetertrain.export.signature import folder_signature, main_graph, read_signature
 from hetertrain.ota import interface
 from hetertrain.ota.release import Manifest
+from hetertrain.ota.signature import folder_signature, main_graph, read_signature
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.task.names import Names
 from hetertrain_cloud.store.file_store import FileStore

@@ -8,7 +8,7 @@ import pytest
 
 import hetertrain
 from hetertrain.errors import SettingsError
-from hetertrain.export.signature import read_signature
+from hetertrain.ota.signature import read_signature
 from hetertrain_lab.bench.cost.inference import linear_graph
 from tests.support.nodes.car import Car
 from tests.support.nodes.releases import make_release, whole_number

@@ -7,8 +7,8 @@ import torch
 from onnx import parser
 
 from hetertrain.errors import TaskError
-from hetertrain.export.signature import check_names, model_signature
 from hetertrain.ota.release import Manifest, ReleaseFile, files_of, without_interface
+from hetertrain.ota.signature import check_names, model_signature
 from hetertrain.task.names import Names
 from hetertrain_cloud.control.ota.interface import declare
 
