@@ -15,6 +15,7 @@ from hetertrain_cloud.schemas.field import FieldSampleShown, FieldStatus, GroupF
 from hetertrain_cloud.schemas.releases import ReleaseInUse, ReleaseShown, ReleaseStory
 from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.figure_text import number
+from hetertrain_cloud.text.release_text import state_text
 
 ALL = "All vehicles"
 LINES_MAX = len(charts.COLOURS)
@@ -58,7 +59,7 @@ class FieldCard:
         is_compared = release.shadow or release.canary
         is_early = is_compared and release.state != Phase.COMPLETE and not self._samples
         self._card.set_visibility(bool(field.vehicles) or not is_early)
-        self._figures.show(release, key=field)
+        self._figures.show(release, key=(field, release.worse, release.unchecked))
         keys = {label.partition("=")[0] for each in self._samples for label in each.groups}
         self._keys.show(sorted(keys))
         self._groups.show(list(field.groups.items()))
@@ -99,16 +100,6 @@ class FieldCard:
 def _show_lacking(num_labels: int) -> None:
     if num_labels:
         tag("p", f"The chart omits {words.many(num_labels, 'more label')}.", "note")
-
-
-def is_replaced(release: ReleaseShown | ReleaseInUse) -> bool:
-    """Tell whether later releases have taken a complete release's place in all its vehicles."""
-    return release.state == Phase.COMPLETE and release.field.state == "ended"
-
-
-def state_text(release: ReleaseShown | ReleaseInUse) -> str:
-    """Write a release's state. The API calls a replaced release complete."""
-    return "replaced" if is_replaced(release) else words.label(release.state)
 
 
 def stage_text(release: ReleaseShown | ReleaseInUse) -> str:
@@ -165,7 +156,10 @@ def _show_figures(release: ReleaseStory) -> None:
         shown.append((f"Held-out {field.metric}", number(held_out), note))
     if field.limit is not None:
         breaking = f"broken on {words.many(field.breaking, 'vehicle')}"
+        breaking += "; the median of the vehicles' limits" * ("current" in release.watch)
         shown.append(("Rule", f"{field.sign} {number(field.limit)}", breaking))
     stats(shown)
     if summary := field_text.summary(field):
         tag("p", words.sentence(summary), "muted")
+    for note in release_text.production_notes(release):
+        tag("p", words.sentence(note), "muted")

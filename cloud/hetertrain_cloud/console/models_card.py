@@ -16,9 +16,8 @@ Cell = dict[str, str]
 
 def release_cell(release: ReleaseInUse) -> Cell:
     """Link to a release, and name its model and its state."""
-    note = (
-        f"model {release.model}, {field_card.stage_text(release) or field_card.state_text(release)}"
-    )
+    state = field_card.stage_text(release) or release_text.state_text(release)
+    note = f"model {release.model}, {state}"
     return link_cell("releases", release.name) | {"note": note}
 
 

@@ -22,9 +22,9 @@ from hetertrain_cloud.console.elements import (
     tag,
     with_code,
 )
-from hetertrain_cloud.console.field_card import is_replaced
 from hetertrain_cloud.schemas.releases import Reach, ReleaseStory, StageEnded
 from hetertrain_cloud.text import release_text
+from hetertrain_cloud.text.release_text import is_replaced
 
 VEHICLE_TONES: dict[str, Tone] = {
     Standing.DOWNLOADING: "busy",

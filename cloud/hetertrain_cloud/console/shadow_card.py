@@ -45,7 +45,8 @@ def _show(title: str, status: ShadowStatus, release: ReleaseStory, ending: str =
             charts.Chart("chart-large").draw(f"{release.name} against {_other(status)}", chart)
         meaning = words.sentence(release_text.meaning(status, status))
         with callout(meaning, tone=_tone(status, status)):
-            for note in release_text.notes(status):
+            more = release_text.canary_notes(release) if status is release.canary else ()
+            for note in (*release_text.notes(status), *more):
                 tag("p", f"{note[0].upper()}{note[1:]}.")
     if groups := status.groups:
         kind = "Ratio" if status.ratio is not None else "Change"

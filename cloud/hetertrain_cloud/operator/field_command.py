@@ -6,12 +6,13 @@ import argparse
 import sys
 from typing import TYPE_CHECKING
 
+from hetertrain.ota.lifecycle import OFFERED
 from hetertrain.text import printable
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator.calls import Row, argument, command, print_json, print_table
 from hetertrain_cloud.operator.transport import Client
-from hetertrain_cloud.text import field_text
+from hetertrain_cloud.text import field_text, release_text
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.field import FieldSampleShown, GroupFigures
@@ -26,7 +27,10 @@ def _show_field(client: Client, a: argparse.Namespace) -> None:
     if a.json:
         print_json(as_sent(field) | {"history": [as_sent(each) for each in history]})
         return
-    lines = [f"{a.name}: {field_text.summary(field) or 'it was replaced or rolled back'}."]
+    summary = field_text.summary(field) if release.state in OFFERED else ""
+    unwatched = f"it is not monitored, because its state is {release_text.state_text(release)}"
+    lines = [f"{a.name}: {summary or unwatched}."]
+    lines += [f"{note[0].upper()}{note[1:]}." for note in release_text.production_notes(release)]
     if field.outliers:
         lines.append(f"Outliers (not counted): {field_text.outliers(field, ROWS_MAX)}.")
     if ungrouped := field_text.ungrouped(field):
@@ -46,21 +50,22 @@ def _show_field(client: Client, a: argparse.Namespace) -> None:
     if history:
         step = -(-len(history) // ROWS_MAX)
         shown = history[::-step][::-1]
-        print_table(_history_rows(shown))
+        print_table(_history_rows(shown, has_own_limits="current" in release.watch))
         if step > 1:
             sys.stdout.write(
                 f"These are {len(shown)} of {len(history):,} samples; --json has all.\n"
             )
 
 
-def _history_rows(samples: list[FieldSampleShown]) -> list[Row]:
-    """Give each sample a bar for its size."""
+def _history_rows(samples: list[FieldSampleShown], *, has_own_limits: bool) -> list[Row]:
+    """Give each sample a bar. With a limit for each vehicle, two medians do not show the state."""
     sizes = [abs(each.value or 0.0) for each in samples]
     bars = ("█" * round(BAR_CHARACTERS * size / (max(sizes) or 1.0)) for size in sizes)
     return [
         {
             "at": f"{each.at:%Y-%m-%d %H:%M:%S}",
             **_cells(each),
+            "breaking?": each.breaking if has_own_limits else None,
             "state": field_text.state(each.state),
             "trend?": bar,
         }

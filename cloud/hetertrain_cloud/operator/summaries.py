@@ -312,6 +312,7 @@ def show_release(a: argparse.Namespace, release: ReleaseStory, *, has_warned: bo
     title = f"Release {name}: {label(state)}"
     if release.unchecked and not release_text.num_passed(release):
         title += ", unchecked" * (state in OFFERED)
+    title += ", replaced" * release_text.is_replaced(release)
     if release.unfit:
         title += f", but {release_text.unfit(release)}"
     if release.field.state == "decayed":
@@ -329,13 +330,14 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
     if release.state in OFFERED:
         if field.vehicles or field.state == "decayed" or release.state == Phase.COMPLETE:
             yield "Production", field_text.summary(field)
+            yield from (("", note) for note in release_text.production_notes(release))
         yield "Warning", field_text.shortfall(field)
         yield "Outliers", field_text.outliers(field)
         yield "Still in use", field.kept
     yield from _comparison_lines(release.shadow, "shadow")
     if promotion := origin.promotion:
         yield "Promoted", f"{promotion.at} by {promotion.by}"
-    yield from _comparison_lines(release.canary, "canary")
+    yield from _comparison_lines(release.canary, "canary", release_text.canary_notes(release))
     yield "Stalled" if release.is_stalled else "Waiting", release.waiting_for
     for warning in warnings:
         yield "Warning", warning
@@ -374,11 +376,13 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
     yield "Approved by", release.approved_by or ""
 
 
-def _comparison_lines(status: ShadowStatus | None, period: str) -> Iterator[Line]:
+def _comparison_lines(
+    status: ShadowStatus | None, period: str, notes: Iterable[str] = ()
+) -> Iterator[Line]:
     if status:
         first, *rest = release_text.comparison(status)
         yield release_text.PERIODS[period], first
-        yield from (("", line) for line in rest)
+        yield from (("", line) for line in (*rest, *notes))
         for pair, group in status.groups.items():
             yield "", f"{pair}: {'; '.join(release_text.comparison(status, group))}"
 

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from hetertrain.core.rules.comparison import holds
 from hetertrain.labels import label
 from hetertrain.text import first_of, many
 from hetertrain_cloud.text.figure_text import number
@@ -18,6 +19,7 @@ NO_WINDOWS = (
     "no vehicle has sent a recent measurement: a vehicle starts measuring once the release has "
     "passed on it, if it has true values and shares its results"
 )
+ONLY_MEANS = "there is no recent figure, but only each vehicle's mean since its activation"
 IF_RETRAINING_FAILS = (
     "If training does not help, old recordings may contradict the new ones: let the task leave "
     "them out. After that or any other change of code, release once without --if-better."
@@ -27,7 +29,7 @@ _MEANINGS = {
     "uncertain": "that breaks the rule, but is within the noise",
     "decayed": "the release has degraded",
     "unknown": "too few vehicles report to judge it",
-    "unwatched": "there is no rule to judge it by",
+    "unwatched": "no rule sets a limit for it",
 }
 
 
@@ -53,7 +55,14 @@ def figure(field: FieldStatus) -> str:
     text = f"{what} is {value_text(field.value)} ({many(num, 'vehicle')})"
     if field.limit is None:
         return text
+    is_within = field.value is not None and holds(field.value, field.sign, (field.limit,))
+    if is_within and _is_mostly_broken(field):  # The two medians are of different vehicles.
+        return f"{text}, and {field.breaking:,} of them break their own limits"
     return f"{text}, and the rule requires {field.sign} {number(field.limit)}"
+
+
+def _is_mostly_broken(field: FieldStatus) -> bool:
+    return 2 * field.breaking > field.vehicles
 
 
 def summary(field: FieldStatus) -> str:
@@ -61,14 +70,18 @@ def summary(field: FieldStatus) -> str:
     if field.state == "ended":
         return ""
     if not field.vehicles:
-        is_decayed = field.state == "decayed"
-        return "it had degraded when vehicles last reported" if is_decayed else NO_WINDOWS
+        if field.state == "decayed":
+            return "it had degraded when vehicles last reported"
+        return ONLY_MEANS if field.shortfall else NO_WINDOWS
     silent = f" ({field.silent:,} more not reporting)" if field.silent else ""
     meaning = _MEANINGS[field.state]
-    if field.state == "unwatched" and field.shortfall:
-        meaning = "some vehicles are far worse than the held-out result"
     if field.state == "holds" and field.breaking:  # The median may be just beyond the limit.
         meaning += f" on {field.vehicles - field.breaking:,} of them"
+    if field.state == "decayed" and not _is_mostly_broken(field):
+        meaning = "it had degraded, and too few vehicles report to judge it again"
+    if field.shortfall and field.state in ("holds", "unwatched"):
+        but = f"{meaning}, but " * (field.state == "holds")
+        meaning = f"{but}some vehicles are far worse than the held-out result"
     return f"{figure(field)}: {meaning}{silent}"
 
 

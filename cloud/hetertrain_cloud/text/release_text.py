@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from hetertrain.labels import label
 from hetertrain.ota.default_rule import for_pairs
 from hetertrain.ota.fleet_comparison import describe_interval
 from hetertrain.ota.interface import FILE
-from hetertrain.ota.lifecycle import OFFERED
+from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.release import WatchRule
 from hetertrain.text import first_of, many
 from hetertrain_cloud.text.figure_text import number
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from hetertrain_cloud.schemas.acceptance import Accepted
     from hetertrain_cloud.schemas.jobs import JobShown
     from hetertrain_cloud.schemas.releases import (
+        ReleaseInUse,
         ReleaseShown,
         ReleaseStory,
         StageEnded,
@@ -54,6 +56,16 @@ _CHANGES = {
     "undecided": "there is too little evidence to judge it",
     "compared": "it has no rule that bounds this",
 }
+
+
+def is_replaced(release: ReleaseShown | ReleaseInUse) -> bool:
+    """Tell whether later releases have taken a complete release's place in all its vehicles."""
+    return release.state == Phase.COMPLETE and release.field.state == "ended"
+
+
+def state_text(release: ReleaseShown | ReleaseInUse) -> str:
+    """Write a release's state. The API calls a replaced release complete."""
+    return "replaced" if is_replaced(release) else label(release.state)
 
 
 def num_passed(counts: ReleaseShown | StageEnded) -> int:
@@ -255,6 +267,8 @@ def meaning(status: ShadowStatus, found: DifferenceShown) -> str:
     word, text = found.verdict, ""
     if status.is_disagreement:
         text = _CHANGES.get(word, "").format(status.bound)
+    elif word == "undecided" and found.interval == [1, 1]:
+        text = "both models have the same results"
     elif word == "undecided":
         text = _why_undecided(found.lacks, is_open=status.is_open)
     elif word == "better" and (harmed := side_counts(status, found).get("worse")):
@@ -299,6 +313,40 @@ def notes(status: ShadowStatus) -> Iterator[str]:
             f"{many(num, 'vehicle')} rolled it back for a miss that different drives can "
             "explain, which does not count as a failure of the stage"
         )
+
+
+def canary_notes(release: ReleaseStory) -> Iterator[str]:
+    """Explain where a canary's result seems to contradict the release's state or its rule."""
+    canary, field = release.canary, release.field
+    if canary is None or canary.is_disagreement or canary.ratio is None:
+        return
+    is_met = canary.verdict == "better"
+    with suppress(ValueError):  # A newer cloud may write rules in another form.
+        rule = WatchRule.parse(release.watch)
+        if release.origin.has_default_rule and not canary.num_unpaired:
+            rule = for_pairs(rule)
+        if rule.limit is None:
+            is_met = rule.allows(canary.ratio, 1.0)
+            asked = f"the rule, which requires a ratio {rule.sign} {rule.factor:g}"
+            if is_met and canary.verdict == "worse":
+                yield f"that still meets {asked}"
+            elif not is_met and release.state == Phase.COMPLETE:
+                yield f"that misses {asked}, but by too little or too late for a rollback"
+            elif not is_met and canary.verdict == "better":
+                yield f"that still misses {asked}"
+    if is_met and release.state == Phase.TAKEN_BACK:
+        yield "the release was rolled back for another reason than this ratio"
+    if is_met and (field.state in ("uncertain", "decayed") or field.shortfall):
+        what = "the canary period" if canary.has_limit else "the two models in the canary period"
+        yield f"this judges only {what}, and the production error can be high nevertheless"
+
+
+def production_notes(release: ReleaseShown) -> Iterator[str]:
+    """Explain why a rule can be met in production although vehicles have not passed it."""
+    if release.field.state == "holds" and release.worse:
+        yield f"this leaves out {many(release.worse, 'vehicle')} on which the release has failed"
+    if release.field.limit is not None and release.unchecked:
+        yield "an unchecked vehicle takes its limit from the release's own first results"
 
 
 def _ratio_notes(found: DifferenceShown) -> Iterator[str]:

@@ -25,6 +25,7 @@ from pydantic import BaseModel, Field, model_validator
 
 from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.rules.comparison import holds
+from hetertrain.ota.changed_task import WIDENED, widened
 from hetertrain.ota.detections import COUNTS, Detections
 from hetertrain.ota.disagreement import Disagreements
 from hetertrain.ota.field_error import (
@@ -215,19 +216,33 @@ class Trial(BaseModel):
         return lifetime, self.seconds
 
     def fix_baseline(self, rule: WatchRule, before: Trial) -> None:
-        """Settle what ``current`` means after the pass: the error of the release ``before``, or
-        this release's own error if there was none or it is clearly better.
+        """Settle what ``current`` means after the pass.
 
-        Otherwise the successor of a decayed release could decay just as far without an alert.
+        It is the old model's error, in its own trial ``before`` or in this one's pairs, whichever
+        is worse: inputs that had changed by the canary period are no decay of this release. It is
+        this release's own error if there is no other, or if that is clearly better. Otherwise the
+        successor of a decayed release could decay just as far without an alert.
         """
-        for mean, seconds in (before.usual(rule), self.usual(rule)):
-            if self.baseline is None and mean.num:
-                self.baseline = mean.value, seconds
+        if self.baseline is None:
+            earlier, own_usual = (
+                [(mean.value, seconds)] if mean.num else []
+                for mean, seconds in (before.usual(rule), self.usual(rule))
+            )
+            known = earlier + self._paired_error() or own_usual
+            self.baseline = max(known, key=lambda each: rule.worse * each[0], default=None)
         own = self.means.get(rule.metric, Mean())
         if self.baseline and own.num and (window := self.recent.window(own.value)):
             value = own.value + rule.worse * BASELINE_ERRORS * window.noise
             if holds(value, rule.sign, self.baseline[:1]):
                 self.baseline = value, self.seconds
+
+    def _paired_error(self) -> list[tuple[float, float]]:
+        """Return the old model's mean on this trial's inputs and their seconds, if it is known."""
+        own = Paired.from_bytes(bytes.fromhex(self.shown))
+        if own is None or own.reference is not Reference.SAME_INPUTS:
+            return []
+        has_score = not own.counts or any(each.hits for each in own.counts)
+        return [(own.active, own.seconds)] if has_score else []
 
     def window(self, rule: WatchRule | None) -> Window | None:
         """Return the recent error, or None if the release has not passed or has too few reports."""
@@ -266,13 +281,16 @@ class Trial(BaseModel):
         self.shown = own.to_bytes().hex() if own else ""
         return found
 
-    def judge(self, manifest: Manifest, before: Trial, *, is_alone: bool = False) -> Judgement:
+    def judge(
+        self, manifest: Manifest, before: Trial, *, is_alone: bool = False, is_new: bool = False
+    ) -> Judgement:
         """Renew the comparison, and return the verdict that the evidence allows now.
 
         Args:
             manifest: this release's.
             before: the trial of the release that a rollback would return to.
             is_alone: the vehicle hides its results, so the cloud cannot decide for it.
+            is_new: the release predicts something else than the one ``before``.
         """
         if not manifest.watch:
             return Judgement(True, "")
@@ -282,7 +300,7 @@ class Trial(BaseModel):
         is_due = seconds >= rule.seconds and self.num_undefined + here.num >= manifest.reports
         if is_due and not self.is_good and is_too_undefined(self.num_undefined, here.num):
             return Judgement(False, self._undefined_text(rule.metric))
-        found = self._weigh(rule, before, manifest.reports, is_alone=is_alone)
+        found = self._weigh(rule, before, manifest, is_alone=is_alone, is_new=is_new)
         if self.is_good and found.is_good is not False:
             return replace(found, is_good=True)
         is_recent = self.quiet_seconds <= _recent_seconds(rule)
@@ -308,10 +326,11 @@ class Trial(BaseModel):
         return Judgement(None, found.why, found.codes)
 
     def _weigh(
-        self, rule: WatchRule, before: Trial, reports_min: int, *, is_alone: bool
+        self, rule: WatchRule, before: Trial, manifest: Manifest, *, is_alone: bool, is_new: bool
     ) -> Judgement:
         """Judge the reported values, by the best kind of evidence that there is."""
         here, current = self.means.get(rule.metric, Mean()), before.usual(rule)[0]
+        reports_min = manifest.reports
         is_open = not self.is_good or self.measured_seconds < PATIENCE * rule.seconds
         if rule.limit is None and self.pairs and self._has_pairs(rule, reports_min):
             if (num := self.pairs.num) < reports_min:
@@ -324,6 +343,8 @@ class Trial(BaseModel):
             return plain
         if rule.limit is None and self._awaits_pairs(rule):
             return Judgement(None, f"no pair of {rule.metric} yet")
+        if is_new and not self.counts:
+            return self._by_limit(widened(rule, manifest, current.value), before, reports_min)
         own = self._unpaired(rule, before)
         if own.counts:
             own = replace(own, is_open=is_open and not own.is_unpaired)
@@ -334,6 +355,14 @@ class Trial(BaseModel):
             least = 0.0 if current.value else NOISE_ERRORS * here.error
             margin = max(margin, least) + abs(current.value - own.active)
         return self._by_comparison(rule, own, margin, is_alone=is_alone)
+
+    def _by_limit(self, rule: WatchRule, before: Trial, reports_min: int) -> Judgement:
+        """Judge a new task by its ``widened`` rule. A comparison whose pairs have ended closes."""
+        if last := Paired.from_bytes(bytes.fromhex(self.shown)):
+            self.shown, self.is_open = replace(last, is_open=False).to_bytes().hex(), False
+        here, margin = self.means[rule.metric], self._margin(rule, before, 0.0)
+        found = rule.judge(here, Mean(), self.elapsed(rule), reports_min, margin)
+        return replace(found, why=found.why + WIDENED)
 
     def _awaits_pairs(self, rule: WatchRule) -> bool:
         """Tell whether the application may still be loading the previous model."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pydantic import BaseModel
 
 from hetertrain.core.results.metrics import METRICS_MAX
+from hetertrain.ota.changed_task import is_new_task
 from hetertrain.ota.detections import Detections
 from hetertrain.ota.disagreement import (
     NO_PREVIOUS,
@@ -288,15 +289,16 @@ class Progress(BaseModel):
         """Judge the release in use as ``Trial.judge`` does; return whether that was necessary."""
         if (trial := self._running(disk)) is None:
             return False
-        before = self._trial_before(disk)
+        before, is_new = self._trial_before(disk)
         if is_running := trial.is_running:
             manifest = disk.whole[disk.current]
             found = trial.judge_outputs(
                 manifest, before, lambda: self._lack(disk, allows_shadows=allows_shadows)
-            ) or trial.judge(manifest, before, is_alone=is_alone)
+            ) or trial.judge(manifest, before, is_alone=is_alone, is_new=is_new)
             trial.is_good, trial.why, trial.codes = found.is_good, found.why, int(found.codes)
+            trial.baseline = None  # It follows from the whole canary period.
         if trial.is_good and (rule := disk.rule(disk.current)):
-            trial.fix_baseline(rule, before)
+            trial.fix_baseline(rule, Trial() if is_new else before)
         return is_running
 
     def _running(self, disk: Inventory) -> Trial | None:
@@ -304,11 +306,16 @@ class Progress(BaseModel):
         is_running = disk.current in disk.whole and not disk.misfit(disk.current)
         return self.trials[disk.current] if is_running else None
 
-    def _trial_before(self, disk: Inventory) -> Trial:
-        """Return the latest earlier trial that has the metric of the release in use."""
-        measured = (self.trials[name] for name in self.earlier(disk))
+    def _trial_before(self, disk: Inventory) -> tuple[Trial, bool]:
+        """Return the latest earlier trial that has the metric of the release in use, and whether
+        the task has changed since. If its files are gone, the previous release stands for it.
+        """
         metric = disk.watched(disk.current)
-        return next((each for each in measured if metric in each.means), None) or Trial()
+        for name in self.earlier(disk):
+            if metric in (trial := self.trials[name]).means:
+                old = disk.whole.get(name) or disk.whole.get(self._previous(disk))
+                return trial, old is not None and is_new_task(disk.whole[disk.current], old)
+        return Trial(), False
 
 
 def _lacks(metric: str) -> Unused:

@@ -67,8 +67,8 @@ TONES: dict[str, Tone] = {
 def state_cell(release: ReleaseShown) -> dict[str, str]:
     """Return a release's state in a word."""
     state = release.state
-    if field_card.is_replaced(release):
-        return {"text": field_card.state_text(release), "tone": "quiet"}
+    if release_text.is_replaced(release):
+        return {"text": release_text.state_text(release), "tone": "quiet"}
     if state == Phase.COMPLETE and release.field.state == "decayed":
         return {"text": "degraded", "tone": "warning"}
     if release.unfit:
@@ -112,7 +112,7 @@ def production_cell(release: ReleaseShown) -> dict[str, str] | None:
 
 def offer_cell(release: ReleaseShown) -> dict[str, str] | None:
     """Say which vehicles a release is offered to now."""
-    if release.state not in (Phase.SHADOW, *OFFERED) or field_card.is_replaced(release):
+    if release.state not in (Phase.SHADOW, *OFFERED) or release_text.is_replaced(release):
         return None
     if release.state == Phase.COMPLETE:  # Its count is that of its last stage's end.
         return {"text": "all target vehicles"}
@@ -263,7 +263,7 @@ def show_actions(
         request = routes.approve_release(name)
         button("Approve", lambda: view.order(request, f"{name} is rolling out.", changed))
     # Rolling back a replaced release only takes a fallback away, so that is no remedy to offer.
-    with Menu(f"More: {name}") if field_card.is_replaced(release) else nullcontext():
+    with Menu(f"More: {name}") if release_text.is_replaced(release) else nullcontext():
         button("Roll back", partial(take_back, view, changed, name), "button-bad")
 
 
@@ -430,7 +430,8 @@ async def build_one(view: View) -> None:
         now = await view.api.send(routes.show_release(name))
         head.show(now, key=(now.state, noted_state_cell(now)))
         news.show(now, key=_news_key(now))
-        compared.show(now, key=(now.shadow, now.canary, now.origin.promotion))
+        notes = [*release_text.canary_notes(now)]
+        compared.show(now, key=(now.shadow, now.canary, now.origin.promotion, notes))
         rollout.show(now)
         accepted = (f"accepted {release_text.accepted(each)}" for each in now.origin.accepted)
         warnings.show([*accepted, *now.warnings])

@@ -10,8 +10,8 @@ import re
 from collections.abc import Mapping
 from math import inf, isfinite
 
-from hetertrain.core.results.evaluation import perfect_value
 from hetertrain.core.results.names import direction_of
+from hetertrain.ota.changed_task import ERROR_FACTOR, far_worse
 from hetertrain.ota.detections import Detections
 from hetertrain.ota.field_error import Window
 from hetertrain.ota.record import Record
@@ -19,14 +19,10 @@ from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.schemas.field import NAMED_MAX, Shortfall
 from hetertrain_cloud.store.survivors import are_too_many
 
-ERROR_FACTOR = 3.0
 FEW_VEHICLES = 30
 _SQUARED = re.compile(r"(?<![a-z])(n?msl?e|l2)|(?<!root.mean.)squared|loss", re.IGNORECASE)
 """Some sound cars have three times the fleet's squared error. Among few vehicles they can make up a
 tenth, so the factor is squared there too. A loss is often a squared error."""
-SCORE_DROP_MIN, SCORE_DROP_MAX = 0.05, 0.25
-"""A score's error is its distance from a perfect value. Tripling that means little for 0.999, and
-is impossible for 0.6, so the drop is kept within these shares."""
 NOISE_ERRORS = 2.0
 """A window must be beyond the limit by this many of its standard errors."""
 REPORTS_MIN = 20
@@ -124,11 +120,5 @@ def _direction(origin: Origin, metric: str, sign: str) -> int:
 
 def _limit(metric: str, held_out: float, worse: int, num_reporting: int) -> float:
     """Return the worst acceptable value, multiplied by the direction ``worse``."""
-    if worse > 0:
-        power = 2 if num_reporting < FEW_VEHICLES and _SQUARED.search(metric) else 1
-        return held_out + (ERROR_FACTOR**power - 1) * abs(held_out)
-    perfect = perfect_value(metric, held_out, is_maximised=True)
-    drop = (ERROR_FACTOR - 1) * abs(perfect - held_out)
-    if held_out > 0:
-        drop = max(min(drop, SCORE_DROP_MAX * held_out), SCORE_DROP_MIN * perfect)
-    return drop - held_out
+    is_squared = worse > 0 and num_reporting < FEW_VEHICLES and _SQUARED.search(metric)
+    return worse * far_worse(metric, held_out, worse, ERROR_FACTOR ** (2 if is_squared else 1))
