@@ -38,8 +38,8 @@ VIOLATED = 1
 _BENCH_FOLDERS = {
     "cost": "agent car codec data large tables transfer wire",
     "learning": (
-        "faults fidelity models month niid parts poison privacy private-fleets rivals speedup "
-        "stability strategies"
+        "faults fidelity grow models month niid parts poison privacy private-fleets rivals "
+        "speedup stability strategies"
     ),
     "scale": "aggregate console control edge sessions",
 }
@@ -219,6 +219,11 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--output", type=Path, default=Path("runs/try"), metavar="DIR", help="output directory"
     )
+    parser.add_argument(
+        "--initial-model",
+        metavar="MODEL",
+        help="start from a safetensors file, job:NAME, job:NAME@VERSION or release:NAME",
+    )
     parser.add_argument("--skip-export", action="store_true", help="do not check the export")
     parser.add_argument("--accept", **accept_option(TASK_REFUSALS))
     _add_json(parser)
@@ -233,7 +238,7 @@ def run_try(arguments: argparse.Namespace) -> int:
     same = (
         "data by vehicles steps step_seconds days minutes_a_day trips_a_day never_together options "
         "explain equal_hardware epsilon secure_aggregation privacy seed skip_export output "
-        "accept"
+        "accept initial_model"
     )
     given = {key: value for key, value in vars(arguments).items() if value is not None}
     compare, values = read_comparison(given.get("compare", ()))

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from hetertrain.core.results.evaluation import Direction
 from hetertrain.errors import TaskError
 from hetertrain.ota.task_process import START_KEY, TORCH_KEY, start_warm
 from hetertrain.task import FROZEN_KEY, frozen_of
+from hetertrain.task.names import CONVERTS_KEY, NAMES_KEY, names_metadata
 from hetertrain.task.pretrained import start_of
 from hetertrain.task.private import recorded_in, with_frozen
 from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
@@ -37,6 +38,8 @@ class InitialModel:
     """What the task declares of it."""
     torch_version: str = ""
     start: Start = Start.PARTLY_TRAINED
+    names: Mapping[str, str] = field(default_factory=dict)
+    """What its task's ``names_metadata`` returns."""
 
 
 def from_task(
@@ -95,6 +98,7 @@ def from_task(
         (task.headline_metric, task.headline_direction),
         str(torch.__version__),
         start_of(task, model) if warm_start is None else Start.TRAINED,
+        names_metadata(task),
     )
 
 
@@ -113,4 +117,6 @@ def from_file(path: Path) -> InitialModel:
     initial = Checkpoint(0, *layout.flatten(arrays))
     torch_version = metadata.get(TORCH_KEY, "")
     start = next((each for each in Start if each == metadata.get(START_KEY)), Start.PARTLY_TRAINED)
-    return InitialModel(layout, initial, None, frozen, (name, direction), torch_version, start)
+    names = {key: metadata[key] for key in (NAMES_KEY, CONVERTS_KEY) if key in metadata}
+    headline = name, direction
+    return InitialModel(layout, initial, None, frozen, headline, torch_version, start, names)

@@ -191,6 +191,7 @@ class AggregatorService:
             in_cloud,
             against=None if self._evaluator is None else self._evaluator.compare_with,
             torch_version=first_model.torch_version,
+            names=first_model.names,
         )
         self._fence = None if fence is None else fence(settings.directory)
         self._connection = self._connect()

@@ -9,7 +9,7 @@ then calls ``end_recovery``.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -64,15 +64,16 @@ class JobVersions:
         code: Code,
         wall_seconds: Callable[[], float],
         log: Logger,
+        names: Mapping[str, str] | None = None,
     ) -> None:
-        """The arguments are those of ``JobDriver``, and ``keep_every`` is that of
-        ``CheckpointStore``. The ``downlink``'s traffic counts continue.
+        """The arguments are those of ``JobDriver``, ``keep_every`` is that of ``CheckpointStore``,
+        and ``names`` that of ``ModelFiles``. The ``downlink``'s traffic counts continue.
         """
         self.directory, self._layout, self._downlink = directory, description.layout, downlink
         self._run_id, self._package = run_id, code.package
         self._wall_seconds, self._log = wall_seconds, log
         self.store, self.history = history.open_store(directory), history.JobHistory(directory)
-        self.files = ModelFiles(directory, description, log)
+        self.files = ModelFiles(directory, description, log, names or {})
         self.checkpoints = CheckpointStore(
             directory / "checkpoints", self._layout, keep_journal, keep_every
         )

@@ -83,13 +83,15 @@ def _log_in(a: argparse.Namespace) -> int:
 def _create_job(client: Client, a: argparse.Namespace) -> None:
     from hetertrain_cloud.operator.job_requests import create_job
 
-    show_job(a, create_job(client, a))
+    job, made = create_job(client, a)
+    show_job(a, job, made.conversion if made else None)
 
 
 def _change_job(client: Client, a: argparse.Namespace) -> None:
     from hetertrain_cloud.operator.job_requests import change_job
 
-    show_job(a, change_job(client, a))
+    job, made = change_job(client, a)
+    show_job(a, job, made.conversion if made else None)
 
 
 def _is_downloaded_model(path: Path) -> bool:
@@ -230,7 +232,12 @@ CODE = (
     ),
     argument("--accept", **accept_option(TASK_REFUSALS | JOB_REFUSALS)),
     PUBLISHER,
-    argument("--initial-model", type=Path, help="start from this model (safetensors)"),
+    argument(
+        "--initial-model",
+        metavar="MODEL",
+        help="start from a safetensors file, job:NAME (its best version), job:NAME@VERSION or "
+        "release:NAME, converted to the model of --task",
+    ),
     argument(
         "--new-run",
         action="store_true",
@@ -422,7 +429,7 @@ COMMANDS = (
         argument(
             "--new-model",
             action="store_true",
-            help="continue from an untrained model; required if the tensors no longer match",
+            help="continue from an untrained model, which may have other tensors",
         ),
     ),
     call("job start", "start or continue a job", routes.start_job, NAME, prints=show_job),

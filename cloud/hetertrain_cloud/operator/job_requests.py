@@ -18,6 +18,7 @@ from hetertrain.errors import SettingsError, TaskError
 from hetertrain.text import printable, size, suggestion
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
+from hetertrain_cloud.operator.old_model import old_model
 from hetertrain_cloud.operator.samples import remember_sample
 from hetertrain_cloud.operator.scaling import scaling_parameters
 from hetertrain_cloud.operator.task_package import Prepared, prepare
@@ -78,8 +79,8 @@ def _plain(text: str) -> bool | int | float | str:
     return text
 
 
-def create_job(client: Client, a: argparse.Namespace) -> JobShown:
-    """Create a job from a file of options and the command line, with the code of its task."""
+def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Prepared | None]:
+    """Create a job from a file of options and the command line. Return it, and its new code."""
     specification = _specification(a)
     starts_privately = a.start and specification.get("privacy") is not None
     if starts_privately and specification.get("record") is not None:
@@ -88,7 +89,8 @@ def create_job(client: Client, a: argparse.Namespace) -> JobShown:
             "Leave out --start: vehicles record from now on. When they have driven enough, run "
             f"hetertrain job start {a.name}"
         )
-    num_values, made = _add_code(client, a, specification)
+    with old_model(a.initial_model, client) as start:
+        num_values, made = _add_code(client, a, specification, start)
     body = {"name": a.name, "specification": specification}
     accepted = _accepted(a)
     job = client.send(routes.create_job(body=body | ({"accept": accepted} if accepted else {})))
@@ -102,7 +104,7 @@ def create_job(client: Client, a: argparse.Namespace) -> JobShown:
             "vehicles that have recorded nothing yet. If they have logs, or when they have driven "
             f"enough, run hetertrain job start {a.name}"
         )
-    return client.send(routes.start_job(a.name)) if a.start else job
+    return client.send(routes.start_job(a.name)) if a.start else job, made
 
 
 def _accepted(a: argparse.Namespace) -> list[str]:
@@ -114,26 +116,25 @@ def _add_code(
     client: Client,
     a: argparse.Namespace,
     specification: dict[str, Any],
+    start: Path | None,
     from_cloud: Collection[str] = (),
 ) -> tuple[int | None, Prepared | None]:
-    """Check and upload the task and the initial model of the command line, and name them in a
+    """Check and upload the command line's task and the initial model ``start``, and name them in a
     specification. Return the number of the model's values and the task, each None if not given.
     """
     num_values, made = None, None
     given, source = specification["parameters"], getattr(a, "scaling", None)
     given |= scaling_parameters(source, given, client)
-    if a.initial_model is not None and not a.initial_model.is_file():
-        raise SettingsError(f"there is no initial model {a.initial_model}")
     exports = not getattr(a, "skip_export", False)
     if not exports and a.task is None:
         raise SettingsError("--skip-export has no effect without --task")
     hub_files = getattr(a, "hub_files", False)
     if hub_files and a.task is None:
         raise SettingsError("--hub-files has no effect without --task")
-    if a.initial_model is not None and a.task is None:
-        _check_initial_model(a.initial_model, has_task=bool(specification.get("task")))
-        num_values = count_values(a.initial_model)
-        specification["initial_model"] = _upload(client, a.initial_model, "initial model")
+    if start is not None and a.task is None:
+        _check_initial_model(start, has_task=bool(specification.get("task")))
+        num_values = count_values(start)
+        specification["initial_model"] = _upload(client, start, "initial model")
     if a.task is not None:
         is_private = specification.get("privacy") is not None
         headline = specification.get("headline_metric"), specification.get("headline_direction")
@@ -143,7 +144,7 @@ def _add_code(
             a.publisher,
             a.sample,
             given,
-            a.initial_model,
+            start,
             is_private=is_private,
             exports=exports,
             hub_files=hub_files,
@@ -219,9 +220,9 @@ def _check_release_metrics(
         )
 
 
-def change_job(client: Client, a: argparse.Namespace) -> JobShown:
+def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Prepared | None]:
     """Change the options and the code that are given, and say when each takes effect; all others
-    stay. With other code, wait until the job's model has it.
+    stay. With other code, wait until the job's model has it. Return the job, and that code.
     """
     given, known = _specification(a), client.send(routes.show_job(a.name))
     present, before = known.specification, as_sent(known.specification)
@@ -238,7 +239,9 @@ def change_job(client: Client, a: argparse.Namespace) -> JobShown:
             raise SettingsError("a private job's plan is bound to its model: create another job")
     if a.task is not None and not present.package and "evaluate_on_nodes" not in given:
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
-    _add_code(client, a, wanted, sorted(present.parameters.keys() - given["parameters"].keys()))
+    from_cloud = sorted(present.parameters.keys() - given["parameters"].keys())
+    with old_model(a.initial_model, client) as start:
+        _, made = _add_code(client, a, wanted, start, from_cloud)
     if wanted["evaluate_on_nodes"] and not present.evaluate_on_nodes and "outliers" not in given:
         # A job without results stores "alert" in place of the default.
         wanted["outliers"] = "ignore" if present.outliers == "ignore" else "suspend"
@@ -251,7 +254,7 @@ def change_job(client: Client, a: argparse.Namespace) -> JobShown:
         remember_sample(client, a.name, a.sample)
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
     sys.stderr.writelines(f"{line}\n" for line in _effects(before, job))
-    return _wait_for_code(client, job)
+    return _wait_for_code(client, job), made
 
 
 def _wait_for_code(client: Client, job: JobShown) -> JobShown:

@@ -8,6 +8,8 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from pydantic import BaseModel
+
 from hetertrain.labels import label
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.text import many, printable
@@ -50,10 +52,10 @@ _HEADINGS = {
 """The fields of nodes and versions whose key in the API is not the manual's word."""
 
 
-def show_job(a: argparse.Namespace, job: JobShown) -> None:
-    """Print a job's state, its figures and the next step."""
+def show_job(a: argparse.Namespace, job: JobShown, conversion: BaseModel | None = None) -> None:
+    """Print a job's state, its figures and the next step, and in JSON its model's conversion."""
     if a.json:
-        print_json(as_sent(job))
+        print_json(as_sent(job) | ({"conversion": conversion.model_dump()} if conversion else {}))
     else:
         _print(a, f"Job {job.name}: {_state(job)}", _job_lines(job), _job_step(job))
 

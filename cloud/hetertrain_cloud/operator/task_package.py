@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import sys
 import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -19,7 +20,7 @@ from hetertrain.logs.signal_task import dbc_files_in
 from hetertrain.ota.compression import compressed_sizes
 from hetertrain.ota.hub_files import check_no_token
 from hetertrain.ota.packages import files_of, import_root, locate, unpack_archive, write_package
-from hetertrain.ota.rehearsal import Rehearsal, fetch_hub_files, rehearse
+from hetertrain.ota.rehearsal import Rehearsal, Rehearsed, fetch_hub_files, rehearse
 from hetertrain.ota.requirements import declared_libraries
 from hetertrain.ota.task_bases import is_signal_task
 from hetertrain.ota.task_imports import export_libraries, needed_libraries
@@ -27,6 +28,8 @@ from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.storage.files import sha256_of
 from hetertrain.systems import MACOS, require_linux, system_name
 from hetertrain.task import Node
+from hetertrain.task.conversion import Conversion
+from hetertrain.task.defaults import DEFAULTS_SUFFIX
 from hetertrain.task.private import origin_of
 from hetertrain.text import printable
 from hetertrain_cloud.operator.publishers import Keys
@@ -43,6 +46,8 @@ class Prepared:
     """As in ``Rehearsed``."""
     download_bytes: int = 0
     """About what the package costs a vehicle, compressed."""
+    conversion: Conversion | None = None
+    """How the initial model came from an older one."""
 
     @property
     def package(self) -> bytes:
@@ -103,22 +108,32 @@ def prepare(
             parameters=parameters,
             node=None if sample is None else Node(id="sample", data_directory=sample),
             warm_start=warm_start,
+            repacks=True,
             headline=headline,
             exports=exports,
             is_own_code=True,
             source=source,
         )
         fetched = _hub_files(_without_texts(plan, from_cloud), source, files) if hub_files else {}
-        with working("Packing the task"):
-            write_package(package, files | fetched, libraries, signer)
-            unpack_archive(package, code)
-        if is_private:
-            plan = replace(plan, private_origin=origin_of(sha256_of(package), parameters))
+
+        def pack_and_rehearse(added: dict[str, Path]) -> Rehearsed:
+            with working("Packing the task"):
+                write_package(package, files | added, libraries, signer)
+                unpack_archive(package, code)
+            origin = origin_of(sha256_of(package), parameters) if is_private else None
+            with working("Starting dry run"):
+                found = rehearse(replace(plan, private_origin=origin))
+            if found.failure:
+                raise TaskError(found.failure)
+            return found
+
         _warn_without_sandbox()
-        with working("Starting dry run"):
-            found = rehearse(plan)
-        if found.failure:
-            raise TaskError(found.failure)
+        if (found := pack_and_rehearse(fetched)).shaping:
+            found = pack_and_rehearse(fetched | _defaults_file(found, files, Path(folder)))
+        if found.shaping:
+            raise TaskError("parameters decide the tensors of a task that is not in the package")
+        if found.conversion is not None:
+            sys.stderr.writelines(f"{line}\n" for line in found.conversion.lines())
         if is_signal_task(found.task, package):
             _warn_of_dbc_files(source)
         _settle(found.findings, accept)
@@ -130,7 +145,18 @@ def prepare(
             scratch / INITIAL_MODEL,
             found.metrics,
             download_bytes=sum(compressed_sizes([package])),
+            conversion=found.conversion,
         )
+
+
+def _defaults_file(found: Rehearsed, files: Mapping[str, Path], folder: Path) -> dict[str, Path]:
+    """Write the parameters that decide the tensors; return the file by its name in the package."""
+    name = found.task.partition(":")[0].partition(".")[0] + DEFAULTS_SUFFIX
+    earlier = json.loads(files[name].read_bytes()) if name in files else {}
+    (folder / name).write_text(json.dumps(earlier | dict(found.shaping), sort_keys=True))
+    listed = printable(", ".join(f"{key}={value}" for key, value in found.shaping.items()))
+    sys.stderr.write(f"The package fixes the parameters that decide its tensors: {listed}\n")
+    return {name: folder / name}
 
 
 def _settle(findings: Iterable[Finding], accept: Collection[str]) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -245,6 +246,23 @@ def metadata_of(path: Path) -> dict[str, str]:
     with safe_open(path, framework="numpy") as file:
         metadata: dict[str, str] = file.metadata() or {}
     return metadata
+
+
+def add_metadata(source: Path, target: Path, key: str, text: str) -> bool:
+    """Copy a safetensors file with one more entry in its metadata; tell whether it lacked that."""
+    try:
+        if key in metadata_of(source):
+            return False
+    except SafetensorError:
+        return False  # Its reader says what is wrong with it.
+    with source.open("rb") as file, target.open("wb") as written:
+        head = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+        head["__metadata__"] = (head.get("__metadata__") or {}) | {key: text}
+        content = json.dumps(head).encode()
+        content += b" " * (-len(content) % 8)  # So that the tensors are aligned.
+        written.write(len(content).to_bytes(8, "little") + content)
+        shutil.copyfileobj(file, written)
+    return True
 
 
 def kept_versions(directory: Path) -> list[int]:

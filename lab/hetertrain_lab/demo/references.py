@@ -19,6 +19,7 @@ from concurrent.futures.process import BrokenProcessPool
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -82,6 +83,7 @@ class References:
     on_nodes: bool = False
     """Evaluate on the vehicles' held-out data, not on the cloud's."""
     seed: int
+    initial_model: Path | None = None
     model_seed: int | None = None
     """The seed that builds the model, by default ``seed``."""
     alone_steps: int = 1500
@@ -208,7 +210,7 @@ class References:
     def _load(self) -> tuple[FleetTask, list[Trainer]]:
         torch.set_num_threads(1)
         seed = self.seed if self.model_seed is None else self.model_seed
-        fleet = FleetTask(self.task, self.parameters, seed, self.names)
+        fleet = FleetTask(self.task, self.parameters, seed, self.names, self.initial_model)
         return fleet, [fleet.trainer(node) for node in self.nodes if self.on_nodes]
 
     def _train(

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -37,6 +38,7 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
+from hetertrain.task.conversion import Conversion
 from hetertrain.task.device import forked_rng
 from hetertrain.task.failures import describe
 from hetertrain.task.pretrained import start_of
@@ -51,9 +53,16 @@ class FleetTask:
     """Builds the vehicles' trainers, and evaluates models on their data or on the cloud's."""
 
     def __init__(
-        self, reference: str, parameters: Mapping[str, Any], seed: int, names: Mapping[str, str]
+        self,
+        reference: str,
+        parameters: Mapping[str, Any],
+        seed: int,
+        names: Mapping[str, str],
+        start: Path | None = None,
     ) -> None:
-        """``seed`` builds the model, and ``names`` has what messages call a vehicle, by node id."""
+        """``seed`` builds the model, and ``names`` has what messages call a vehicle, by node id.
+        ``start`` is the file of an initial model, which is converted as for a job.
+        """
         self._class, self._parameters = find_task(reference), parameters
         self.seed, self._names = seed, names
         self.log: StepLog | None = None
@@ -62,12 +71,21 @@ class FleetTask:
             self.task = make_task(self._class, parameters)
             self._model = build_model(self.task, None, seed)
         self.layout = with_frozen(layout_of(self.task, self._model), self.task, self._model)
+        self.conversion = None if start is None else self._start_from(start)
         self.initial = Checkpoint(0, *self.layout.flatten(read_tensors(self._model)))
         self.frozen = frozen_of(self.task, self._model)
+
+    def _start_from(self, file: Path) -> Conversion:
+        from hetertrain.task.conversion.convert import start_from
+
+        with attributed_to("the cloud"):
+            return start_from(self.task, self._model, self.layout, file)
 
     @cached_property
     def start(self) -> Start:
         """Whether the model begins with trained weights."""
+        if self.conversion is not None:
+            return self.conversion.start
         with attributed_to("the cloud"):
             return start_of(self.task, self._model, self.seed)
 

@@ -203,6 +203,8 @@ class Learning(_Part):
     vehicles repeat their data. By default, each vehicle has its own."""
     model_seed: int | None = None
     """The seed that builds the model, by default that of the simulation."""
+    initial_model: Path | None = None
+    """A safetensors file that the task starts from, as with a job's ``--initial-model``."""
     arrives: bool = False
     """A vehicle with a schedule gets an equal part of its data with each trip (``arrival``)."""
     whole_files: bool = False

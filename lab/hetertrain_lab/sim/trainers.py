@@ -171,7 +171,11 @@ class Lesson:
             torch.set_num_threads(1)
             model_seed = seed if learning.model_seed is None else learning.model_seed
             self._fleet = fleet = FleetTask(
-                learning.task, learning.task_parameters, model_seed, learning.names
+                learning.task,
+                learning.task_parameters,
+                model_seed,
+                learning.names,
+                learning.initial_model,
             )
             self.task, self.layout, self.initial = fleet.task, fleet.layout, fleet.initial
             if learning.arrives and learning.data_directory is None:

@@ -6,6 +6,7 @@ Large libraries are imported in the call, so that ``help(hetertrain)`` works wit
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 import tempfile
 from collections.abc import Iterable, Mapping
@@ -39,6 +40,7 @@ def try_task(
     trips_a_day: int | None = None,
     never_together: bool = False,
     parameters: Mapping[str, Any] | None = None,
+    initial_model: Path | str | None = None,
     options: Mapping[str, Any] | None = None,
     compare: Mapping[str, Iterable[Any]] | None = None,
     explain: bool = False,
@@ -74,6 +76,8 @@ def try_task(
         trips_a_day: how often a vehicle drives, by default twice.
         never_together: no two vehicles drive at the same time.
         parameters: values for the task's ``Parameters``.
+        initial_model: the model that the fleet and the baselines start from, as for a job: a
+            safetensors file, ``"job:NAME"``, ``"job:NAME@VERSION"`` or ``"release:NAME"``.
         options: job options, such as ``{"strategy": "fedadam"}``.
         compare: the values of one parameter or job option, or ``{"vehicles": [30, 300]}``.
         explain: find out why the fleet is behind the pooled model.
@@ -108,6 +112,7 @@ def try_task(
             "use --epsilon or --secure-aggregation: a job with epsilon has masks too, and its "
             "trial also shows the result without noise"
         )
+    from hetertrain_cloud.operator.old_model import old_model
     from hetertrain_lab.trial.process_state import importable, restored_state
 
     trips = {"minutes_a_day": minutes_a_day, "trips_a_day": trips_a_day}
@@ -115,6 +120,7 @@ def try_task(
         restored_state(),
         importable(task if isinstance(task, type) else os.fspath(task)) as reference,
         tempfile.TemporaryDirectory(prefix="hetertrain-try-") as scratch,
+        old_model(initial_model) as start,
     ):
         from hetertrain_lab.trial.data import as_path
         from hetertrain_lab.trial.run import conduct
@@ -132,6 +138,8 @@ def try_task(
             schedule={key: value for key, value in trips.items() if value is not None}
             | {"never_together": never_together},
             parameters={key: plain(value) for key, value in (parameters or {}).items()},
+            initial_model=str(initial_model or ""),
+            start=start and Path(shutil.copy(start, scratch)),  # It may be this trial's output.
             options=dict(options or {}),
             compare=name,
             compare_values=values,

@@ -364,6 +364,7 @@ def references_of(run: FleetRun, seconds_max: float) -> References:
         on_nodes=True,
         seed=settings.seed,
         model_seed=run.probe.learning.model_seed,
+        initial_model=run.probe.learning.initial_model,
         alone_steps=run.steps,
         pooled_steps=run.steps * len(nodes),
         seconds_max=seconds_max,

@@ -12,6 +12,7 @@ from torch import nn
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.storage.outputs import check_entries, replacing
 from hetertrain.task import FROZEN_KEY, PARAMETERS_KEY, build_model, write_tensors
+from hetertrain.task.names import names_metadata
 from hetertrain_lab.trial.probe import Probe
 
 MODEL_FILE = "best-model.safetensors"
@@ -31,7 +32,7 @@ def write_model_file(probe: Probe, checkpoint: Checkpoint) -> tuple[nn.Module, b
     tensors = fleet.layout.unflatten(checkpoint.vector, checkpoint.integers)
     model, values = build_model(fleet.new_task(), None), fleet.task.parameters
     write_tensors(model, tensors)
-    metadata = {FROZEN_KEY: json.dumps(dict(fleet.frozen))}
+    metadata = {FROZEN_KEY: json.dumps(dict(fleet.frozen)), **names_metadata(fleet.task)}
     if settings.parameters:
         metadata[PARAMETERS_KEY] = values.model_dump_json(include=set(settings.parameters))
     content = save({name: np.array(each) for name, each in tensors.items()}, metadata)

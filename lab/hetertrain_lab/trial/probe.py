@@ -13,6 +13,7 @@ from hetertrain.cli.progress import track, working
 from hetertrain.core.description import differing
 from hetertrain.errors import TaskError
 from hetertrain.task import MODEL_SEED, Node
+from hetertrain.task.conversion import Conversion
 from hetertrain_lab.reports.report import (
     by_reason,
 )
@@ -52,13 +53,16 @@ class Probe:
     examples: dict[str, int] = field(default_factory=dict)
     """The number of training examples of each vehicle that can train, by id."""
     has_batch_norm: bool = False
+    conversion: Conversion | None = None
     findings: tuple[Finding, ...] = ()
 
     def new_task(self) -> FleetTask:
         """Build the task with the probed parameters."""
         settings = self.settings
         seed = settings.seed if self.learning.model_seed is None else self.learning.model_seed
-        return FleetTask(settings.task, settings.parameters, seed, self.learning.names)
+        return FleetTask(
+            settings.task, settings.parameters, seed, self.learning.names, settings.start
+        )
 
     @working("Pooling the data")
     def pool(self) -> Pool:
@@ -91,11 +95,12 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
     nodes = learning.nodes(data.num_vehicles, settings.seed)
     torch.set_num_threads(1)
     fleet = FleetTask(settings.task, settings.parameters, settings.seed, names)
-    of_job = FleetTask(settings.task, settings.parameters, MODEL_SEED, names)
+    of_job = FleetTask(settings.task, settings.parameters, MODEL_SEED, names, settings.start)
     is_shared = fleet.shares_weights_with(of_job)
     if is_shared and settings.is_in_memory:  # Training would also overwrite the caller's model.
         raise TaskError(str(SHARED_MODEL))
-    if differing(fleet.frozen, of_job.frozen):  # Other frozen tensors would not fit a job's model.
+    # Other frozen tensors would not fit a job's model.
+    if settings.start or differing(fleet.frozen, of_job.frozen):
         fleet, learning = of_job, learning.model_copy(update={"model_seed": MODEL_SEED})
     left_out, failures, examples = {}, {}, {}
     fits = OwnFits(fleet)
@@ -132,6 +137,7 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
         typical=sorted(nodes, key=lambda node: examples[node.id])[len(nodes) // 2],
         examples={node.id: examples[node.id] for node in nodes},
         has_batch_norm=fleet.has_batch_norm,
+        conversion=fleet.conversion,
         findings=(SHARED_MODEL,) * is_shared + fits.findings(),
     )
 
@@ -144,6 +150,7 @@ def _learning(settings: TrialSettings, data: TrialData) -> Learning:
         whole_files=data.whole_files,
         measures_on_nodes=True,
         averages=True,
+        initial_model=settings.start,
         names=data.names,
     )
 

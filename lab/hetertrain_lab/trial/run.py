@@ -196,6 +196,8 @@ def _rehearse(probe: Probe, data: TrialData) -> list[Finding]:
     """Rehearse the task, and return the findings about it and its data."""
     settings, sound = probe.settings, probe.sound
     original = data.originals.get(sound.id)
+    if probe.conversion is not None:
+        sys.stderr.writelines(f"{line}\n" for line in probe.conversion.lines())
     findings = rehearsal_findings(
         settings.task, settings.parameters, sound, exports=settings.exports, original=original
     )
@@ -379,6 +381,7 @@ def _outputs(
     job = job_command(settings, sample, bounds, hub_files=HUB_FILES in findings)
     return {
         "errors": [asdict(each) for each in errors],
+        **({"conversion": probe.conversion.model_dump(mode="json")} if probe.conversion else {}),
         "report": str(page.resolve()),
         "model": str((settings.directory / MODEL_FILE).resolve()),
         "next": None if errors else try_command(following) if following else job,

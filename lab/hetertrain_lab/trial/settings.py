@@ -46,6 +46,10 @@ class TrialSettings:
     to the vehicles; None: the task has its own."""
     by: str = ""
     """The column that says which vehicle a row is of."""
+    initial_model: str = ""
+    """The model to start from, as the user has named it; empty: the task builds it."""
+    start: Path | None = None
+    """That model's file."""
     seed: int = 1
     directory: Path = Path("runs/try")
     is_quiet: bool = False

@@ -101,6 +101,7 @@ def try_command(settings: TrialSettings) -> str:
         "days": settings.days,
         **settings.schedule,
         "set": settings.parameters,
+        "initial_model": settings.initial_model,
         "option": settings.options,
         "compare": settings.compare and f"{settings.compare}={values.getvalue()}",
         "equal_hardware": settings.equal_hardware,
@@ -129,7 +130,9 @@ def job_command(
         "hub_files": hub_files,
         "accept": settings.accept,
         # No privacy budget covers what a trial's model has learnt.
-        "initial_model": not settings.privacy and settings.directory / MODEL_FILE,
+        "initial_model": settings.initial_model
+        if settings.privacy
+        else settings.directory / MODEL_FILE,
         "bounds": bounds and f"{bounds[0]:g}:{bounds[1]:g}",
         "start": True,
     }

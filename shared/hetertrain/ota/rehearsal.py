@@ -22,6 +22,7 @@ from hetertrain.errors import TaskError
 from hetertrain.ota import hub_files, stages
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.task import Node
+from hetertrain.task.conversion import Conversion
 from hetertrain.task.failures import NO_NETWORK, without_remedy
 from hetertrain.task.folders import TASK_FILE
 from hetertrain.task.lightning_advice import DRAFT_MARK
@@ -40,6 +41,7 @@ class Stage(StrEnum):
     """The stages in their order, each as what the rehearsal does in it."""
 
     BUILD = "build the model"
+    CONVERT = "load the initial model"
     TRAIN = "train"
     VERSION = "load new weights"
     RESTART = "restart"
@@ -52,6 +54,7 @@ class Stage(StrEnum):
 
 _ACTIVITIES: dict[str, str] = {
     Stage.BUILD: "building the model",
+    Stage.CONVERT: "loading the initial model",
     Stage.TRAIN: "training",
     Stage.VERSION: "loading weights",
     Stage.RESTART: "restarting",
@@ -77,7 +80,9 @@ class Rehearsal:
     node: Node | None = None
     """The vehicle, with its data; None: leave out the stages that need data."""
     warm_start: Path | None = None
-    """A safetensors file with the weights to begin with."""
+    """A safetensors file with the weights to begin with, which are converted if necessary."""
+    repacks: bool = False
+    """End early if there are ``shaping`` parameters, because the caller then packs those too."""
     private_origin: str | None = None
     """The job is private, and the initial model is to record a ``Suitability`` of this origin."""
     headline: tuple[str | None, Direction | None] | None = (None, None)
@@ -99,6 +104,10 @@ class Rehearsed:
     findings: tuple[Finding, ...] = ()
     metrics: tuple[str, ...] | None = None
     """Those that ``evaluate`` returns; None: there was no data."""
+    shaping: Mapping[str, Any] = field(default_factory=dict)
+    """The parameters that decide the model's tensors, and are not the task's defaults."""
+    conversion: Conversion | None = None
+    """What became of the ``warm_start``."""
     failure: str = ""
     """The stage, the cause, the task's line and a remedy, if it failed before the export."""
     is_certain: bool = True
@@ -139,7 +148,14 @@ def _judge(plan: Rehearsal, outcome: stages.Outcome) -> Rehearsed:
     if (answer := outcome.answer) is not None:
         metrics = None if answer["metrics"] is None else tuple(answer["metrics"])
         findings = tuple(Finding(**each) for each in answer["findings"])
-        found = Rehearsed(task=answer["task"], findings=findings, metrics=metrics)
+        given = answer.get("shaping", ())
+        found = Rehearsed(
+            task=answer["task"],
+            findings=findings,
+            metrics=metrics,
+            shaping={name: each for name, each in plan.parameters.items() if name in given},
+            conversion=answer.get("conversion") and Conversion(**answer["conversion"]),
+        )
         if (state := answer.get("state")) is not None:
             listed = printable(first_of(state, STATES_SHOWN)) or "none declared or found"
             sys.stderr.write(f"Dry run: lasting state beside the model: {listed}\n")
@@ -227,6 +243,7 @@ def _question(plan: Rehearsal) -> dict[str, Any]:
         "node": node and {"id": node.id, "labels": dict(node.labels), "seed": node.seed},
         "data": data and str(data.resolve()),
         "warm_start": plan.warm_start and str(plan.warm_start.resolve()),
+        "repacks": plan.repacks,
         "private_origin": plan.private_origin,
         "headline": plan.headline,
         "exports": plan.exports,

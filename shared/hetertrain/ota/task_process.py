@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,7 +19,6 @@ from pydantic import TypeAdapter, ValidationError
 
 from hetertrain.arrays import HEADLINE_KEY, write_initial
 from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.description import are_alike, fingerprint
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
 from hetertrain.export import GRAPH
@@ -35,7 +35,6 @@ from hetertrain.task import (
     Task,
     build_model,
     check_tensors,
-    check_weights,
     find_task,
     frozen_of,
     layout_of,
@@ -44,12 +43,12 @@ from hetertrain.task import (
     make_task,
     personal_of,
     read_tensors,
-    read_weights,
-    write_tensors,
 )
-from hetertrain.task.names import Names, declared_names
+from hetertrain.task.loading import fixed_class
+from hetertrain.task.names import Names, declared_names, names_metadata
 from hetertrain.task.pretrained import start_of
 from hetertrain.task.private import Suitability, examine
+from hetertrain.task.weights import check_order, load_start, read_start
 from hetertrain.text import first_of, printable
 
 if TYPE_CHECKING:
@@ -326,10 +325,14 @@ class Built:
     task: Task
     model: Any
     layout: ParameterLayout
+    shaping: Mapping[str, Any]
+    """The parameters that decide its tensors, and have therefore become the task's defaults."""
 
     @classmethod
-    def of(cls, task_class: type[Task], parameters: Mapping[str, Any]) -> Built:
-        """Build it.
+    def of(
+        cls, task_class: type[Task], parameters: Mapping[str, Any], *, may_shape: bool = False
+    ) -> Built:
+        """Build it. ``may_shape``: its code is being packed, so parameters may decide its tensors.
 
         Raises:
             LayoutError, TaskError: the model is unusable, or the parameters change its tensors. The
@@ -340,8 +343,12 @@ class Built:
         model = build_model(task, None)
         layout, usual = layout_of(task, model), task_class()
         check_declaration(task, usual)
-        check_tensors(layout, layout_of(usual, build_model(usual, None)))
-        return cls(task, model, layout)
+        by_default = layout_of(usual, build_model(usual, None))
+        if may_shape and parameters and layout.digest != by_default.digest:
+            shaping = _shaping(task_class, parameters, layout)
+            return replace(cls.of(fixed_class(task_class, shaping), parameters), shaping=shaping)
+        check_tensors(layout, by_default)
+        return cls(task, model, layout, {})
 
     @property
     def name(self) -> str:
@@ -349,11 +356,11 @@ class Built:
         return f"{type(self.task).__module__}:{type(self.task).__name__}"
 
     def write(
-        self, file: Path, metadata: Mapping[str, str] | None = None, *, is_warm: bool = False
+        self, file: Path, metadata: Mapping[str, str] | None = None, *, start: Start | None = None
     ) -> None:
         """Write the model as a job begins with it, with further ``metadata``.
 
-        ``is_warm``: ``start_warm`` has replaced its weights.
+        ``start`` is given if the weights are those of an initial model.
         """
         import torch
 
@@ -363,33 +370,36 @@ class Built:
             HEADLINE_KEY: json.dumps([task.headline_metric, task.headline_direction]),
             FROZEN_KEY: json.dumps(frozen_of(task, self.model)),
             TORCH_KEY: str(torch.__version__),
-            START_KEY: str(Start.TRAINED if is_warm else start_of(task, self.model)),
+            START_KEY: str(start or start_of(task, self.model)),
+            **names_metadata(task),
         }
         write_initial(
             file, self.layout, {n: tensors[n] for n in names}, {**own, **(metadata or {})}
         )
 
 
+def _shaping(
+    task_class: type[Task], parameters: Mapping[str, Any], layout: ParameterLayout
+) -> dict[str, Any]:
+    """Return those of the parameters without which a task does not build this layout."""
+    needed = dict(parameters)
+    for name in parameters:
+        with suppress(Exception):  # It may be valid only together with another.
+            task = make_task(task_class, {n: each for n, each in needed.items() if n != name})
+            if layout_of(task, build_model(task, None)).digest == layout.digest:
+                del needed[name]
+    return needed
+
+
 def start_warm(task: Task, model: Any, layout: ParameterLayout, file: Path) -> None:
-    """Load a file's weights into a model that its task has just built.
+    """Load a file's weights, without a conversion, into a model that its task has just built.
 
     Raises:
         TaskError: it is of another model, or has values that would not reach the nodes.
     """
-    if not file.is_file():
-        raise TaskError(f"there is no initial model {file}")
-    tensors, _ = read_weights(file)
-    check_weights(task, model, tensors, file)
-    built, staying = read_tensors(model), {p.name for p in layout.places if not p.role.travels}
-    for name in tensors:
-        if name in staying and not are_alike(fingerprint(built[name]), fingerprint(tensors[name])):
-            raise TaskError(
-                f"tensor {name!r} of {file} would not reach the nodes, because the task does not "
-                "share it: load it in the task's model(), or leave it out of the file"
-            )
-    write_tensors(model, tensors)
-    if (bad := layout.not_finite(read_tensors(model))) is not None:
-        raise TaskError(f"tensor {bad!r} of {file} has a value that is not finite")
+    tensors, metadata = read_start(file)
+    check_order(task, metadata, file)
+    load_start(task, model, layout, tensors, file)
 
 
 def schema_of(task_class: type[Task]) -> dict[str, Any] | None:

@@ -6,7 +6,7 @@ an agent that only relays vectors stays small.
 """
 
 from hetertrain.task.evaluating import evaluate, measure
-from hetertrain.task.interface import MODEL_SEED, Batch, Node, Step, Task
+from hetertrain.task.interface import MODEL_SEED, Batch, Node, OldModel, Step, Task
 from hetertrain.task.loading import find_task, load_task, make_task
 from hetertrain.task.tensors import (
     COMPILED,
@@ -36,6 +36,7 @@ __all__ = [
     "PARAMETERS_KEY",
     "Batch",
     "Node",
+    "OldModel",
     "Step",
     "Task",
     "build_model",

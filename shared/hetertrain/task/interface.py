@@ -76,6 +76,18 @@ class Step:
     again when the job gets new code."""
 
 
+@dataclass(slots=True)
+class OldModel:
+    """The model that a job starts from, which ``Task.convert_weights`` may change."""
+
+    tensors: dict[str, torch.Tensor]
+    """The tensors of its file, by name."""
+    input_signals: Mapping[str, str] | Sequence[str]
+    """The signals in order, with their units, or empty if the old task declared none."""
+    output_classes: Sequence[str]
+    """The classes in order, or empty if the old task declared none."""
+
+
 class Task(ABC):
     """Base class that defines a PyTorch model, and how each node trains it on its own data.
 
@@ -143,8 +155,8 @@ class Task(ABC):
     field needs a default."""
     parameters: Any = None
     """The job's hyperparameters as an instance of ``Parameters``, set before ``__init__`` runs.
-    When a job changes them, the task and the model are built again, and the model's tensors must
-    keep their names and shapes."""
+    When a job changes them, the task and the model are built again. Those that decide the names or
+    shapes of tensors can be set only together with the task's code."""
     _may_draw_split: bool = False
     """Whether ``train_batches`` has drawn random numbers; see ``open_batches``."""
 
@@ -318,6 +330,19 @@ class Task(ABC):
         """
         if state:
             raise TaskError("a task that defines state_dict must define load_state_dict too")
+
+    def convert_weights(self, old: OldModel) -> None:
+        """Change the model that a job starts from, before Heter-Train matches it with this task's.
+
+        Rename, delete or compute tensors in ``old.tensors``, or set the old model's names. A
+        tensor that is missing afterwards starts fresh. If you reorder signals or classes yourself,
+        also set their new names in ``old``. The method runs without data, for ``--initial-model``.
+        It is skipped for a file that already fits, and whose own task had this method.
+
+        Args:
+            old: the old model's tensors and names, to be changed in place.
+        """
+        del old
 
     def inputs(self) -> Any:
         """Return an example input of the model, which is needed to export the model as ONNX.

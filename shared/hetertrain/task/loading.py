@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import json
 import sys
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from hetertrain.bundles import own_bundle
 from hetertrain.errors import TaskError
 from hetertrain.startup import fork_by_default
+from hetertrain.task.defaults import DEFAULTS_SUFFIX, with_defaults
 from hetertrain.task.folders import TASK_FILE, TASK_MODULE, is_script_folder, is_task_folder
 from hetertrain.task.interface import MODEL_SEED, Task
 from hetertrain.task.lightning_advice import refuse_bare_module
@@ -122,7 +124,26 @@ def find_task(reference: str) -> type[Task]:
         raise TaskError(
             f"task {task_class.__name__} is incomplete: implement {missing}"
         ).data_free()
-    return task_class
+    return _with_packaged_defaults(task_class)
+
+
+def _with_packaged_defaults(task_class: type[Task]) -> type[Task]:
+    top = sys.modules.get(task_class.__module__.partition(".")[0])
+    places = [*getattr(top, "__path__", ()), getattr(top, "__file__", None)]
+    if not places[0] or not (file := Path(places[0]).with_suffix(DEFAULTS_SUFFIX)).is_file():
+        return task_class
+    try:
+        return fixed_class(task_class, dict(json.loads(file.read_bytes())))
+    except (TypeError, ValueError) as error:
+        raise TaskError(f"{file.name} is not a JSON object of parameters").data_free() from error
+
+
+def fixed_class(task_class: type[Task], parameters: Mapping[str, Any]) -> type[Task]:
+    """Return a task whose defaults are these parameters, or raise a ``TaskError``."""
+    if not parameters:
+        return task_class
+    values = _validated(task_class, parameters)
+    return with_defaults(task_class, {name: getattr(values, name) for name in parameters})
 
 
 def _is_package_folder(name: str, has_class: bool) -> bool:

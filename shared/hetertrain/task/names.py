@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING
 
 from hetertrain.errors import TaskError
-from hetertrain.task.interface import Task
+from hetertrain.task.interface import OldModel, Task
+
+if TYPE_CHECKING:
+    from hetertrain.signals.declaration import SignalInput
+
+NAMES_KEY, CONVERTS_KEY = "hetertrain-names", "hetertrain-converts"
+"""In the metadata of a model's file: its ``Names`` as JSON, and a mark if its task has its own
+``convert_weights``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,8 +27,62 @@ class Names:
     """One for each signal; an empty text if the task gives none."""
     classes: tuple[str, ...] = ()
 
+    @classmethod
+    def of_input(cls, declared: SignalInput | None) -> Names:
+        """Return the names in a ``SignalTask``'s declared input."""
+        return cls() if declared is None else cls(declared.signals, declared.units)
 
-def declared_names(task: Task) -> Names:
+    def differ_from(self, old: Names) -> bool:
+        """Tell whether both declare their signals, or both their classes, and these differ."""
+        pairs = (self.signals, old.signals), (self.classes, old.classes)
+        return any(now and before and now != before for now, before in pairs)
+
+    def other_unit(self, old: Names) -> str:
+        """Describe the first signal to which both give different units; empty: there is none."""
+        before = dict(zip(old.signals, old.units, strict=True))
+        for name, unit in zip(self.signals, self.units, strict=True):
+            if unit and before.get(name, "") not in ("", unit):
+                return f"the signal {name!r} was in {before[name]}, and is now in {unit}"
+        return ""
+
+    def misfit(self, old: Names) -> str:
+        """Say why weights for ``old`` names would be misread as they are; empty: they would not.
+
+        Another name in the same place may be a new spelling, and passes.
+        """
+        pairs = {"signal": (self.signals, old.signals), "class": (self.classes, old.classes)}
+        for kind, (now, before) in pairs.items():
+            for name in (n for n in now if n in before and now.index(n) != before.index(n)):
+                places = f"from position {before.index(name)} to {now.index(name)}"
+                return f"the {kind} {name!r} has moved {places}"
+        return self.other_unit(old)
+
+    def metadata(self) -> dict[str, str]:
+        """Return them for the metadata of a model's file."""
+        return {NAMES_KEY: json.dumps(asdict(self))} if self.signals or self.classes else {}
+
+
+def names_metadata(task: Task) -> dict[str, str]:
+    """Return what a model's file must say of its task for a later conversion."""
+    converts = type(task).convert_weights is not Task.convert_weights
+    return declared_names(task).metadata() | ({CONVERTS_KEY: "true"} if converts else {})
+
+
+def recorded_names(metadata: Mapping[str, str]) -> Names:
+    """Return the names in the metadata of a model's file.
+
+    Raises:
+        TaskError: they are malformed.
+    """
+    try:
+        found = json.loads(metadata.get(NAMES_KEY, "{}"))
+        signals = dict(zip(found.get("signals", ()), found.get("units", ()), strict=True))
+        return declared_names(OldModel({}, signals, found.get("classes", ())))
+    except (AttributeError, TypeError, ValueError, RecursionError) as error:
+        raise TaskError(f"the metadata {NAMES_KEY} of the model's file is malformed") from error
+
+
+def declared_names(task: Task | OldModel) -> Names:
     """Return the names in a task's ``input_signals`` and ``output_classes``.
 
     Raises:

@@ -356,6 +356,8 @@ def check_tensors(layout: ParameterLayout, usual: ParameterLayout) -> None:
     """
     if layout.digest != usual.digest:
         raise TaskError(
-            "with these parameters the model has other tensors, which the fleet cannot merge: a "
-            "task's Parameters may not decide their names or shapes"
+            "with these parameters the model has other tensors, which the fleet cannot merge. Set "
+            "them together with the code: give job create or job change the flag --task, and "
+            "--initial-model job:NAME to keep what a job has learnt. The shapes of a node's own "
+            "'local' tensors may not depend on parameters"
         )

@@ -8,18 +8,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hetertrain.core.layout import Array
+from hetertrain.core.layout import Array, ParameterLayout
 from hetertrain.errors import TaskError
 from hetertrain.task.interface import Task
 from hetertrain.task.loading import (
     load_task,
     with_parameters,
 )
+from hetertrain.task.names import declared_names, recorded_names
 from hetertrain.task.tensors import (
     COMPILED,
     StateArrays,
     build_model,
     frozen_of,
+    read_tensors,
     state_of,
     unchecked_layout,
     write_tensors,
@@ -71,6 +73,7 @@ def load_model(
         task = with_parameters(task, parameters)
     model = build_model(task, None)
     check_weights(task, model, tensors, file)
+    check_order(task, metadata, file)
     write_tensors(model, tensors)
     frozen = json.loads(metadata.get(FROZEN_KEY, "{}"))
     if frozen and (names := differing(frozen_of(task, model), frozen)):
@@ -112,6 +115,44 @@ def read_weights(file: Path | str) -> tuple[Mapping[str, Array], dict[str, str]]
             f"{file} is not a safetensors file ({error}): write one with "
             "safetensors.torch.save_model(model, path)"
         ) from error
+
+
+def read_start(file: Path) -> tuple[Mapping[str, Array], dict[str, str]]:
+    """As ``read_weights``, but a missing file is a ``TaskError`` too."""
+    if not file.is_file():
+        raise TaskError(f"there is no initial model {file}")
+    return read_weights(file)
+
+
+def load_start(
+    task: Task, model: nn.Module, layout: ParameterLayout, tensors: Mapping[str, Array], file: Path
+) -> None:
+    """Load the tensors of an initial model's ``file`` into a model that its task has just built.
+
+    Raises:
+        TaskError: they are of another model, or have values that would not reach the nodes.
+    """
+    from hetertrain.core.description import are_alike, fingerprint
+
+    check_weights(task, model, tensors, file)
+    built, staying = read_tensors(model), {p.name for p in layout.places if not p.role.travels}
+    for name in tensors:
+        if name in staying and not are_alike(fingerprint(built[name]), fingerprint(tensors[name])):
+            raise TaskError(
+                f"tensor {name!r} of {file} would not reach the nodes, because the task does not "
+                "share it: load it in the task's model(), or leave it out of the file"
+            )
+    write_tensors(model, tensors)
+    if (bad := layout.not_finite(read_tensors(model))) is not None:
+        raise TaskError(f"tensor {bad!r} of {file} has a value that is not finite")
+
+
+def check_order(task: Task, metadata: Mapping[str, str], file: Path | str) -> None:
+    """Raise a ``TaskError`` if a file has the task's signals or classes in other places."""
+    if why := declared_names(task).misfit(recorded_names(metadata)):
+        raise TaskError(
+            f"{file} is of another model: {why}. job create --task with --initial-model converts it"
+        )
 
 
 def check_weights(

@@ -118,7 +118,7 @@ def test_a_table_becomes_a_prediction_with_only_the_files_on_the_page(fleet):
 @pytest.mark.broker
 def test_a_job_stalls_trains_is_changed_and_ends_as_the_guide_says(fleet):
     create, start, stalled, label, healthy, tune, recode, *ending = fleet.open("how-to/jobs.md")
-    pause, stop, stopped, download, delete = ending
+    grow, pause, stop, stopped, download, delete = ending
     fleet.check(create, "--skip-export")
     fleet.check(start)
     fleet.repeat(stalled)
@@ -130,6 +130,11 @@ def test_a_job_stalls_trains_is_changed_and_ends_as_the_guide_says(fleet):
     task.write_text(task.read_text().replace("smooth_l1_loss", "mse_loss"))
     fleet.check(recode, "--skip-export")
     ask_until(lambda: "code_changing" not in fleet.run(f"{healthy} --json"), "the new code")
+
+    task.write_text(
+        task.read_text().replace("32), nn.SiLU(), nn.Linear(32", "48), nn.SiLU(), nn.Linear(48")
+    )
+    fleet.check(grow, "--skip-export")
 
     fleet.check(pause)
     fleet.check(stop)

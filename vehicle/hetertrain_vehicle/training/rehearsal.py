@@ -39,7 +39,6 @@ from hetertrain.ota.task_process import (
     export,
     judge_export,
     personal_warning,
-    start_warm,
 )
 from hetertrain.task import (
     Node,
@@ -52,6 +51,7 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
+from hetertrain.task.conversion.convert import start_from
 from hetertrain.task.device import called_from_processor
 from hetertrain.task.failures import causes, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
@@ -116,15 +116,22 @@ class _Rehearsal:
         with self._split.entropy.applied():
             self._class = find_task(self._asked["task"])
         stages.method = self._class.model
-        self._cloud = cloud = Built.of(self._class, self._asked["parameters"])
-        if (file := self._asked["warm_start"]) is not None:
-            start_warm(cloud.task, cloud.model, cloud.layout, Path(file))
+        self._cloud = cloud = Built.of(self._class, self._asked["parameters"], may_shape=True)
+        self._class, self._conversion = type(cloud.task), None
+        self._must_repack = bool(cloud.shaping and self._asked["repacks"])
+        if (file := self._asked["warm_start"]) is not None and not self._must_repack:
+            has_own = self._class.convert_weights is not Task.convert_weights
+            self._begin(Stage.CONVERT, self._class.convert_weights if has_own else None)
+            self._conversion = start_from(cloud.task, cloud.model, cloud.layout, Path(file))
         self._initial = self._evaluated = cloud.layout.flatten(read_tensors(cloud.model))
         if text := personal_warning(cloud.task, cloud.model):
             self._findings.append(suspicion("tensors_local", text))
 
     def run(self) -> None:
         """Run the stages after the first."""
+        if self._must_repack:
+            self._answer()
+            return
         node, trainer, metadata = self._node(), None, {}
         frozen = inspection.inspect_frozen(self._cloud.task, self._cloud.model, self._new_task)
         self._add(frozen, self._class.model)
@@ -180,6 +187,8 @@ class _Rehearsal:
             "notes": self._notes,
             "state": self._state,
             "heads": self._heads,
+            "shaping": self._cloud.shaping,
+            "conversion": self._conversion and self._conversion.model_dump(),
         }
         self._stages.answer({"task": self._cloud.name, "metrics": self._metrics, **found})
 
@@ -188,7 +197,8 @@ class _Rehearsal:
     ) -> Path:
         cloud = self._cloud
         write_tensors(cloud.model, cloud.layout.unflatten(*version))
-        cloud.write(self._scratch / name, metadata, is_warm=self._asked["warm_start"] is not None)
+        start = None if self._conversion is None else self._conversion.start
+        cloud.write(self._scratch / name, metadata, start=start)
         return self._scratch / name
 
     def _new_task(self) -> Task:

@@ -138,6 +138,7 @@ class PrivateJobDriver:
             keep_journal=options.keep_journal,
             keep_every=KEEP_EVERY if num_versions >= 2 * KEEP_EVERY else 1,
             code=Code(code_number, package=package),
+            names=evaluation.names,
             wall_seconds=wall_seconds,
             log=log,
         )

@@ -121,7 +121,9 @@ def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
     if wanted.privacy is not None:
         check_key_holder(plane.key_holders, wanted.privacy)
     if wanted.task is not None and wanted.parameters:
-        check_parameters(wanted.task, plane.stores.package(wanted.package), wanted.parameters)
+        package = plane.stores.package(wanted.package)
+        names = None if package is None else job_code.names_of(plane.stores, wanted)
+        check_parameters(wanted.task, package, wanted.parameters, names)
     job_code.check_budget(plane.stores, wanted)
 
 

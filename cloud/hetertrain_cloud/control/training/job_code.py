@@ -10,14 +10,18 @@ tells the new package's versions from the old one's (``core.code_mark``).
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
+from safetensors import SafetensorError
 from sqlalchemy import select
 
 from hetertrain.arrays import load_initial
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, HetertrainError, SettingsError, StoreError, TaskError
+from hetertrain.ota.task_declaration import Declaration
+from hetertrain.task.names import Names, recorded_names
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
@@ -32,12 +36,13 @@ from hetertrain_cloud.control.training.parameters import (
 )
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.schemas.jobs import UploadedCode
-from hetertrain_cloud.store.checkpoints import read_fitting
+from hetertrain_cloud.store.checkpoints import metadata_of, read_fitting
 from hetertrain_cloud.store.code_record import code_at
 
 NEW_MODEL = (
-    "To continue from a new model, under the same name and history, give --new-model or "
-    "--initial-model (in a specification: raise generation)"
+    "To continue from a new model, under the same name and history, give --task with "
+    "--initial-model job:NAME, which keeps what it has learnt, or --new-model (in a specification: "
+    "raise generation)"
 )
 BOUND = "A private job's plan is bound to its model: create another job"
 
@@ -95,8 +100,28 @@ def check_change(stores: Stores, job: Job, wanted: JobSpecification) -> None:
     if wanted.privacy is not None and old.digest != new.digest:
         why = ModelDescription(old).mismatch(new, adapts=False)
         raise conflict("plan_bound", f"the new code differs from the job's model: {why}. {BOUND}")
-    if why := misfit(old, new):
+    if why := misfit(old, new) or names_of(stores, wanted).misfit(_old_names(stores, job)):
         raise conflict("model_unfit", f"the job's model does not fit: {why}. {NEW_MODEL}")
+
+
+def names_of(stores: Stores, job: JobSpecification) -> Names:
+    """Return the signals and classes that a job's uploaded initial model records."""
+    return _recorded(_file(stores, job.initial_model)) if job.initial_model else Names()
+
+
+def _old_names(stores: Stores, job: Job) -> Names:
+    """Return a job's present names. Earlier releases have kept only a ``SignalTask``'s."""
+    with suppress(ProblemError):  # Its initial model may be lost.
+        if (names := names_of(stores, JobSpecification(**job.specification))) != Names():
+            return names
+    return Names.of_input(Declaration(**job.declaration).input if job.declaration else None)
+
+
+def _recorded(file: Path) -> Names:
+    try:
+        return recorded_names(metadata_of(file))
+    except (OSError, SafetensorError, TaskError):
+        return Names()  # Whoever loads the file says what is wrong with it.
 
 
 def check_initial_model(stores: Stores, wanted: JobSpecification) -> None:
@@ -190,11 +215,15 @@ def check_rollback(stores: Stores, job: Job, version: int, model: Path) -> None:
         ProblemError: 409, naming the tensor.
     """
     if code_at(stores.history(job.name), version).code.number < len(job.earlier_code):
+        present = JobSpecification(**job.specification)
         try:
-            read_fitting(model, layout_of(stores, JobSpecification(**job.specification)))
+            read_fitting(model, layout_of(stores, present))
+            why = names_of(stores, present).misfit(_recorded(model))
         except StoreError as error:
-            text = f"version {version} does not fit the job's current code: {error}"
-            raise conflict("model_unfit", text) from error
+            why = str(error)
+        if why:
+            text = f"version {version} does not fit the job's current code: {why}"
+            raise conflict("model_unfit", text)
 
 
 def uploaded_code(database: Database) -> list[UploadedCode]:

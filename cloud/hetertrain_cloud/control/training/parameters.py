@@ -23,6 +23,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.results.names import Direction
 from hetertrain.errors import FrameError, TaskError
 from hetertrain.ota.task_process import INITIAL_MODEL, try_task
+from hetertrain.task.names import Names, recorded_names
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.schemas.job_specification import JobSpecification
@@ -59,16 +60,20 @@ SCHEMAS_KEPT = 64
 
 
 def check_parameters(
-    task: str, package: StoredPackage | None, parameters: Mapping[str, Any]
+    task: str,
+    package: StoredPackage | None,
+    parameters: Mapping[str, Any],
+    names: Names | None = None,
 ) -> None:
     """Refuse parameters that a task does not take; without any, the task is not asked. ``package``:
-    the file that has its code; None: that is installed here.
+    the file that has its code; None: that is installed here. ``names``: those of the job's initial
+    model, to which a package's task must keep.
 
     Raises:
         ProblemError: 422, with what is wrong.
     """
     if parameters:
-        _ask(task, package, parameters)
+        _ask(task, package, parameters, names)
 
 
 def schema_of(task: str, package: StoredPackage | None) -> dict[str, Any] | None:
@@ -130,24 +135,33 @@ def packaged_layout(
 
 
 def _ask(
-    task: str, package: StoredPackage | None, parameters: Mapping[str, Any]
+    task: str,
+    package: StoredPackage | None,
+    parameters: Mapping[str, Any],
+    names: Names | None = None,
 ) -> dict[str, Any] | None:
     try:
         if package is None:
             return _ask_installed(task, parameters)
-        return _ask_packaged(task, package, parameters)
+        return _ask_packaged(task, package, parameters, names or Names())
     except (FrameError, TaskError) as error:
         raise ProblemError(422, "parameters_invalid", str(error)) from error
 
 
 def _ask_packaged(
-    task: str, package: StoredPackage, parameters: Mapping[str, Any]
+    task: str, package: StoredPackage, parameters: Mapping[str, Any], names: Names
 ) -> dict[str, Any] | None:
     """Let the code of a package say so, in a sandbox."""
     with tempfile.TemporaryDirectory(prefix="hetertrain-parameters-") as folder:
-        code = Path(folder) / "code"
+        code, scratch = Path(folder) / "code", Path(folder) / "scratch"
         package.unpack(code)
-        return try_task(code, Path(folder) / "scratch", task, parameters).parameters
+        tried = try_task(code, scratch, task, parameters)
+        if why := recorded_names(metadata_of(scratch / INITIAL_MODEL)).misfit(names):
+            raise TaskError(
+                f"with these parameters {why}. Give --task too, and --initial-model job:NAME to "
+                "convert what a job has learnt"
+            )
+        return tried.parameters
 
 
 def _ask_installed(

@@ -109,7 +109,7 @@ def create(tmp_path, monkeypatch):
         unset = dict.fromkeys(("file", "priority", "initial_model", "publisher", "sample", "start"))
         given = {"name": "job", "parameters": {}, "task": f"{made.code / 'mine.py'}:Mine"}
         arguments = argparse.Namespace(**unset | given | flags)
-        return as_sent(job_requests.create_job(stub_client(cloud), arguments))
+        return as_sent(job_requests.create_job(stub_client(cloud), arguments)[0])
 
     return create
 
@@ -253,7 +253,7 @@ def inputs(self):
     shown = []
     found = rehearse(replace(made, private_origin="origin"), shown.append)
     assert (found.failure, found.findings, found.metrics) == ("", (), ("error",))
-    assert shown == list(Stage)
+    assert shown == [stage for stage in Stage if stage is not Stage.CONVERT]
     assert (load_file(made.scratch / INITIAL_MODEL)["weight"] == 1).all()
 
 

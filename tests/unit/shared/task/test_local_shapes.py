@@ -133,7 +133,7 @@ def test_only_a_tensor_that_new_data_resizes_begins_again(tmp_path, restarts, be
 
 def test_parameters_may_not_resize_a_nodes_tensors(tmp_path):
     """A trainer starts with the defaults, so each restart would lose what it has learnt."""
-    with pytest.raises(TaskError, match="Parameters may not decide"):
+    with pytest.raises(TaskError, match="may not depend on parameters"):
         started(3, tmp_path).with_parameters('{"spare": 1}')
 
 

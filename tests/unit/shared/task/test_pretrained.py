@@ -51,7 +51,7 @@ def test_a_model_is_pretrained_if_training_can_spoil_loaded_weights(layers, want
 @pytest.mark.parametrize(("is_loaded", "is_warm"), [(False, False), (True, False), (False, True)])
 def test_the_cloud_learns_it_from_a_task_and_from_a_packages_file(tmp_path, is_loaded, is_warm):
     parameters, file = {"is_pretrained": is_loaded}, tmp_path / "initial.safetensors"
-    Built.of(FaultyCars, parameters).write(file, is_warm=is_warm)
+    Built.of(FaultyCars, parameters).write(file, start=Start.TRAINED if is_warm else None)
     built = from_task(REFERENCE, 7, print, parameters, file if is_warm else None)
 
     assert built.start is from_file(file).start
