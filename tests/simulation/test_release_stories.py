@@ -20,7 +20,7 @@ from hetertrain_vehicle.ota.releases import Releases
 
 # The function, its text before and after, the invariant that breaks, and a seed that shows it.
 BUGS = [
-    (Installation, "_kept", "self._ways_back(), ", "[], ", "had a working model", 16),
+    (Installation, "_kept", "= self._ways_back()", "= []", "had a working model", 16),
     (
         Installation,
         "_target",
