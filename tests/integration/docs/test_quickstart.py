@@ -4,7 +4,9 @@ An export costs more than anything else here, so only the quickstart's dry run h
 releases export both tasks. The recipes come last, and the very last one sells a car.
 """
 
+import json
 import re
+import shutil
 from contextlib import ExitStack
 from unittest.mock import patch
 
@@ -14,6 +16,7 @@ from safetensors.numpy import load_file
 import hetertrain
 from hetertrain.errors import ControlError, StoreError
 from tests.support.modes import open_files
+from tests.support.paths import ROOT
 from tests.support.processes.page import Command, Page
 from tests.support.processes.quickstart import COMMANDS, PAGE
 from tests.support.processes.terminal import PASSWORD, Terminal, ask_until
@@ -200,6 +203,53 @@ def test_a_calibration_takes_most_of_a_cars_bias_away(fleet):
         False,
         True,
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_a_grown_model_reaches_each_car_once_its_application_is_ready(fleet):
+    create, release, old, grow, *rollout = fleet.open("recipes/add-signal.md")
+    release_grown, vehicles, new, show_mixed, late, show_all = rollout
+    shutil.copytree(ROOT / "examples" / "growing", fleet.folder, dirs_exist_ok=True)
+
+    def start(command, car):
+        line, ready = (each.replace(command.split()[-1], car) for each in (command, *command.shown))
+        return fleet.start(line, f"{car}-month-{command.split()[2]}", ready)
+
+    def shown(name):
+        return json.loads(fleet.run(f"hetertrain release show {name} --json"))
+
+    def numbers():
+        return [model.manifest["number"] for model in fleet.models("style")]
+
+    def replace(car, command):
+        applications[car].terminate()
+        applications[car].wait(WAIT_SECONDS)
+        applications[car] = start(command, car)
+
+    fleet.check(create, "--skip-export")
+    fleet.check(release)
+    applications = {car: start(old, car) for car in CARS}
+    ask_until(lambda: shown("style-1")["state"] == "complete", "the first rollout")
+
+    fleet.check(grow, "--skip-export")
+    fleet.check(release_grown)
+    ask_until(lambda: shown("style-2")["unfit"] == 3, "all cars' wait for their application")
+    fleet.repeat(vehicles)
+    assert numbers() == [1, 1, 1]
+
+    for car in CARS[:2]:
+        replace(car, new)
+    fleet.repeat(show_mixed)
+    assert numbers() == [2, 2, 1]
+    assert "release_unfit" in fleet.run("hetertrain alerts --json", codes=(0, 1))
+
+    replace("car-3", late)
+    ask_until(lambda: shown("style-2")["good"] == 3, "the late car's result")
+    assert "unfit" not in fleet.check(show_all)
+    assert (numbers(), shown("style-2")["worse"]) == ([2, 2, 2], 0)
+    for application in applications.values():
+        application.terminate()
 
 
 @pytest.mark.slow
