@@ -28,7 +28,7 @@ CONVERTED = {
     ("°C", -223.15): "temp_K|ambient_kelvin",
     ("V", 0.05): "Max CP mV|cell_mv|CELL_MV|cellMv|cell-millivolts|Cell 1 mV|U/mV|Cell1mV|HVmV",
     ("m/s", 50 / 3.6): "speedkmh|SPEEDKPH|gpsspeedkmph",
-    ("rad/s", 50 * math.pi / 180): "yawRateDegPerSec",
+    ("rad/s", 50 * math.pi / 180): "yawRateDegPerSec|yaw_degps",
     ("mV", 50_000): "Cell 1 V|pack_v|Pack Volts",
     ("A", 0.05): "leak_mA|current_ma",
     ("mA", 50_000): "current_A|Pack Amps|I_a",
@@ -49,7 +49,6 @@ CONVERTED = {
     ("kPa", 5000): "boost_bar",
     ("kPa", 50 * 6.894757): "boost_psig",
     ("kg", 50_000): "load_tonnes",
-    ("rad/s", 50 * math.pi / 180): "yaw_degps",
     ("l/h", 3000): "flow_l_min|Flow l/min",
 }
 
