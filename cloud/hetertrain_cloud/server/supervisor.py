@@ -257,11 +257,12 @@ class Supervisor:
             self._end(name)
             self._roll_back(job)
         process = self._process(name)
-        if process is not None and process.poll() == 0 and (reason := _exit_reason(process)):
+        code = None if process is None else process.poll()
+        if process is not None and code == 0 and (reason := _exit_reason(process)):
             self._note(job, "completed", reason)
             self._end(name)
             return
-        self._keep_job(job, name, moment)
+        self._keep_job(job, name, moment, has_ended=code is not None)
 
     def _is_stopping(self, job: Job, name: str, moment: float) -> bool:
         """End the aggregator of a job that needs none, and tell whether that is under way."""
@@ -280,9 +281,10 @@ class Supervisor:
             self._stops[name] = JobStop(self._settings.jobs_directory / job.name, child, moment)
         return not self._stops[name].poll(moment, repair)
 
-    def _keep_job(self, job: Job, name: str, moment: float) -> None:
+    def _keep_job(self, job: Job, name: str, moment: float, *, has_ended: bool = True) -> None:
         """Have a job's aggregator run with the job's options: to train, or else only until it has
-        carried the models over to new code.
+        carried the models over to new code. Unless it ``has_ended`` already, its end is left to the
+        next poll, which can tell a completed job from a failure.
         """
         try:
             settings = self._aggregator_settings(job)
@@ -309,7 +311,8 @@ class Supervisor:
             self._exclusions.update(job.name, is_starting=process is None)
         except StoreError as error:  # The aggregator says what is wrong with its disk.
             self._log.error("exclusions_not_written", job=job.name, error=str(error))
-        if failure := self._keep(name, moment, run_aggregator, settings):
+        is_due = process is None or has_ended
+        if is_due and (failure := self._keep(name, moment, run_aggregator, settings)):
             self._note_failure(job, failure, job.restarts + 1)
         elif job.trains and self._process(name) and not self._still_fails(job, name):
             # Reset the state after a restart, so that the job is not reported as silent.

@@ -58,6 +58,18 @@ def test_a_completed_job_gets_its_final_model_too(cloud):
     assert (cloud.started[1].argument["trains"], cloud.job().state) == (False, "completed")
 
 
+def test_an_aggregator_that_completes_during_a_poll_has_not_failed(cloud, monkeypatch):
+    def complete(*_arguments, **_options):
+        cloud.started[0].fail("reached max_versions (3)", 0)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(cloud.supervisor._exclusions, "update", complete)
+        cloud.poll()
+    assert cloud.job().state == "running"
+    cloud.poll()
+    assert cloud.job().state == "completed"
+
+
 def test_a_job_stops_with_a_reason_if_no_attempt_succeeds(cloud):
     cloud.order("stop")
     for count in range(20):
