@@ -7,12 +7,12 @@ import tomllib
 from typing import Any
 
 KEY_CHARACTERS_MAX, DEPTH_MAX = 256, 32
-_STRING = r"""(?:"(?:[^"\\\n]|\\.)*+"?|'[^'\n]*+'?)"""
+_STRING = r"""(?:"(?>[^"\\\n]|\\.)*+"?|'[^'\n]*+'?)"""
 _PART = rf"(?:[\w-]++|{_STRING})"
 _TOKEN = re.compile(
-    r'#.*|"""(?:[^"\\]|\\[\s\S]|"(?!""))*+"{0,5}'
-    r"|'''(?:[^']|'(?!''))*+'{0,5}"
-    rf"|(?P<header>^\[\[?[ \t]*+)?(?P<key>{_PART}(?P<dots>[ \t]*+\.[ \t]*+{_PART})*+)"
+    r'#.*|"""(?>[^"\\]|\\[\s\S]|"(?!""))*+"{0,5}'
+    r"|'''(?>[^']|'(?!''))*+'{0,5}"
+    rf"|(?P<header>^\[\[?[ \t]*+)?(?P<key>{_PART}(?>(?P<dots>[ \t]*+\.[ \t]*+{_PART}))*+)"
     r"(?P<equals>[ \t]*+=)?",
     re.MULTILINE,
 )

@@ -36,7 +36,11 @@ from hetertrain.core.tiers import TIERS
 from hetertrain.errors import FrameError, PayloadError
 from hetertrain.identity.security import Signer, Verifier, load_or_make_key
 from hetertrain.ota import difference, packages
-from hetertrain.wire import signing, topics
+from hetertrain.wire import (
+    renewal,  # noqa: F401  # It registers its kinds of frames.
+    signing,
+    topics,
+)
 from hetertrain.wire.planes import segments_of
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_tools.reference.messages import SPOKEN
