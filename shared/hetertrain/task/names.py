@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from numbers import Integral
 from typing import TYPE_CHECKING
 
 from hetertrain.errors import TaskError
@@ -97,6 +98,10 @@ def declared_names(task: Task | OldModel) -> Names:
 
 
 def _names(attribute: str, given: object) -> tuple[str, ...]:
+    if given is None or isinstance(given, Integral):  # A task may keep a count under this name.
+        return ()
+    if isinstance(given, Sequence) and all(isinstance(each, Integral) for each in given):
+        given = [*map(str, given)] or ()  # Such as the numbers of a data set's categories.
     if isinstance(given, str) or not isinstance(given, Sequence):
         problem = f"must be a list of names in the model's order, not a {type(given).__name__}"
     elif not all(isinstance(name, str) and name for name in given):

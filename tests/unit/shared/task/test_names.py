@@ -22,10 +22,18 @@ def test_a_signal_task_names_its_signals_by_itself():
         ("Speed", (), "input_signals must be a list"),
         ({"Speed": 1}, (), "a text as each unit"),
         ((), {"calm", "hasty"}, "output_classes must be a list"),
-        ((), (0, 1), "as each name"),
+        ((), ("calm", ""), "as each name"),
         ((), ("calm", "calm"), "a name twice"),
     ],
 )
 def test_names_without_a_clear_order_are_refused(signals, classes, problem):
     with pytest.raises(TaskError, match=problem):
         declared_names(SimpleNamespace(input_signals=signals, output_classes=classes))
+
+
+def test_a_count_declares_nothing_and_numbers_are_names():
+    assert declared_names(SimpleNamespace(input_signals=None, output_classes=10)) == Names()
+    assert declared_names(SimpleNamespace(input_signals=6, output_classes=[3, 7])).classes == (
+        "3",
+        "7",
+    )
