@@ -17,7 +17,6 @@ from hetertrain.ota.fit_file import FitFile
 from hetertrain.ota.interface import Interface
 from hetertrain.ota.released import reads_manifests
 
-GUESSED = {"feeds", "reads"}
 KINDS_MAX = 8
 """With more kinds of calls, an application is taken to adapt its inputs to the model."""
 
@@ -35,6 +34,13 @@ class Declaring:
         """By the inputs' names and ranks. It is replaced whole, since another thread reads it."""
         self._last: object = None
         self._is_written = False
+        self.is_sure = False
+        """Whether the calls are typical: the model has answered one, or keeps failing on them."""
+
+    @property
+    def follows_manifests(self) -> bool:
+        """Whether the application may take the meaning of outputs from the active release."""
+        return self._given is not None or reads_manifests(self._folder)
 
     def note(self, shapes: Mapping[str, Shape]) -> None:
         """Take the shapes of one call's inputs. An axis whose length has varied is free."""
@@ -42,7 +48,7 @@ class Declaring:
             return
         self._last = shapes
         # The runner resizes a state itself, and no axes stand for any shape.
-        shapes = {name: () if name in self._fed_back else each for name, each in shapes.items()}
+        shapes = {str(n): () if n in self._fed_back else each for n, each in shapes.items()}
         kind = frozenset((name, len(each)) for name, each in shapes.items())
         known = self._feeds.get(kind, shapes)
         merged: dict[str, Shape] = {
@@ -53,22 +59,23 @@ class Declaring:
 
     def write(self, warn: Callable[[str, object], None]) -> None:
         """Bring the file up to date. Call this before writing reports, and about once a second."""
+        is_sure = self.is_sure
         try:
             if self._given is not None and not self._is_written:
                 self._is_written = self._file.write(self._given)
-            elif self._given is None and (objects := self._guess()):
-                self._is_written = self._file.write(objects)
+            elif self._given is None and (objects := self._guess(is_sure=is_sure)):
+                self._is_written = self._file.write(objects) and is_sure
         except (OSError, StoreError) as error:
             warn("interfaces_not_declared", error)
 
-    def _guess(self) -> list[Interface]:
+    def _guess(self, *, is_sure: bool) -> list[Interface]:
         """Return what to declare; empty if the file is to stay as it is."""
-        feeds, found = self._feeds, self._file.read().objects or ()
-        if not (feeds and all(each and each.keys() <= GUESSED for each in found)):
+        feeds, found = self._feeds, self._file.read()
+        if not feeds or (found.objects and not found.is_guess):
             return []
         reads: dict[str, Any] = {"reads": self._reads}
         adapts = len(feeds) > KINDS_MAX or reads_manifests(self._folder)
         own = [reads] if adapts else [{"feeds": each} | reads for each in feeds.values()]
-        # The first list replaces an earlier application's. Later ones keep those of other runners.
-        kept = list(found) if self._is_written else []
+        # The first sure list replaces an earlier application's. Later ones keep other runners'.
+        kept = () if is_sure and not self._is_written else found.objects or ()
         return [*kept, *(each for each in own if each not in kept)][-OBJECTS_MAX:]

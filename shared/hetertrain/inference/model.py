@@ -38,6 +38,13 @@ def declared_input(release: Released | Shadow) -> SignalInput:
         raise SettingsError(f"{what} declares an input that needs newer software") from error
 
 
+def moves_classes(one: Released, other: Shadow) -> bool:
+    """Tell whether a class has different indices in two releases. A digest of a list hides it."""
+    lists = [(each.manifest.get("interface") or {}).get("classes") for each in (one, other)]
+    ours, theirs = (each if isinstance(each, list) else [] for each in lists)
+    return any(name in theirs and theirs.index(name) != at for at, name in enumerate(ours))
+
+
 class Model:
     """A release's graph in this process."""
 

@@ -26,7 +26,7 @@ from hetertrain.inference.error_reports import ErrorReports, Subject
 from hetertrain.inference.feedback import Feedback
 from hetertrain.inference.interface import UNNAMED, Arrays, as_arrays, copied, is_finite
 from hetertrain.inference.losses import Loss
-from hetertrain.inference.model import ActiveModel, Model, declared_input, target_of
+from hetertrain.inference.model import ActiveModel, Model, declared_input, moves_classes, target_of
 from hetertrain.inference.observer import Observer
 from hetertrain.inference.pending import Entry, Pending
 from hetertrain.inference.pending_file import PendingFile
@@ -285,6 +285,7 @@ class ModelRunner:
         if self._sequences:
             inputs = self._sequences.fitted(model, inputs)
         prediction = model.predict(time.time(), inputs)
+        self._active.declaring.is_sure |= bool(prediction.outputs) or model.is_broken
         if not prediction.outputs:
             if not (model.failure or all(map(is_finite, inputs.values()))):  # A sensor's fault.
                 return self._unkept(key, replace(prediction, reason="an input is not finite"))
@@ -375,6 +376,8 @@ class ModelRunner:
                 has_signals = release.manifest.get("input") or shadow.manifest.get("input")
                 if has_signals and declared_input(shadow) != declared_input(release):
                     raise SettingsError("the two models declare different signals")
+                if self._active.declaring.follows_manifests and moves_classes(release, shadow):
+                    raise SettingsError("the two models number their classes differently")
                 self._second, self._subject = shadow, Subject.of(release, shadow, model.output)
                 if is_wanted(release, shadow):
                     names = self._active.compared(model)

@@ -43,6 +43,12 @@ class Accepted:
     """What is wrong with its file. The text quotes none of the file's values."""
     _known: dict[str, str] = field(default_factory=dict, compare=False, repr=False)
 
+    @property
+    def is_guess(self) -> bool:
+        """Whether the list describes only calls, as that of a runner without ``interfaces``."""
+        guessed = [each and each.keys() <= {"feeds", "reads"} for each in self.objects or ()]
+        return bool(guessed) and all(guessed)
+
     @classmethod
     def parse(cls, content: bytes) -> Accepted:
         """Read the file's bytes. An empty file declares nothing."""

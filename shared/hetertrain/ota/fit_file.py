@@ -78,6 +78,11 @@ class FitFile:
             os.fsync(file.fileno())
         return True
 
+    def forget_guess(self) -> None:
+        """Empty a runner's list. One that still runs writes it again. Raises ``OSError``."""
+        if self.read().is_guess:
+            os.truncate(self._path, 0)
+
     def _has_folder(self) -> bool:
         folder = self._path.parent
         with suppress(FileNotFoundError):

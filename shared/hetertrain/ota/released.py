@@ -342,10 +342,13 @@ def release(
     require_linux("hetertrain.release", MACOS)
     accepted = checked_interfaces(interfaces)
     place = (releases_folder(job, config) if folder is None else Path(folder)).absolute() / job
+    is_first = place not in _asked
     _asked.add(place)
     try:
         if accepted.objects is not None:
             FitFile(place).write(accepted.objects)
+        elif is_first:  # The application that has used a runner may have been replaced.
+            FitFile(place).forget_guess()
     except (OSError, StoreError) as error:  # A full disk must not cost the application its model.
         logging.getLogger("hetertrain").warning("interfaces not declared: %s", error)
     found = find_release(place)

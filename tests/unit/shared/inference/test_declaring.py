@@ -9,6 +9,7 @@ import pytest
 import hetertrain
 from hetertrain.errors import SettingsError
 from hetertrain.ota.signature import read_signature
+from hetertrain.ota.standing import ReasonCode
 from hetertrain_lab.bench.cost.inference import linear_graph
 from tests.support.nodes.car import Car
 from tests.support.nodes.releases import make_release, whole_number
@@ -17,13 +18,13 @@ CALM, BOTH = ["calm"], ["calm", "hasty"]
 
 
 class Application(Car):
-    def offer(self, width, classes=CALM):
+    def offer(self, width, classes=CALM, watch="mae <= 1 for 1h"):
         """Offer a model that takes windows of this many rows; return its state."""
         graph = linear_graph(np.ones((width, 1)))
         (file := self.store.with_name("graph")).write_bytes(graph)
         interface = {"classes": classes} | read_signature(file)
         name, release, _ = make_release(
-            self.store, self.number + 1, "mae <= 1 for 1h", graph=graph, interface=interface
+            self.store, self.number + 1, watch, graph=graph, interface=interface
         )
         self.order(release)
         return self.look()[name]
@@ -74,7 +75,50 @@ def test_two_runners_keep_each_others_calls(car):
         first.predict(np.ones((5, 1)))
         first.flush()
         car.predict(6)
-    assert [each["feeds"][""] for each in car.declared] == [[6, 1], [5, 1]]
+    assert [each["feeds"][""] for each in car.declared] == [[5, 1], [6, 1]]
+
+
+def test_one_malformed_call_leaves_the_active_release_fit(car):
+    car.predict(5)
+    assert car.predict(0) == ["model_failed"]
+    assert not any(each.codes & ReasonCode.UNFIT for each in car.look().values())
+    assert car.offer(5).state == "in_use"
+
+
+def test_a_downgraded_application_gets_its_model_back_without_a_verdict(car):
+    car.offer(6)
+    car.predict(6)
+    car.predict(*[5] * 9)
+    assert [each.is_good for each in car.look().values()] == [None, None]
+    assert car.predict(5) == ["ok"]
+
+
+def test_an_input_whose_name_is_no_text_does_not_end_the_reports(car):
+    with car.runner() as runner:
+        assert runner.predict({b"x": np.ones((5, 1))}).status == "model_failed"
+        runner.predict(np.ones((5, 1)), key=1)
+        runner.observe(1, 5.0)
+    assert [each.reports for each in car.look().values()] == [1]
+
+
+def test_a_guess_ends_when_the_next_application_loads_its_models_itself(car):
+    car.predict(5)
+    assert car.offer(6).state == "waiting"
+    hetertrain.release("slope", folder=car.folder.parent)
+    car.look()
+    assert whole_number(car.folder) == 2
+
+
+@pytest.mark.parametrize(
+    ("classes", "interfaces", "has_pairs"),
+    [(BOTH, [{}], True), (BOTH[::-1], [{}], False), (BOTH[::-1], None, True)],
+)
+def test_no_pair_misreads_the_old_models_classes(car, classes, interfaces, has_pairs):
+    car.offer(5, classes, "mae <= 1.4 * current for 1h")
+    with car.runner(interfaces=interfaces) as runner:
+        runner.predict(np.ones((5, 1)), key=1)
+        runner.observe(1, 5.0)
+    assert ("candidate" in (car.folder / "reports").read_text()) is has_pairs
 
 
 def test_an_applications_own_list_decides_and_outlasts_a_guess(car):
