@@ -68,7 +68,7 @@ class Promotion(Body):
 class Retry(Body):
     """Who has last offered a release again to the vehicles that had rolled it back."""
 
-    number: int = Field(description="counted from 1; each gives a vehicle one more trial")
+    number: int = Field(description="each greater one gives a vehicle one more trial")
     by: str
     at: str
     frame: str = Field("", exclude=True)  # Only vehicles need it.

@@ -48,6 +48,8 @@ class Rollout:
     """Equal for releases with the same interface."""
     retry: tuple[int, bytes] | None = None
     """The entry of ``Alternatives.retries``, once a publisher has offered it again."""
+    retried_at: float = 0.0
+    """When that was, in seconds since 1970."""
 
     @property
     def rule(self) -> WatchRule | None:

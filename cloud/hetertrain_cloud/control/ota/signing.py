@@ -46,7 +46,9 @@ class NewRetry(Body):
     the number, a line feed and the manifest.
     """
 
-    number: int = Field(ge=1, description="one more than that of `origin.retry`; the first is 1")
+    number: int = Field(
+        ge=1, lt=1 << 53, description="greater than any before, such as the seconds since 1970"
+    )
     publisher: Name
     publishers: Base64Bytes = Field(
         strict=False, description="the frame of the list that names the publisher"

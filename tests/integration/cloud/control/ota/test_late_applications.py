@@ -110,8 +110,8 @@ def test_a_retry_gives_the_cars_that_rolled_back_one_more_trial(bench, run, erro
     late.drive(3, float("nan"))
     assert fleet.play(2, seconds=6) == [1, 2, 2, 2, 2]
     assert "hetertrain release retry slope-2" in run("release show slope-2").out
-    assert retry(1).json()["origin"]["retry"]["number"] == 1
-    assert code(retry(1)) == "changed_meanwhile"
+    assert retry(7).json()["origin"]["retry"]["number"] == 7, "a restore has lost the first six"
+    assert code(retry(7)) == "changed_meanwhile"
     fleet.restart()
     assert (fleet.play(), fleet.show(2)["worse"]) == ([2] * 5, 0)
     late.drive(3, error)
@@ -119,4 +119,30 @@ def test_a_retry_gives_the_cars_that_rolled_back_one_more_trial(bench, run, erro
     assert fleet.play(3, seconds=6) == [1 + is_good, 2, 2, 2, 2]
     assert fleet.show(2)["good"] == 4 + is_good
     fleet.take_back(2)
-    assert code(retry(2)) == "release_not_offered"
+    assert code(retry(8)) == "release_not_offered"
+
+
+def test_a_retry_does_not_hide_a_later_failure_of_another_car(bench):
+    fleet = Fleet(bench, 10)
+    fleet.release(interface=NEW, share=1)
+    fleet.play()
+    first, second, *_ = fleet.cars.values()
+    first.drive(3, float("nan"))
+    fleet.play()
+    assert fleet.client.post(f"{PATH}/slope-2/retry", json=retry_body(fleet.show(2), 1)).is_success
+    fleet.play()
+    bench.clock.move(seconds=60)
+    second.drive(3, float("nan"))
+    assert (fleet.play(3)[:2], fleet.show(2)["worse"]) == ([2, 1], 1)
+
+
+def test_a_class_name_stays_text_in_a_terminal(bench, run):
+    fleet = Fleet(bench, 1)
+    fleet.update(slice(1), OLD)
+    fleet.release(interface={"classes": ["calm", "\x1b[2J[red]\nmüde"]}, share=1)
+    fleet.play(2)
+    for command in ("release show slope-2", "release vehicles slope-2", "alerts"):
+        printed = run(command).out
+        assert "[red]" in printed
+        assert "\x1b" not in printed
+        assert "\nmüde" not in printed
