@@ -34,6 +34,9 @@ CROWD_SHARE = 1 / 8
 """Unrelated nodes that are more than this share of the fleet hold the others back."""
 RELATED_AGREEMENT_MIN = 0.01
 """A harmful node with less agreement than this is faulty beyond doubt."""
+CONTRARY_AGREEMENT = -0.3
+"""A node at or below this contradicts the fleet, and gets no time to be learnt. The model would
+learn the fault for its kind of vehicle, and the sound ones of that kind would then seem faulty."""
 LEARNING_SPANS = 3
 """For this many spans, a node whose error falls may raise the others' by less than double."""
 TRIAL_ROUNDS = 2
@@ -81,9 +84,8 @@ class Harm:
     def _verdict(self, node: str, version: int, share: float) -> Suspect:
         suspect, evidence = self.suspects[node], self.suspects[node].evidence
         has_weight, is_new = share >= WEIGHT_SHARE_MIN, suspect.trial == "none"
-        has_had_time = (
-            evidence.is_stuck or suspect.is_stalled or suspect.num_spans >= LEARNING_SPANS
-        )
+        gets_time = not evidence.is_stuck and (evidence.agreement or 0) > CONTRARY_AGREEMENT
+        has_had_time = not gets_time or suspect.is_stalled or suspect.num_spans >= LEARNING_SPANS
         ratio, _ = self._worst(version, [node])
         is_harmful = ratio >= (CHANGE_FACTOR if has_weight and has_had_time else HARM_FACTOR)
         may_hinder = share > CROWD_SHARE or (has_weight and evidence.is_gross)

@@ -102,6 +102,12 @@ def test_an_unrelated_node_is_suspended_only_while_the_others_may_suffer(errors,
     assert verdict(errors, **given) == wanted
 
 
+@pytest.mark.parametrize(("agreement", "wanted"), [(-0.6, "trial"), (-0.1, "trains")])
+def test_the_model_gets_no_time_to_learn_a_contrary_node(agreement, wanted):
+    evidence = replace(EVIDENCE, agreement=agreement)
+    assert verdict(FALLING, evidence=evidence, is_stalled=False) == wanted
+
+
 @pytest.mark.parametrize(("doubted", "best"), [((), NEWEST), (("car-0", "car-1"), BEST)])
 def test_nodes_that_may_be_faulty_have_no_say_in_the_best_version(doubted, best):
     found = {BEST: results(9, 9, 1, 1, 1), NEWEST: results(1, 1, 1.1, 1.1, 1.1)}
