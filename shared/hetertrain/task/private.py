@@ -21,6 +21,7 @@ import numpy as np
 from hetertrain.core.layout import Array, ParameterLayout, Role
 from hetertrain.errors import TaskError
 from hetertrain.task.interface import Node, Step, Task
+from hetertrain.task.pretrained import build_watched
 from hetertrain.task.tensors import COMPILED, build_model, freeze, layout_of, read_tensors
 from hetertrain.text import first_of
 
@@ -126,7 +127,7 @@ def examine(task: Task, sample: Node | None = None) -> Suitability:
         LayoutError, TaskError: the model is unusable, or the sample has no batch. The task's own
             exceptions pass.
     """
-    model, loaded = _build_watched(task)
+    model, loaded = build_watched(task)
     layout, (modules, declared) = layout_of(task, model), freeze(task, model)
     layout = with_frozen(layout, task, model)
     found = Suitability(frozen=tuple(sorted(layout.frozen)))
@@ -178,26 +179,6 @@ def weight_rms(layout: ParameterLayout, tensors: Mapping[str, Array]) -> float:
     """Return the root mean square of the weights that a private job trains, or 0 if it has none."""
     weights = layout.flatten(tensors)[0][~layout.untrained()].astype(np.float64)
     return math.sqrt(np.square(weights).sum() / max(len(weights), 1))
-
-
-def _build_watched(task: Task) -> tuple[nn.Module, set[int]]:
-    """Build a task's model. Return it with the ids of the parameters that got stored weights."""
-    from torch import nn
-
-    load, loaded = nn.Module._load_from_state_dict, list[Any]()
-
-    def watched(module: nn.Module, state: Any, prefix: str, *others: Any, **named: Any) -> None:
-        load(module, state, prefix, *others, **named)
-        loaded.extend(p for n, p in module.named_parameters(recurse=False) if prefix + n in state)
-
-    nn.Module._load_from_state_dict = watched  # type: ignore[method-assign, assignment]
-    try:
-        model = build_model(task, None)
-    finally:
-        nn.Module._load_from_state_dict = load  # type: ignore[method-assign]
-    for module in model.modules():  # Hugging Face assigns weights itself, and names their source.
-        loaded += module.parameters() if getattr(module, "name_or_path", "") else ()
-    return model, set(map(id, loaded))
 
 
 def examine_layout(layout: ParameterLayout | None, why: str) -> Suitability:

@@ -17,8 +17,13 @@ REFERENCE = "tests.support.tasks.faulty_cars:FaultyCars"
 def layer(weights=None, *, is_frozen=False):
     made = nn.Linear(4, 4)
     if weights is not None:
-        made.weight.data = weights.clone()
+        made.load_state_dict({"weight": weights}, strict=False)
     return made.requires_grad_(not is_frozen)
+
+
+def seeded():
+    torch.manual_seed(0)
+    return [layer()]
 
 
 LOADED, ZEROS = torch.arange(16.0).reshape(4, 4), torch.zeros(4, 4)
@@ -27,6 +32,7 @@ MODELS = {
     "a head of zeros": (lambda: [layer(), layer(ZEROS)], Start.RANDOM),
     "a frozen backbone": (lambda: [layer(LOADED, is_frozen=True), layer()], Start.RANDOM),
     "loaded": (lambda: [layer(LOADED), nn.LayerNorm(4)], Start.TRAINED),
+    "a seed of its own": (seeded, Start.PARTLY_TRAINED),
     "a new head": (lambda: [layer(LOADED), layer()], Start.PARTLY_TRAINED),
     "an adapter": (
         lambda: [layer(LOADED, is_frozen=True), layer(), layer(ZEROS)],
