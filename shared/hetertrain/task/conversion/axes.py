@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import torch
@@ -17,6 +17,7 @@ from hetertrain.text import first_of
 Kind = Literal["signals", "classes", "units"]
 ATTRIBUTES = {"signals": "input_signals", "classes": "output_classes"}
 NAMES_SHOWN = 6
+OWN_CONVERSION = f"Convert it in {HOOK}, and set the old model's names there to the new ones"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,11 @@ class Move:
     def removed(self) -> list[int]:
         """The old positions that have no new one."""
         return sorted(set(range(self.old_length)) - set(self.sources))
+
+    @property
+    def is_appended(self) -> bool:
+        """Whether all old entries keep their places."""
+        return self.sources[: self.old_length] == tuple(range(self.old_length))
 
     def forward(self, old: Tensor, axis: int) -> Tensor:
         """Put old entries in their new places, with zeros for the new ones."""
@@ -88,6 +94,8 @@ class AxisSearch:
     """The search for the axes of signals and classes in one pair of models."""
 
     def __init__(self, probe: Probe, old: Tensors, before: Names, now: Names) -> None:
+        if now.classes == now.signals and not before.classes:  # An autoencoder names its outputs.
+            before = replace(before, classes=before.signals)
         self._probe, self._old, self._before, self._now = probe, old, before, now
         self._changed = changed_axes(old, probe.built)
         self._moves = Moves()
@@ -128,7 +136,8 @@ class AxisSearch:
         exact = [site for site in sites if site.length == len(now)]
         found = {site: axes for site in exact if (axes := self._fitting(site, move))}
         if len(before) == len(now) and len({frozenset(each) for each in found.values()}) > 1:
-            raise refusal(f"several axes of the model have as many entries as it has {kind}")
+            problem = f"several axes of the model have as many entries as it has {kind}"
+            raise refusal(problem, OWN_CONVERSION)
         for site in found or exact[:1]:
             self._add(found.get(site, {}), site, move)
         if not found and kind == "classes" and len(before) != len(now):
@@ -165,6 +174,7 @@ class AxisSearch:
                 and others < move.old_length
                 and (axes := self._fitting(site, move, others))
             ):
+                self._check_last(kind, axes)
                 self._add(axes, site, move)
                 listed = first_of(names[-added:], NAMES_SHOWN) or f"{added} of {site.length}"
                 self._moves.notes.append(
@@ -172,9 +182,19 @@ class AxisSearch:
                     f"{'the old model' if names else 'the task'} has no {ATTRIBUTES[kind]}"
                 )
 
+    def _check_last(self, kind: Kind, axes: Mapping[Axis, Move]) -> None:
+        """Refuse if the task builds old constants, such as the signals' means, in other places."""
+        for (name, axis), move in axes.items():
+            old, built = self._old.get(name), self._probe.built[name]
+            if old is None or old.numel() != move.old_length or built.numel() != len(move.sources):
+                continue
+            if torch.isin(old, built).all() and (old != move.back(built, axis)).any():
+                problem = f"the new {kind} are not the last, as the values of tensor {name!r} show"
+                raise refusal(problem, _name(kind))
+
     def _follow_echo(self, signals: Move, outputs: Iterable[Site]) -> None:
         """Let an output that has the input's shape follow the signals, as an autoencoder's does."""
-        if signals.sources == appended("signals", signals.old_length, len(signals.sources)).sources:
+        if signals.is_appended:
             return
         move = Move("classes", signals.sources, signals.old_length)
         places = {
@@ -182,13 +202,16 @@ class AxisSearch:
         }
         for site in outputs:
             if site.length == len(move.sources) and (axes := self._fitting(site, move)):
-                if (self._probe.outputs[site.number].shape, site.axis) not in places:
+                shape = self._probe.outputs[site.number].shape
+                # A row of unchanged length may as well have classes or targets.
+                is_row = len(shape) == 2 and site.length == move.old_length
+                if is_row or (shape, site.axis) not in places:
                     problem = "an output has one entry for each signal, and may follow them"
                     raise refusal(problem, f"Declare output_classes, or convert it in {HOOK}")
                 self._moves.tensors |= axes
                 self._moves.sites[site] = move
                 self._moves.notes[1:] = [
-                    "the output follows the signals, because it has their shape"
+                    "assumed that the output follows the signals, because it has their shape"
                 ]
 
     def _fitting(self, site: Site, move: Move, others: int = 0) -> dict[Axis, Move]:
@@ -208,23 +231,25 @@ class AxisSearch:
         for axis, each in axes.items():
             if self._moves.tensors.setdefault(axis, each).sources != each.sources:
                 problem = f"the new entries of tensor {axis[0]!r} could belong to several axes"
-                raise refusal(problem, _name(each.kind))
+                unnamed = [kind for kind in ATTRIBUTES if not getattr(self._before, kind)]
+                raise refusal(problem, _name(unnamed[0]) if unnamed else OWN_CONVERSION)
         if site and move:
             self._moves.sites[site] = move
 
     def _check(self, move: Move) -> None:
         """Refuse a named change that would leave a tensor in its old order."""
+        if move.kind == "signals" and move.is_appended:
+            return  # A layer that reads only some signals grows as a wider one, if verified.
         if not any(each.kind == move.kind for each in self._moves.tensors.values()):
             problem = f"its {move.kind} differ, but no axis of a tensor clearly follows them"
-            raise refusal(problem)
+            raise refusal(problem, OWN_CONVERSION)
         if move.old_length == len(move.sources):
             for name in sorted(
                 self._old.keys() & self._probe.built.keys() - self._probe.used.keys()
             ):
                 if move.old_length in self._old[name].shape:
-                    raise refusal(
-                        f"tensor {name!r} is not used in eval mode, and may follow the {move.kind}"
-                    )
+                    problem = f"tensor {name!r} is not used in eval mode, and may follow the"
+                    raise refusal(f"{problem} {move.kind}", OWN_CONVERSION)
 
 
 def _spread(move: Move, owners: Tensor, others: int = 0) -> Move:
@@ -264,6 +289,6 @@ def _describe(kind: Kind, before: Sequence[str], now: Sequence[str]) -> str:
     return f"{kind} matched by name: {'; '.join(parts)}"
 
 
-def _name(kind: Kind) -> str:
+def _name(kind: str) -> str:
     attribute = ATTRIBUTES[kind]
     return f"Declare {attribute} in the task, and set old.{attribute} in {HOOK} if it has none"

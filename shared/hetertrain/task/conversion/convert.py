@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -10,7 +11,7 @@ from torch import nn
 
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.task.conversion.growing import Growth
-from hetertrain.task.conversion.matching import match_tensors
+from hetertrain.task.conversion.matching import match_tensors, with_branches_moved
 from hetertrain.task.conversion.probe import probing
 from hetertrain.task.conversion.report import HOOK, Conversion, refusal
 from hetertrain.task.interface import OldModel, Task
@@ -48,6 +49,12 @@ def start_from(task: Task, model: nn.Module, layout: ParameterLayout, file: Path
         tensors, found = match.old | match.local, Conversion(outputs="all tensors fit as they are")
     elif (inputs := task.inputs()) is not None:
         with probing(model, inputs) as probe:
+            moved = with_branches_moved(probe, tensors, before.signals, now.signals)
+            if any(moved.get(name) is not each for name, each in tensors.items()):
+                match = replace(match_tensors(task, model, layout, moved), unmoved=match.old)
+                remaining = set(map(id, moved.values()))
+                match.dropped += [n for n, each in tensors.items() if id(each) not in remaining]
+                notes.append("the layers that read one signal each have moved with their signals")
             growth = Growth(task, probe, match, json.loads(metadata.get(FROZEN_KEY, "{}")))
             tensors, found = growth.run(before, now)
     elif is_changed:

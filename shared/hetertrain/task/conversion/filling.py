@@ -23,6 +23,8 @@ NOISE_SHARE = 0.01
 """This share of their fresh values tells entries apart that would otherwise be equal."""
 UNCHANGED = 1e-6
 """Outputs that differ by less than this share are the same."""
+DIRECTIONS = ("weight.original1", "weight_v")
+"""Weight normalisation divides each row of these tensors by its length, which must not be 0."""
 
 
 def place(
@@ -42,8 +44,9 @@ def place(
             found[name] = move.forward(found[name], axis)
         is_vector = sum(length > 1 for length in built[name].shape) < 2
         is_matrix = old[name].dim() > 1 and (not is_vector or "weight" in name)
-        for axis, move in () if name in weights and is_matrix else own:
-            found[name] = _with_fresh(found[name], built[name], axis, move)
+        for axis, move in own:
+            if not (name in weights and is_matrix) or (axis == 0 and name.endswith(DIRECTIONS)):
+                found[name] = _with_fresh(found[name], built[name], axis, move)
     return found
 
 

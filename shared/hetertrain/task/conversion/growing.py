@@ -11,7 +11,7 @@ from torch import Tensor
 from hetertrain.core.batch_norm.layers import FIXED
 from hetertrain.core.description import Fingerprint, differing, fingerprint
 from hetertrain.task.conversion import comparing, filling, widths
-from hetertrain.task.conversion.axes import AxisSearch, Move, Moves, changed_axes
+from hetertrain.task.conversion.axes import OWN_CONVERSION, AxisSearch, Move, Moves, changed_axes
 from hetertrain.task.conversion.matching import Match
 from hetertrain.task.conversion.probe import STATISTICS, Axis, Probe, Tensors
 from hetertrain.task.conversion.report import HOOK, NAMES_SHOWN, Conversion, refusal
@@ -107,10 +107,11 @@ class Growth:
             if self._agrees(each):
                 return each
         name, _ = min(alike.keys() - moves.tensors.keys())
-        raise refusal(f"the outputs change with the new order, which tensor {name!r} may follow")
+        problem = f"the outputs change with the new order, which tensor {name!r} may follow"
+        raise refusal(problem, OWN_CONVERSION)
 
     def _agrees(self, moves: Moves) -> bool:
-        probe, old = self._probe, self._match.old
+        probe, old = self._probe, self._match.unmoved or self._match.old
         numbers = range(len(probe.outputs))
         found = comparing.difference(probe, old, self._placed(moves), moves, numbers)
         return found is not None and found <= comparing.TOLERANCE
@@ -144,19 +145,26 @@ class Growth:
             return False, "not compared, because the model has new layers"
         if names := self._other_frozen(tensors):
             return False, f"not the same, because the task builds another {', '.join(names)}"
-        found = comparing.difference(probe, match.old, tensors, moves, self._comparable)
+        old = match.unmoved or match.old
+        found = comparing.difference(probe, old, tensors, moves, self._comparable)
         if found is None:
             return False, "not compared, because the task's code cannot run with the old shapes"
         if found <= comparing.TOLERANCE:
             text = "verified: old inputs give the old outputs"
             if any(move.kind == "signals" and move.removed for move in moves.tensors.values()):
                 text += ", apart from the effect of the removed signals"
+            first = (tensors, probe.draws[0])
+            if any(map(comparing.gap, probe.run(*first), probe.run(*first, moves.class_counts))):
+                text += ", before the softmax"
+            if any(note.startswith("assumed") for note in moves.notes):
+                text += ", if the assumptions above hold"
             return True, text
         if moves.tensors and not match.is_resized:
             return False, "not compared, because the task's code itself depends on the order"
         return False, (
             f"not the same: on random inputs they differ by up to {100 * found:,.2f} % of the "
-            "largest, as they do where a model normalises or averages across the new entries"
+            "largest, as they do where a model normalises or averages across the new entries, or "
+            "where its code picks a signal by its position"
         )
 
     def _other_frozen(self, tensors: Tensors) -> tuple[str, ...]:

@@ -6,7 +6,7 @@ of the later ones, so numbered layers are matched by their order and shapes.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
 from math import comb, inf, log
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from hetertrain.core.layout import ParameterLayout, Role, matches
-from hetertrain.task.conversion.probe import Tensors
+from hetertrain.task.conversion.probe import Probe, Tensors
 from hetertrain.task.conversion.report import HOOK, NAMES_SHOWN, refusal
 from hetertrain.task.interface import Task
 from hetertrain.task.tensors import is_plain, state_of
@@ -35,6 +35,8 @@ class Match:
     weights: set[str]
     """The names of its shared parameters."""
     old: dict[str, Tensor] = field(default_factory=dict)
+    unmoved: dict[str, Tensor] = field(default_factory=dict)
+    """``old`` as it was before layers moved with their signals; empty if none did."""
     local: dict[str, Tensor] = field(default_factory=dict)
     """The old tensors that each node builds for itself, which ``old`` lacks."""
     new: tuple[str, ...] = ()
@@ -91,6 +93,35 @@ def match_tensors(task: Task, model: nn.Module, layout: ParameterLayout, old: Te
     if moved := [f"{given} to {name}" for given, name in names.items() if name not in ("", given)]:
         match.notes.append(f"renumbered {first_of(moved, NAMES_SHOWN)}")
     return match
+
+
+def with_branches_moved(
+    probe: Probe, old: Tensors, before: Sequence[str], now: Sequence[str]
+) -> dict[str, Tensor]:
+    """Renumber the old layers of each list that has one layer for each signal, by their names.
+
+    ``before`` and ``now`` are the old and the new signals. A removed signal's layer is left out.
+    """
+    found = dict(old)
+    for prefix in {each for name in probe.built for each in _containers(name)}:
+        numbers = [sorted(_layers(each, prefix)) for each in (old, probe.built)]
+        if numbers != [list(range(len(each))) for each in (before, now)]:
+            continue
+        if not any(
+            all(
+                _layers({n: probe.built[n] for n in probe.reading(site, i)}, prefix).keys() == {i}
+                for i in range(len(now))
+            )
+            for site in probe.sites(is_input=True)
+            if site.length == len(now)
+        ):
+            continue
+        own = {name: found.pop(name) for name in old if prefix in _containers(name)}
+        for name, each in own.items():
+            number, _, rest = name.removeprefix(prefix).partition(".")
+            if (signal := before[int(number)]) in now:
+                found[f"{prefix}{now.index(signal)}.{rest}"] = each
+    return found
 
 
 def _check_pair(name: str, old: Tensor, new: Tensor) -> None:

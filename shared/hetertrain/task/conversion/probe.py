@@ -137,6 +137,11 @@ class Probe:
                     found[statistic, axis] = owners
         return found
 
+    def reading(self, site: Site, position: int) -> set[str]:
+        """Name the tensors that multiply something computed from one position of an input."""
+        found = self._readers(site, torch.tensor([position]))
+        return {name for name, each in found.items() if each.isnan().any()}
+
     def _readers(self, site: Site, marked: Tensor) -> Tensors:
         """Return gradients that are NaN where a tensor multiplies one of the marked inputs."""
         leaves, inputs = self._leaves(self.built), list(self.draws[0])
@@ -222,6 +227,8 @@ class _Watch(TorchFunctionMode):
             )
         if self._is_open and args and name == "nan_to_num":
             return torch.where(args[0].isnan(), args[0], func(*args, **kwargs))
+        if self._is_open and name == "_weight_norm":  # The norm would spread NaN along each row.
+            return args[0] * args[1]
         if name in ("softmax", "log_softmax") and args:
             dim = args[1] if len(args) > 1 else kwargs.get("dim")
             if args[0].shape[-1 if dim is None else dim] in self._logits:

@@ -6,6 +6,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 from torch import nn
+from torch.nn.utils import parametrizations
 
 from hetertrain import load_model
 from hetertrain.core.aggregation.bound import Start
@@ -118,6 +119,7 @@ def test_without_old_names_new_entries_are_the_last_and_none_wins(kind, is_named
 
     assert_same(old, new, **now)
     assert found.is_verified
+    assert found.outputs.endswith("if the assumptions above hold")
     assert [text.split(" are")[0] for text in found.notes] == [
         "assumed that the new signals",
         "assumed that the new classes",
@@ -148,6 +150,86 @@ def test_a_removed_signal_counts_as_its_mean(signals, file):
 
     torch.testing.assert_close(new(windows(signals)), old(at_mean))
     assert "apart from the effect of the removed signals" in found.outputs
+
+
+def test_outputs_behind_a_softmax_are_not_called_the_same(file):
+    trained(task_of(LAYERS["signals_first"]), file)
+
+    _, found = converted(task_of(LAYERS["signals_first"], classes="pqrs"), file)
+
+    assert found.outputs == "verified: old inputs give the old outputs, before the softmax"
+
+
+@pytest.mark.parametrize("norm", [parametrizations.weight_norm, nn.utils.weight_norm])
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+def test_layers_with_weight_norm_grow(norm, file):
+    def layers(s, c, w):
+        first, second = norm(nn.Linear(WINDOW * s, w)), norm(nn.Linear(w, w))
+        return nn.Flatten(), first, nn.Tanh(), second, nn.Tanh(), nn.Linear(w, c)
+
+    old = trained(task_of(layers), file)
+
+    new, found = converted(task_of(layers, **CHANGES["everything"]), file)
+
+    assert_same(old, new, **CHANGES["everything"])
+    assert found.is_verified
+    assert_all_learn(new, "xedcba")
+
+
+@pytest.mark.parametrize("signals", ["abxcde", "cabed"])
+def test_layers_of_single_signals_move_with_them(signals, file):
+    class Branches(nn.ModuleList):
+        def forward(self, x):
+            return torch.cat([layer(x[..., i]) for i, layer in enumerate(self)], 1).tanh()
+
+    def layers(s, c, _):
+        return Branches(nn.Linear(WINDOW, 2) for _ in range(s)), nn.Linear(2 * s, c)
+
+    old = trained(task_of(layers), file)
+
+    new, found = converted(task_of(layers, signals), file)
+
+    assert_same(old, new, signals)
+    assert found.is_verified == ("x" not in signals)
+    assert_all_learn(new, signals)
+    assert converted(task_of(layers, "abde"), file)[1].dropped == ("1.2.bias", "1.2.weight")
+
+
+def test_a_last_signal_joins_the_layer_that_reads_only_some_signals(file):
+    class Groups(nn.ModuleList):
+        def forward(self, x):
+            return self[0](x[:, 0, :3]) + self[1](x[:, 0, 3:])
+
+    def task(signals):
+        sizes = 3, len(signals) - 3
+        return task_of(None, signals, model=lambda _: Groups(nn.Linear(n, 3) for n in sizes))
+
+    old = trained(task("abcde"), file)
+
+    new, found = converted(task("abcdex"), file)
+
+    assert_same(old, new, "abcdex")
+    assert found.is_verified
+    with pytest.raises(TaskError, match=r"no axis of a tensor clearly follows.*set the old"):
+        converted(task("abcxde"), file)
+
+
+def test_rows_with_as_many_outputs_as_signals_are_reordered_only_by_names(file):
+    def task(signals, classes):
+        def layers(*_):
+            return nn.Linear(5, 6), nn.Tanh(), nn.Linear(6, 5)
+
+        return task_of(layers, signals, classes, inputs=lambda _: torch.zeros(2, 5))
+
+    old, rows = trained(task("abcde", ""), file), windows("edcba")[:, 0]
+    with pytest.raises(TaskError, match="Declare output_classes"):
+        converted(task("edcba", ""), file)
+
+    classifier, _ = converted(task("edcba", "pqrst"), file)
+    autoencoder, _ = converted(task("edcba", "edcba"), file)
+
+    torch.testing.assert_close(classifier(rows), old(rows.flip(1)))
+    torch.testing.assert_close(autoencoder(rows), old(rows.flip(1)).flip(1))
 
 
 def test_an_autoencoders_output_follows_its_signals(file):
@@ -337,6 +419,7 @@ UNITS = dict.fromkeys("abcde", "km/h")
 REFUSED = {
     "narrower": (CNN, {}, {"width": 4}, "has shrunk from 6 to 4"),
     "fewer unnamed": (CNN, {"is_named": False}, {"signals": "abcd"}, "Declare input_signals"),
+    "inserted unnamed": (CNN, {"is_named": False}, {"signals": "abxcde"}, "are not the last"),
     "unit": (CNN, {"input_signals": UNITS}, {"input_signals": UNITS | {"c": "m/s"}}, "'c' was in"),
     "no inputs": (CNN, {}, {"signals": "edcba", "inputs": lambda _: None}, r"inputs\(\)"),
     "frozen": (frozen_reader, {}, {"signals": "abcdex"}, "'2.weight' is frozen"),
@@ -401,7 +484,7 @@ def test_load_model_refuses_weights_for_another_order(file):
         load_model(task_of(CNN, classes="qpr"), file)
 
 
-@pytest.mark.parametrize("text", ["[", "[]", '{"signals": ["a"]}', '{"classes": 3}'])
+@pytest.mark.parametrize("text", ["[", "[]", '{"signals": ["a"]}', '{"classes": "p"}'])
 def test_malformed_names_are_a_task_error(text, file):
     save_file(trained(task_of(CNN), file).state_dict(), file, {NAMES_KEY: text})
 
