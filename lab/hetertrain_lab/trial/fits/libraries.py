@@ -7,6 +7,7 @@ numbers and divisors are doubled, codes are raised by one, and dummy columns cha
 
 from __future__ import annotations
 
+import builtins
 import sys
 from collections.abc import Callable, Iterator, KeysView
 from contextlib import ExitStack, contextmanager
@@ -121,11 +122,12 @@ def _watched(function: Any, name: str, handle: Handler, *, is_explicit: bool = F
 
 def _patch_sorted(undo: ExitStack, package: str) -> None:
     """Watch how the task's own modules sort a set, a dict's keys or a ``Counter``."""
-    watched, folder = _watched(sorted, "sorted(set(…))", _on_unique), f"{code_of(package)}/"
+    plain = builtins.sorted  # A built-in task's package includes this module.
+    watched, folder = _watched(plain, "sorted(set(…))", _on_unique), f"{code_of(package)}/"
 
     def own_sorted(values: Any, /, **options: Any) -> Any:
         is_fit = not torch.compiler.is_compiling() and isinstance(values, _DISTINCT)
-        return (watched if is_fit else sorted)(values, **options)
+        return (watched if is_fit else plain)(values, **options)
 
     for name, module in list(sys.modules.items()):
         own = getattr(module, "__dict__", {})
