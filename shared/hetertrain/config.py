@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from enum import Enum
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any, ClassVar, Generic, Literal, TypeVar, get_args, get_origin
+from typing import Any, ClassVar, Literal, get_args, get_origin
 
 from pydantic import BaseModel, ConfigDict, SecretStr, ValidationError
 from pydantic.fields import FieldInfo
@@ -53,11 +53,8 @@ class Settings(BaseModel):
         """Learn from ``load`` which values a flag, a variable or the part's own table gave."""
 
 
-S = TypeVar("S", bound=Settings)
-
-
 @dataclass(frozen=True, slots=True)
-class Loaded(Generic[S]):
+class Loaded[S: Settings]:
     """Settings, and for each field where its value came from."""
 
     settings: S
@@ -74,7 +71,9 @@ class Given:
     """About names that no part reads."""
 
 
-def load(settings_class: type[S], flags: Mapping[str, object], file: Path | None) -> Loaded[S]:
+def load[S: Settings](
+    settings_class: type[S], flags: Mapping[str, object], file: Path | None
+) -> Loaded[S]:
     """Collect and validate a part's settings.
 
     Raises:

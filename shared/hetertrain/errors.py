@@ -41,7 +41,7 @@ def _pip_advice(extra: str, *, is_pinned: bool) -> str:
 
     try:  # Installers record the origin (PEP 610).
         origin = json.loads(distribution("hetertrain").read_text("direct_url.json") or "{}")
-    except (PackageNotFoundError, ValueError):
+    except PackageNotFoundError, ValueError:
         origin = {}
     url, vcs = origin.get("url", ""), origin.get("vcs_info")
     if vcs is not None:

@@ -113,7 +113,7 @@ class _LibraryHandler(standard_logging.Handler):
         write = log.error if record.levelno >= standard_logging.ERROR else log.warning
         try:
             write("library_message", text=record.getMessage(), exc_info=record.exc_info)
-        except (TypeError, ValueError):  # Its arguments do not fit its text.
+        except TypeError, ValueError:  # Its arguments do not fit its text.
             self.handleError(record)
 
 

@@ -21,7 +21,7 @@ from functools import partial
 from multiprocessing.connection import wait
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, ClassVar
 
 from pydantic import Field, SecretStr
 
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     from hetertrain.identity.broker_search import BrokerSearch
     from hetertrain.identity.enrolment import Renewer
 
-E = TypeVar("E")
-
 
 class Stop:
     """Asks the part to end."""
@@ -61,7 +59,7 @@ CLAIM_HEARTBEATS = 2
 _CHANCE_BITS = 33
 
 
-class Mailbox(Generic[E]):
+class Mailbox[E]:
     """Events for one owner, in the order of their arrival.
 
     It holds ``MAILBOX_EVENTS_MAX`` at most: then a connection's thread waits, its socket is not
@@ -398,7 +396,7 @@ def resident_mib() -> int:
     """Return how much memory this process has, in MiB; 0: the system does not say."""
     try:
         pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0
     return round(pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20))
 

@@ -268,7 +268,7 @@ def _cheap_cells(column: Any) -> Iterable[Any]:
         return [""] * len(column)
     try:
         return list(column.cast("string").fill_null("").to_numpy(zero_copy_only=False))
-    except (ValueError, NotImplementedError):
+    except ValueError, NotImplementedError:
         return [""] * len(column)
 
 

@@ -89,7 +89,7 @@ def members(owner: type) -> Tree:
 def parameters(function: Any) -> Tree:
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return {}  # An attribute, or a constructor that Python provides.
     tree: Tree = {}
     for position, each in enumerate(signature.parameters.values()):

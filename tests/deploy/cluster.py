@@ -8,18 +8,17 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 WAIT_SECONDS = 420
 POLL_SECONDS = 2.0
-T = TypeVar("T")
 
 
 class TrialError(Exception):
     """Something is not as promised."""
 
 
-def wait_for(what: str, look: Callable[[], T | None]) -> T:
+def wait_for[T](what: str, look: Callable[[], T | None]) -> T:
     """Return the first true result of ``look``."""
     deadline = time.monotonic() + WAIT_SECONDS
     while not (found := look()):

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from hetertrain.core.frames import carries
 from hetertrain.core.messages import Assignment, NodeState
@@ -106,7 +106,6 @@ CHECK_BYTES = 1 << 16
 """And after how much traffic: a fast link could use up a reserve within a second."""
 
 
-U = TypeVar("U", bound=Uplink)
 Input = Linked | Said | Done | Answered
 
 
@@ -249,7 +248,7 @@ class Agent:
             self._renewer.start()
         self._log.info("agent_started", tier=settings.tier, is_private=self.is_private)
 
-    def _uplink(self, kind: type[U], state: NodeState, **more: Any) -> U:
+    def _uplink[U: Uplink](self, kind: type[U], state: NodeState, **more: Any) -> U:
         settings = self._settings
         return kind(
             state,

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from hetertrain.core.aggregation.bound import Start
 from hetertrain.core.aggregation.update import Checkpoint
@@ -26,8 +26,6 @@ from hetertrain.wire.server.downlink import Downlink
 from hetertrain.wire.signing import Check, Sign
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.evaluation.job import EvaluationSetup
-
-D = TypeVar("D", bound=JobDriver)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,7 +53,7 @@ class Assembly:
     heartbeat_seconds: float = HEARTBEAT_SECONDS
     recipe: Recipe = RECIPE
 
-    def plain_driver(self, kind: type[D], now: float, **changes: Any) -> D:
+    def plain_driver[D: JobDriver](self, kind: type[D], now: float, **changes: Any) -> D:
         """Recover a plain job. ``changes`` replace arguments of ``kind``, which may raise."""
         options = self.setup.options
         turns = Turns(

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from hetertrain.errors import BackupError
 from hetertrain.storage.database import LOCK_FILE
@@ -28,7 +28,6 @@ _TRANSIENT = (".tmp", "-wal", "-shm", "-journal")
 _NO_STATE = (LOCK_FILE, NEWEST_FILE, FINAL_DUE_FILE, RESERVE_FILE, "lost+found")
 Files = dict[str, tuple[IO[bytes], int]]
 """By name in the archive: the open file, and its bytes at the instant."""
-T = TypeVar("T")
 
 
 def files_in(folder: Path, prefix: str) -> dict[str, Path]:
@@ -48,7 +47,7 @@ def files_in(folder: Path, prefix: str) -> dict[str, Path]:
 
 
 @contextmanager
-def pinned(
+def pinned[T](
     what: Path, listing: Callable[[], Mapping[str, Path]], begin: Callable[[ExitStack], T]
 ) -> Iterator[tuple[Files, T]]:
     """Pin the files of ``listing``, and the databases that ``begin`` opens on the stack.

@@ -18,16 +18,15 @@ from dataclasses import fields, is_dataclass
 from datetime import datetime
 from functools import cache, partial
 from types import NoneType, UnionType
-from typing import Annotated, Any, TypeVar, Union, cast, get_args, get_origin
+from typing import Annotated, Any, Union, cast, get_args, get_origin
 
 from pydantic import BaseModel
 
-T = TypeVar("T")
 Parser = Callable[[Any], Any]
 _SENT = "_sent"
 
 
-def parse(model: type[T], value: object) -> T:
+def parse[T](model: type[T], value: object) -> T:
     """Return decoded JSON as a ``model``, which can also be a list of models."""
     kind: Any = model
     return cast(T, _parser(kind)(value))

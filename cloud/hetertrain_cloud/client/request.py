@@ -4,22 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
 
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.client.parsing import parse
 
-T_co = TypeVar("T_co", covariant=True)
-
 
 @dataclass(frozen=True)
-class Route(Generic[T_co]):
+class Route[T]:
     """An operation of the API. Call it to build a request."""
 
     method: str
     template: str
     """The path below ``/api/v1``, such as ``/jobs/{name}``."""
-    model: Callable[[], type[T_co]]
+    model: Callable[[], type[T]]
     """Returns the response's type. It is a function so that models are imported on first use."""
 
     @property
@@ -27,7 +24,7 @@ class Route(Generic[T_co]):
         """The names in the template's braces, in order."""
         return [each[1:-1] for each in self.template.split("/") if each.startswith("{")]
 
-    def __call__(self, *names: str | int, body: object = None, **query: object) -> Request[T_co]:
+    def __call__(self, *names: str | int, body: object = None, **query: object) -> Request[T]:
         """Build a request.
 
         Args:
@@ -41,18 +38,18 @@ class Route(Generic[T_co]):
 
 
 @dataclass(frozen=True)
-class Request(Generic[T_co]):
+class Request[T]:
     """A request that is ready to send."""
 
-    route: Route[T_co]
+    route: Route[T]
     path: str
     query: Mapping[str, object]
     body: object
 
-    def with_query(self, **query: object) -> Request[T_co]:
+    def with_query(self, **query: object) -> Request[T]:
         """Return a copy with further query parameters, such as the next page's cursor."""
         return replace(self, query={**self.query, **query})
 
-    def parse(self, response: object) -> T_co:
+    def parse(self, response: object) -> T:
         """Return the model of the response's decoded JSON."""
         return parse(self.route.model(), response)

@@ -114,7 +114,7 @@ def read_mark(directory: Path) -> list[str]:
     """Return a folder's mark; empty: it has none."""
     try:
         return (directory / MARK_FILE).read_text(encoding="ascii", errors="replace").split()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import httpx2
 from fastapi import FastAPI
@@ -17,8 +16,7 @@ from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from hetertrain_cloud.schemas.pages import Page
 
 TIMEOUT_SECONDS = 10.0
-T = TypeVar("T")
-Reader = Callable[..., Awaitable[Page[T]]]
+type Reader[T] = Callable[..., Awaitable[Page[T]]]
 """Reads one page of a list. Its keywords are the query: limit, cursor, filters and order."""
 
 
@@ -52,7 +50,7 @@ class ApiClient:
             timeout=TIMEOUT_SECONDS,
         )
 
-    async def send(self, request: Request[T], *, if_match: int | None = None) -> T:
+    async def send[T](self, request: Request[T], *, if_match: int | None = None) -> T:
         """Send a request, and return its response. ``if_match`` is the revision that was read.
 
         What is None or empty in its query is left out.
@@ -62,7 +60,7 @@ class ApiClient:
         """
         return request.parse(_answer(await self._ask(request, if_match)))
 
-    def reader(self, request: Request[Page[T]]) -> Reader[T]:
+    def reader[T](self, request: Request[Page[T]]) -> Reader[T]:
         """Return a function that sends a list's request with further query parameters."""
         return lambda **query: self.send(request.with_query(**query))
 
@@ -111,7 +109,7 @@ def _answer(response: httpx2.Response) -> object:
         detail = words.malformed(errors) or detail
         if response.status_code == httpx2.codes.UNAUTHORIZED:  # The API tells programs how.
             detail = "your session has expired: log in again"
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         text = f"the control plane failed ({response.status_code})"
         raise ProblemAnswer(response.status_code, "unexpected", text) from None
     raise ProblemAnswer(response.status_code, code, detail, errors)

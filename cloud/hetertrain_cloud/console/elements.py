@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from nicegui.element import Element
 from nicegui.elements.mixins.text_element import TextElement
@@ -19,7 +19,6 @@ from nicegui.elements.mixins.text_element import TextElement
 from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console.connection import keep_listeners
 
-T = TypeVar("T")
 Tone = Literal["good", "busy", "warning", "bad", "quiet"]
 Fill = Tone | Literal["empty"]
 """The colour of a part of a bar; an empty part shows the bar's track."""
@@ -252,7 +251,7 @@ def switch(label: str, options: Sequence[str], on_choose: Callable[[str], object
     return tabs
 
 
-class Region(Element, Generic[T]):
+class Region[T](Element):
     """A part of a screen that is built again when what it shows has changed. The browser keeps what
     is the same in it, so that the focus stays where it is.
     """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from nicegui.element import Element
 from nicegui.events import GenericEventArguments
@@ -14,7 +14,6 @@ from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 from hetertrain_cloud.console.elements import Handler, button, tag
 
-T = TypeVar("T", bound=BaseModel)
 ABOUT_OWN_PASSWORD = {"password_wrong": "own_password", "guesses_used_up": "own_password"}
 """Refusals that are about the field of the viewer's own password."""
 
@@ -179,7 +178,7 @@ def unlisted(count: int) -> list[tuple[str, str]]:
     return [("", f"{count:,} more {'is' if count == 1 else 'are'} not listed")] * (count > 0)
 
 
-async def send(
+async def send[T: BaseModel](
     view: Page,
     fields: Mapping[str, Field],
     request: Request[T],

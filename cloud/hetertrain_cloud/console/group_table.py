@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from hetertrain_cloud.console.list_screen import Column, Table
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.versions import Group, ResultShown
 from hetertrain_cloud.text import figure_text
 
-Row = TypeVar("Row", bound=Group | ResultShown)
 WORSE = {"text": "worse", "tone": "bad"}
 
 
@@ -43,7 +41,7 @@ def show_groups(
     return table
 
 
-def metric_columns(
+def metric_columns[Row: Group | ResultShown](
     rows: Iterable[Row],
     headline: HeadlineShown | None = None,
     earlier: Callable[[Row], Mapping[str, float]] = lambda _: {},
@@ -53,7 +51,7 @@ def metric_columns(
     return [Column(name, partial(_cell, name, earlier), "figure") for name in names]
 
 
-def _cell(
+def _cell[Row: Group | ResultShown](
     name: str, earlier: Callable[[Row], Mapping[str, float]], row: Row
 ) -> dict[str, str] | None:
     before = earlier(row).get(name)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 from nicegui.element import Element
@@ -31,19 +31,17 @@ from hetertrain_cloud.console.forms import Field
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.schemas.pages import CountedPage, Page
 
-T = TypeVar("T")
-T_contra = TypeVar("T_contra", contravariant=True)
 Options = Sequence[tuple[str, str]]
 """Values, each with its text."""
 ROWS = 50
 
 
 @dataclass(frozen=True, slots=True)
-class Column(Generic[T_contra]):
+class Column[T]:
     """A column of a table."""
 
     label: str
-    of: Callable[[T_contra], object]
+    of: Callable[[T], object]
     """Returns an item's value: JSON, or a time."""
     kind: str = "text"
     """How the browser writes it: text, code, number, bytes, seconds, date, ago (a time, or now),
@@ -55,22 +53,22 @@ class Column(Generic[T_contra]):
     phone: bool = True
     """Whether there is room for it on a phone."""
 
-    def cell(self, item: T_contra) -> object:
+    def cell(self, item: T) -> object:
         """Return an item's value as the browser takes it."""
         value = self.of(item)
         return time_as_sent(value) if isinstance(value, datetime) else value
 
 
-Columns = Sequence[Column[T]]
+type Columns[T] = Sequence[Column[T]]
 
 
 @dataclass(frozen=True, slots=True)
-class Action(Generic[T_contra]):
+class Action[T]:
     """Something that can be done to the item of a row."""
 
     label: str
-    do: Callable[[T_contra], object]
-    fits: Callable[[T_contra], bool] = lambda _: True
+    do: Callable[[T], object]
+    fits: Callable[[T], bool] = lambda _: True
     """Whether it makes sense for an item."""
     rare: bool = False
     """Rare or dangerous: it stands in a menu."""
@@ -90,7 +88,7 @@ class Filter:
     """Writes the chosen value for people."""
 
 
-class Table(Element, Generic[T], component="static/table.js"):
+class Table[T](Element, component="static/table.js"):
     """A table of items, which may be sorted, chosen and acted on."""
 
     def __init__(
@@ -260,7 +258,7 @@ class Filters:
             icon("close")
 
 
-class List(Generic[T]):
+class List[T]:
     """A list of the API, page by page."""
 
     def __init__(
@@ -381,7 +379,7 @@ class List(Generic[T]):
             empty(*self._nothing)
 
 
-def buttons(actions: Sequence[Action[T]], item: T, name: str) -> None:
+def buttons[T](actions: Sequence[Action[T]], item: T, name: str) -> None:
     """Show what can be done to an item on its own page, with a menu for what is rare."""
     fitting = [action for action in actions if action.fits(item)]
     for action in fitting:

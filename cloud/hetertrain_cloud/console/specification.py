@@ -246,7 +246,7 @@ def read_toml(text: str) -> Specification:
     found = parse_toml(text)
     try:
         json.dumps(found, allow_nan=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError("no option takes a date, a time, nan or inf") from None
     return found
 

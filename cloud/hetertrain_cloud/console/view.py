@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 from urllib.parse import urlencode
 
 import fastapi
@@ -27,7 +26,6 @@ from hetertrain_cloud.console.elements import Region, button, empty, icon, link,
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.gate import LOGIN, MOUNT, quoted_path
 
-T = TypeVar("T")
 LIVE_SECONDS = 2.0
 COUNT_SECONDS = 15.0
 THEME_COOKIE = "hetertrain_theme"
@@ -184,7 +182,7 @@ class View:
 
         ui.timer(seconds, if_connected, immediate=immediate)
 
-    async def attempt(self, change: Awaitable[T]) -> T | None:
+    async def attempt[T](self, change: Awaitable[T]) -> T | None:
         """Carry something out, and return its result. None: the API refused, and the page says why.
 
         Use ``succeeds`` for a request that has no response.

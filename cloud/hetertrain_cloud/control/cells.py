@@ -162,7 +162,7 @@ def broker_certificate(
         is_right = found.public_key() == key and normal_hosts(hosts_of(found)) == {host}
         if is_right and not authority.is_due(found, now):
             return held
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         pass  # It has none yet.
     return authority.issue_server((host,), key, now, OWN_LIFETIME, is_cell=True).pem
 

@@ -7,7 +7,6 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TypeVar
 
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
@@ -17,8 +16,6 @@ from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore, Object
 from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
 from hetertrain_cloud.store.history import JobHistory
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +41,7 @@ class Stores:
         with claim, self.database.begin() as transaction:
             yield Change(transaction, actor, self.now())
 
-    def change_urgently(self, actor: str, work: Callable[[Change], T]) -> T:
+    def change_urgently[T](self, actor: str, work: Callable[[Change], T]) -> T:
         """Make a change that a full disk must not block. ``work`` may be undone and repeated."""
 
         def attempt() -> T:

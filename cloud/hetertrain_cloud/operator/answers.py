@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from hetertrain.errors import ControlError, HetertrainError
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -33,7 +30,7 @@ def reading_answers() -> Iterator[None]:
 
 
 @reading_answers()
-def required(value: T | None) -> T:
+def required[T](value: T | None) -> T:
     """Return an optional field that the answer's state calls for, such as a shadow's comparison.
 
     Raises:

@@ -8,7 +8,7 @@ import argparse
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -30,7 +30,6 @@ ENTRIES_SHOWN = 20
 """A field of a table shows this many entries of a list; ``--json`` has all."""
 PIPED_COLUMNS = 240
 """The width of tables that go to a file."""
-M = TypeVar("M", bound=BaseModel)
 Row = Mapping[str, object]
 """A table's cells by heading; see ``print_table``."""
 Argument = tuple[tuple[str, ...], dict[str, Any]]
@@ -78,7 +77,7 @@ def _given(
     return {name: value for name, value in values.items() if value is not None}
 
 
-def call(
+def call[M: BaseModel](
     name: str,
     text: str,
     route: Route[M],
@@ -123,7 +122,7 @@ def deletion(name: str, text: str, route: Route[None], subject: Argument) -> Com
     return command(name, text, run, subject)
 
 
-def listing(
+def listing[M: BaseModel](
     name: str,
     text: str,
     route: Route[Page[M]],
@@ -155,7 +154,9 @@ def listing(
     return command(name, text, run, *arguments, is_list=True)
 
 
-def read_items(client: Client, request: Request[Page[M]], num_items: int) -> tuple[list[M], int]:
+def read_items[M: BaseModel](
+    client: Client, request: Request[Page[M]], num_items: int
+) -> tuple[list[M], int]:
     """Return a list's first items, and its length; that is 0 if the route does not count."""
     items: list[M] = []
     cursor = None

@@ -42,5 +42,5 @@ def _key(client: Client, job: str) -> str:
 def _known() -> dict[str, str]:
     try:
         return TypeAdapter(dict[str, str]).validate_json(_file().read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}

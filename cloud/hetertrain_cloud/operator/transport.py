@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 if TYPE_CHECKING:
     from hetertrain.identity.control import ControlClient
     from hetertrain_cloud.client.request import Request
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +23,7 @@ class Client:
     def __exit__(self, *_error: object) -> None:
         self.http.__exit__(None, None, None)
 
-    def send(self, request: Request[T], *, etag: str | None = None) -> T:
+    def send[T](self, request: Request[T], *, etag: str | None = None) -> T:
         """Send a request, and return its response. ``etag`` names the revision that it changes.
 
         Raises:
@@ -40,6 +38,6 @@ class Client:
         )
         return request.parse(response.json() if response.content else None)
 
-    def change(self, request: Request[T]) -> T:
+    def change[T](self, request: Request[T]) -> T:
         """Send a PUT or PATCH for the resource's current revision; see ``send``."""
         return self.send(request, etag=self.http.ask("GET", request.path).headers["ETag"])

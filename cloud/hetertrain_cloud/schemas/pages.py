@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from pydantic import BaseModel, Field
 
-T = TypeVar("T")
 
-
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     """A page of a list. Request the next one with ``cursor``."""
 
     items: list[T]
     next_cursor: str | None = Field(description="null: this is the last page")
 
 
-class CountedPage(Page[T], Generic[T]):
+class CountedPage[T](Page[T]):
     """A page of a list whose length is known."""
 
     total: int

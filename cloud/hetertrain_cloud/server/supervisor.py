@@ -437,7 +437,7 @@ def _exit_reason(process: Function) -> str:
     """Return what ``run_child`` has said of its end; empty: it was killed before it could."""
     try:
         return process.pipe.recv_bytes(4096).decode(errors="replace") if process.pipe.poll() else ""
-    except (OSError, EOFError):
+    except OSError, EOFError:
         return ""
 
 

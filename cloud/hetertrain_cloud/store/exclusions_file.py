@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -16,7 +15,6 @@ from hetertrain.storage.files import write_whole
 
 EXCLUSIONS_FILE = "exclusions.json"
 _EXCLUSIONS = TypeAdapter(Exclusions)
-T = TypeVar("T")
 
 
 def write_exclusions(directory: Path, exclusions: Exclusions) -> None:
@@ -30,7 +28,7 @@ def write_exclusions(directory: Path, exclusions: Exclusions) -> None:
     write_whole(directory / EXCLUSIONS_FILE, [text.encode()])
 
 
-class FileFollower(Generic[T]):
+class FileFollower[T]:
     """Follows a JSON file that the supervisor replaces."""
 
     def __init__(self, path: Path, adapter: TypeAdapter[T]) -> None:

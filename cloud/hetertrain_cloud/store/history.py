@@ -20,7 +20,7 @@ from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from string import Template
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -88,7 +88,6 @@ _SOURCES = {
 }
 """What ``$table`` stands for in a query: a job's own store has no rows of other jobs."""
 _LATEST = ALL
-T = TypeVar("T")
 HEADLINE_NOTE, JUDGED_NOTE, ROUNDS_NOTE = "headline", "judged from", "rounds"
 _RECORD = TypeAdapter(Record)
 _RESULT: TypeAdapter[Result] = TypeAdapter(Probed | Result)
@@ -484,7 +483,7 @@ SELECT reason, sum(count) AS count FROM $refusals WHERE {where} GROUP BY reason 
         return True
 
 
-def _parsed(adapter: TypeAdapter[T], rows: Iterable[dict[str, Any]]) -> Iterator[T]:
+def _parsed[T](adapter: TypeAdapter[T], rows: Iterable[dict[str, Any]]) -> Iterator[T]:
     """Read rows of one column; one that the disk has damaged is left out."""
     for row in rows:
         with suppress(ValueError):

@@ -11,14 +11,12 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from hetertrain.storage.full_disk import is_disk_full
 
 RESERVE_FILE, RESERVE_BYTES = "disk-reserve", 8 << 20
 PART_BYTES = 64 << 10
 """The first attempt gets this much, and each further one twice as much as the one before."""
-T = TypeVar("T")
 
 
 class Reserve:
@@ -49,7 +47,7 @@ class Reserve:
             return not (isinstance(error, BlockingIOError) or is_disk_full(error))
         return True
 
-    def insist(self, write: Callable[[], T], kept_bytes: int = 0) -> T:
+    def insist[T](self, write: Callable[[], T], kept_bytes: int = 0) -> T:
         """Call ``write``, and again with more room each time that it finds the disk full.
 
         Its last error is raised once only ``kept_bytes`` of the reserve are left.

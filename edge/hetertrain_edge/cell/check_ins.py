@@ -89,7 +89,7 @@ def saved_instructions(settings: CellSettings) -> Instructions | None:
     """Return the last instructions; None: there are none that can be read."""
     try:
         return Instructions.model_validate_json((settings.directory / FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

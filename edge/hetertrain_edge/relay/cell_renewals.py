@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.core.retry import retry_seconds
@@ -41,7 +40,6 @@ TAKE_SECONDS = 600.0
 SENT_AT_ONCE, PAUSE_SECONDS = 32, 2.0
 """The control plane answers at about this rate."""
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 30.0, 6 * 3600.0
-M = TypeVar("M", RenewalRequest, RenewalAnswer)
 
 
 @dataclass(slots=True)
@@ -168,14 +166,16 @@ class Renewals(Relay):
                 self._save(folder / oldest, b"", now)
         return renewal
 
-    def _unpack(self, kind: type[M], frame: bytes) -> M | None:
+    def _unpack[M: (RenewalRequest, RenewalAnswer)](self, kind: type[M], frame: bytes) -> M | None:
         try:
             return unpack_as(kind, frame)
         except FrameError as error:
             self._log.warning("frame_refused", reason=error.reason, detail=str(error))
             return None
 
-    def _read(self, folder: Path, kind: type[M]) -> list[tuple[str, bytes]]:
+    def _read[M: (RenewalRequest, RenewalAnswer)](
+        self, folder: Path, kind: type[M]
+    ) -> list[tuple[str, bytes]]:
         """Return the vehicles and frames in a folder, the oldest first."""
         found = []
         for path in folder.glob("[!.]*"):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import FleetClasses, FleetMoments, JobOrder
-from hetertrain.core.node.moment_share import P
 from hetertrain.storage.saved_moments import load_pooled, save_pooled
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
@@ -56,7 +55,9 @@ class PooledValues(Relay):
             self._offer(self._uplink.moments, self._downlink.moments)
             self._offer(self._uplink.classes, self._downlink.classes)
 
-    def _offer(self, pooled: P | None, server: PooledServer[P]) -> None:
+    def _offer[P: (FleetMoments, FleetClasses)](
+        self, pooled: P | None, server: PooledServer[P]
+    ) -> None:
         if pooled is not None and pooled != server.message:
             server.offer(pooled)
             save_pooled(self._driver.store, self._uplink.state, pooled)

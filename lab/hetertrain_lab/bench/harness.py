@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from math import inf, isfinite, isnan, nan
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from hetertrain.errors import HetertrainError
 from hetertrain_lab.page import Rows
@@ -27,9 +27,8 @@ from hetertrain_lab.page import Rows
 WORKERS = 2
 STOP_SECONDS = 60.0
 
-T = TypeVar("T")
 Results = dict[str, Any]
-Run = Callable[..., T]
+type Run[T] = Callable[..., T]
 Arguments = tuple[Any, ...]
 """A case is the leading arguments of a function that makes one run. A job is a case and a seed."""
 
@@ -62,7 +61,7 @@ class Bench:
     is_calibration_only: bool = False
     """Whether ``month`` measures nothing but calibration."""
 
-    def choose(self, whole: T, quick: T) -> T:
+    def choose[T](self, whole: T, quick: T) -> T:
         """Return how much of something is measured."""
         return quick if self.is_quick else whole
 
@@ -81,25 +80,25 @@ class Bench:
         directory.mkdir(parents=True)
         return directory
 
-    def run_cases(
+    def run_cases[T](
         self, function: Run[T], cases: Iterable[Arguments], seeds: Sequence[int], *rest: Any
     ) -> dict[Arguments, list[T]]:
         """Call ``function(*case, seed, *rest)`` for all; return each case's results by seed."""
         jobs = [(*case, seed) for case in cases for seed in seeds]
         return by_case(self.run_jobs(function, jobs, *rest))
 
-    def run_jobs(
+    def run_jobs[T](
         self, function: Run[T], jobs: Sequence[Arguments], *rest: Any
     ) -> dict[Arguments, T]:
         """Call ``function(*job, *rest)`` for each job; return the results in the jobs' order."""
         found = dict(self._run(function, [(*job, *rest) for job in jobs]))
         return {job: found[index] for index, job in enumerate(jobs)}
 
-    def run_all(self, function: Run[T], jobs: Sequence[Arguments]) -> Iterator[T]:
+    def run_all[T](self, function: Run[T], jobs: Sequence[Arguments]) -> Iterator[T]:
         """Call a function with each job's arguments; yield results as they come."""
         return (result for _, result in self._run(function, jobs))
 
-    def _run(self, function: Run[T], jobs: Sequence[Arguments]) -> Iterator[tuple[int, T]]:
+    def _run[T](self, function: Run[T], jobs: Sequence[Arguments]) -> Iterator[tuple[int, T]]:
         """Yield each job's index and result when it ends, and report the progress."""
         if not self.is_parallel:
             for index, job in enumerate(jobs):
@@ -127,7 +126,7 @@ def seconds_of(action: Callable[[], object], clock: Callable[[], float]) -> floa
     return clock() - began
 
 
-def by_case(found: Mapping[Arguments, T]) -> dict[Arguments, list[T]]:
+def by_case[T](found: Mapping[Arguments, T]) -> dict[Arguments, list[T]]:
     """Group the results of jobs that differ only in their last argument, the seed."""
     cases: dict[Arguments, list[T]] = {}
     for job, result in found.items():

@@ -149,7 +149,7 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
         runs=tuple(runs),
         headline=headline,
         warnings=(
-            *filter(None, map(why_no_result, runs, plans)),
+            *filter(None, map(why_no_result, runs, plans, strict=False)),
             *evaluation_warnings(headline, runs[0].summary, {}),
         ),
         dense_bytes_per_update=sum(4 * tensor.size for tensor in tensors.values()),

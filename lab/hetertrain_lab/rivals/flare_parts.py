@@ -4,10 +4,7 @@ working directories of their own.
 
 from __future__ import annotations
 
-import ast
 import json
-import sys
-import threading
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -22,16 +19,6 @@ from nvflare.widgets.widget import Widget
 
 from hetertrain_lab.rivals.learner import Floats, tensors
 from hetertrain_lab.rivals.runner import NodeOrder, PacedLearner, hand_in
-
-if sys.version_info < (3, 11, 5):
-    # FLARE's threads read NumPy's headers at once, which this Python's parser can fail at.
-    _parse, _parsing = ast.literal_eval, threading.Lock()
-
-    def _parse_alone(text: Any) -> Any:
-        with _parsing:
-            return _parse(text)
-
-    ast.literal_eval = _parse_alone  # type: ignore[assignment]
 
 
 class Model(torch.nn.ModuleList):

@@ -110,6 +110,6 @@ class GrowingFolder:
             with attributed_to(self._node.id):
                 trainer.ready()
                 trainer.step()
-        except (TaskError, TrainError):
+        except TaskError, TrainError:
             return False
         return True

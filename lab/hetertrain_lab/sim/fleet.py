@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from functools import cache
 from math import inf
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.private import PRIVATE
@@ -35,10 +34,6 @@ EVALUATIONS_MEAN = 3
 """A target is reached when the mean of this many evaluations has reached it."""
 TOTALS_SECONDS_MAX, TOTALS_MIN = 3600.0, 24
 """The time between a timeline's entries, which shrinks so that a short run has this many."""
-
-
-C = TypeVar("C", bound=Cloud)
-V = TypeVar("V", bound=Vehicle)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,7 +139,7 @@ def _last_online(schedule: Schedule, count: int, seed: str) -> list[float]:
     ]
 
 
-class Fleet(World, Generic[C, V]):
+class Fleet[C: Cloud, V: Vehicle](World):
     """All processes of a scenario, in one virtual world. A kind of job supplies its cloud, its
     vehicles and its final checks.
     """
@@ -314,7 +309,7 @@ class Fleet(World, Generic[C, V]):
     def _step(self, until: float) -> bool:
         try:
             return self.clock.step(until)
-        except (ViolationError, SettingsError, TaskError, TrainError):
+        except ViolationError, SettingsError, TaskError, TrainError:
             raise
         except (AssertionError, HetertrainError, ArithmeticError, LookupError, ValueError) as error:
             raise ViolationError(f"{type(error).__name__}: {error}") from error

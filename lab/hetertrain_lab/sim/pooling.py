@@ -134,7 +134,7 @@ def _from_loaders(
             return None
     try:
         collate(items)
-    except (RuntimeError, ValueError):  # The vehicles' examples have different shapes.
+    except RuntimeError, ValueError:  # The vehicles' examples have different shapes.
         return None
     dataset: torch_data.ConcatDataset[Any] = torch_data.ConcatDataset(
         [each.dataset for each in loaders]

@@ -12,7 +12,7 @@ import random
 from dataclasses import asdict, dataclass, fields
 from itertools import chain, cycle
 from pathlib import Path
-from typing import Annotated, Any, Self, TypeVar, get_args
+from typing import Annotated, Any, Self, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, model_validator
 
@@ -54,8 +54,6 @@ REFUSED_OPTIONS = {
     "new_run": "a simulated cloud that has lost its disk always begins a new run",
 }
 """The job options that cannot take effect in a simulation, with the reasons."""
-
-P = TypeVar("P", SyncPolicy, WeightPolicy)
 
 
 class _Part(BaseModel):
@@ -410,7 +408,7 @@ class Scenario(_Part):
         return {name: _tier(name, rate / message_scale, least) for name, rate in rates.items()}
 
 
-def _changed(preset: P, changes: dict[str, Any]) -> P:
+def _changed[P: (SyncPolicy, WeightPolicy)](preset: P, changes: dict[str, Any]) -> P:
     """Return a policy with changes, checked like one that came over the wire."""
     known = {field.name for field in fields(preset)}
     unknown = sorted(changes.keys() - known)

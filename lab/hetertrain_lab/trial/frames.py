@@ -117,7 +117,7 @@ def _write_parquet(frame: pd.DataFrame, path: Path) -> None:
             frame[name] = column.astype("UInt64")
     try:
         frame.to_parquet(path, index=False)
-    except (ValueError, TypeError, NotImplementedError, OverflowError):
+    except ValueError, TypeError, NotImplementedError, OverflowError:
         for name, column in frame.items():  # Not every error of Arrow names its column.
             try:
                 column.to_frame("column").to_parquet(index=False)

@@ -19,7 +19,7 @@ import struct
 from collections.abc import Callable, Iterable
 from dataclasses import MISSING, dataclass, field, fields
 from itertools import chain
-from typing import Annotated, Any, BinaryIO, ClassVar, TypeVar, dataclass_transform
+from typing import Annotated, Any, BinaryIO, ClassVar, dataclass_transform
 
 import msgpack
 from pydantic import GetPydanticSchema, TypeAdapter, ValidationError
@@ -52,7 +52,6 @@ class Message:
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
 
-M = TypeVar("M", bound=Message)
 RETIRED_KINDS = (33, 34)
 """The numbers of messages that no longer exist."""
 KINDS: dict[int, type[Message]] = {}
@@ -66,7 +65,7 @@ _ADAPTERS: dict[type[Message], TypeAdapter[Message]] = {}
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(field,))
-def message(kind: int, *, omits_defaults: bool = False) -> Callable[[type[M]], type[M]]:
+def message[M: Message](kind: int, *, omits_defaults: bool = False) -> Callable[[type[M]], type[M]]:
     """Make a class the message whose frames have this number: a frozen dataclass. The numbers are
     the protocol: never use one again. So are the defaults of a message that ``omits_defaults``.
     """
@@ -132,7 +131,7 @@ def header_of(message: Message) -> dict[str, Any]:
     return {name: getattr(message, name) for name in _HEADER_FIELDS[type(message)]}
 
 
-def normal(message: M) -> M:
+def normal[M: Message](message: M) -> M:
     """Return a message as its receiver will read it, without a payload."""
     read = _parse(type(message), memoryview(header_bytes(message)), None)
     assert isinstance(read, type(message)), "it was parsed as one"
@@ -181,7 +180,7 @@ def carries(frame: bytes | memoryview, message_class: type[Message]) -> bool:
     return frame[3:4] == bytes((_NUMBERS[message_class],))
 
 
-def unpack_as(
+def unpack_as[M: Message](
     message_class: type[M], frame: bytes | bytearray | memoryview, *, is_verified: bool = False
 ) -> M:
     """Read a frame that must carry a ``message_class``.
@@ -197,7 +196,7 @@ def unpack_as(
     return found
 
 
-def read_head(message_class: type[M], file: BinaryIO, size_bytes: int) -> M:
+def read_head[M: Message](message_class: type[M], file: BinaryIO, size_bytes: int) -> M:
     """Read a file that is one frame up to its payload, and return the message without that. The
     caller verifies the file's bytes.
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from hetertrain.core.aggregation.update import GROUPS_MAX
 from hetertrain.core.messages import CELL_NODES_MAX, Update
@@ -25,7 +24,6 @@ UPDATE_HEAD_BYTES = 512
 CHAIN_UPDATES_MIN = 3
 """Fewer updates have hardly built on each other, and count for more if they go up as they are."""
 
-K = TypeVar("K")
 Key = tuple[str, int]
 """An update: (node, seq)."""
 
@@ -166,7 +164,7 @@ class UpdateQueue:
             _count_down(self.bases, each.base_version)
 
 
-def _count_down(counts: Counter[K], item: K) -> None:
+def _count_down[K](counts: Counter[K], item: K) -> None:
     counts[item] -= 1
     if not counts[item]:
         del counts[item]

@@ -6,7 +6,7 @@ from array import array
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from hetertrain.csv_file.cells import Mark
 from hetertrain.csv_file.numbers import mark_of, marks_shown
@@ -14,7 +14,6 @@ from hetertrain.csv_file.summaries import Summaries
 from hetertrain.errors import TableError
 
 _BATCH_ROWS = 4096
-T = TypeVar("T")
 Choice = Literal["skip", "keep"] | None
 
 
@@ -87,7 +86,7 @@ class Survey:
         return found.proven | found.doubtful if in_doubt == "skip" else found.proven
 
 
-def without(rows: Iterable[T], positions: Collection[int]) -> Iterator[T]:
+def without[T](rows: Iterable[T], positions: Collection[int]) -> Iterator[T]:
     """Yield the rows that are not at these positions."""
     return (row for position, row in enumerate(rows) if position not in positions)
 

@@ -200,7 +200,7 @@ def _web_status(endpoint: Endpoint) -> str:
     try:
         with http_client(url, context or ssl.create_default_context(), LINK_SECONDS) as http:
             response = http.get(url)
-    except (httpx2.InvalidURL, SettingsError, ValueError):
+    except httpx2.InvalidURL, SettingsError, ValueError:
         return "nothing, because its URL or the proxy's is malformed"
     except httpx2.HTTPError as error:
         return str(error) or type(error).__name__

@@ -120,7 +120,7 @@ def control_offset_seconds(url: str) -> float | None:
         with http_client(url, context) as http:
             date = http.head(f"{url.rstrip('/')}/healthz").headers.get("Date", "")
             theirs = parsedate_to_datetime(date).timestamp()
-    except (httpx2.HTTPError, httpx2.InvalidURL, SettingsError, ValueError):
+    except httpx2.HTTPError, httpx2.InvalidURL, SettingsError, ValueError:
         return None
     # A date is cut to the second.
     return (began + time.time()) / 2 - (theirs + 0.5)
@@ -154,7 +154,7 @@ def _foreign_certificates(file: Path) -> list[str]:
         ]
     except OSError:  # The certificate's check reports that.
         return []
-    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
+    except ValueError, x509.InvalidVersion, UnsupportedAlgorithm:
         foreign, others = [], []
     # OpenSSL also trusts forms that this parser skips or refuses, such as TRUSTED CERTIFICATE.
     return foreign + ["an unreadable entry"] * (text.count(b"-----BEGIN ") > 1 + len(others))
@@ -179,7 +179,7 @@ def check_certificate(settings: BrokerSettings, node: str) -> Finding:
         where = _time_tpm(Path(settings.tls_key_file), file)
     except CredentialError as error:
         return _unreadable(error, again)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return failed(f"{file} was not issued by the CA in {settings.authority_file}", again)
     if not is_pair:
         return failed(f"{settings.tls_key_file} is not the key of {file}", again)

@@ -106,7 +106,7 @@ def check_unit_devices(unit: str) -> Finding:
         lines = subprocess.run(  # noqa: S603  # fixed arguments
             command, capture_output=True, text=True, timeout=SYSTEMCTL_SECONDS, check=True
         ).stdout.splitlines()
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return skipped("not checked: systemd does not answer")
     if "LoadState=loaded" not in lines:
         return skipped(f"not used: {unit} is not installed")

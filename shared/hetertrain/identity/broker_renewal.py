@@ -157,7 +157,7 @@ class BrokerRenewer:
         try:
             try:
                 yield
-            except (ControlError, CredentialError, StoreError):
+            except ControlError, CredentialError, StoreError:
                 with suppress(TransportError):  # The first error is the one to report.
                     self._reload_changed()
                 raise

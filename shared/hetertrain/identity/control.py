@@ -192,7 +192,7 @@ def http_client(
         )
     except ImportError:
         raise SettingsError("SOCKS in HTTPS_PROXY needs socksio: pip install socksio") from None
-    except (httpx2.InvalidURL, ValueError):  # Their texts can quote a password.
+    except httpx2.InvalidURL, ValueError:  # Their texts can quote a password.
         raise SettingsError(f"cannot use HTTPS_PROXY or ALL_PROXY: {URL_ADVICE}") from None
 
 
@@ -272,5 +272,5 @@ def _refusal(response: httpx2.Response) -> ControlError:
     try:
         problem = response.json()
         return ControlError(str(problem["code"]), str(problem["detail"]))
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return ControlError(f"http_{response.status_code}", response.text[:200])

@@ -41,7 +41,7 @@ def _certificates(pem: str) -> str:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for each in found:
             context.load_verify_locations(cadata=each)
-    except (ValueError, ssl.SSLError):
+    except ValueError, ssl.SSLError:
         found = []
     if not (text := "".join(map(ssl.DER_cert_to_PEM_cert, found))):
         raise ValueError("it must hold certificates in PEM")
@@ -121,7 +121,7 @@ class KnownBrokers(BaseModel, frozen=True, defer_build=True):
         """Return a file's content. If it is missing or damaged, the settings still apply."""
         try:
             return cls.model_validate_json(file.read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return cls()
 
     def told(self, address: BrokerAddress) -> Self:

@@ -34,7 +34,7 @@ def predictions(
     calibrate: bool = False,
     interfaces: Sequence[Mapping[str, Any]] | None = None,
     **table: Any,
-) -> Generator[Prediction, None, None]:
+) -> Generator[Prediction]:
     """Run a job's active release on the vehicle's signals, and yield a ``Prediction`` per window.
 
     The iterator follows new releases and rollbacks. It gives a slow consumer the newest window.

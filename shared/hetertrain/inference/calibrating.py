@@ -28,9 +28,7 @@ NO_TARGET = "the release declares no target"
 NO_REGRESSION = "the first output is not a floating-point number"
 
 
-def calibrated(
-    stream: Generator[Prediction, None, None], *, is_saved: bool
-) -> Generator[Prediction, None, None]:
+def calibrated(stream: Generator[Prediction], *, is_saved: bool) -> Generator[Prediction]:
     """Yield the stream's items, with the first output corrected while that helps.
 
     Args:

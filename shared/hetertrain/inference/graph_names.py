@@ -25,7 +25,7 @@ def graph_names(path: Path, kind: int) -> list[str]:
                 for tensor_bytes in _fields(file, graph_bytes, kind)
                 for name_bytes in _fields(file, tensor_bytes, _NAME)
             ]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 
@@ -35,7 +35,7 @@ def has_operator(path: Path, names: Iterable[str]) -> bool:
     try:
         with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
             return any(data.find(each) >= 0 for each in fields)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -21,7 +21,7 @@ from hetertrain.ota.released import find_release
 from hetertrain.signals.declaration import SignalInput
 
 
-def replay_logs(folder: Path, logs: Path, **reader: Any) -> Generator[Prediction, None, None]:
+def replay_logs(folder: Path, logs: Path, **reader: Any) -> Generator[Prediction]:
     """Read the ``logs``, and return the predictions of the release that is active in ``folder``.
     ``reader`` has further arguments of ``read_trips``.
 
@@ -56,7 +56,7 @@ def _read(logs: Path, declared: SignalInput, names: Sequence[str], **reader: Any
     )
 
 
-def _predict(model: Model, trips: Trips, with_target: Trips) -> Generator[Prediction, None, None]:
+def _predict(model: Model, trips: Trips, with_target: Trips) -> Generator[Prediction]:
     declared = declared_input(model.release)
     buffer, target = WindowBuffer(declared), declared.target
     for index, trip in enumerate(trips):

@@ -69,7 +69,7 @@ class ShadowState:
         feed, is_single = self._graph.feed({**inputs, **sized})
         if len(given := layout.split(feed)) != len(step.sources):
             raise ValueError("the two models' states have different batch axes")
-        rows = list(map(self._carried, step.sources, given))
+        rows = list(map(self._carried, step.sources, given, strict=False))
         feed = {**feed, **layout.join([each.own for each in rows])}
         outputs = twins = run(feed, is_single)
         if is_warming := any(each.twin for each in rows):

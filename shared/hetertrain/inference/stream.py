@@ -64,7 +64,7 @@ class LiveStream:
         self._told = Status.OK, ""
         self._tell_at = self._check_at = -math.inf
 
-    def run(self) -> Generator[Prediction, None, None]:
+    def run(self) -> Generator[Prediction]:
         """Yield predictions until a replay ends; raises ``LogError`` if its log is unreadable."""
         try:
             while True:

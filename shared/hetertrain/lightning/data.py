@@ -103,5 +103,5 @@ def _length(loader: Any) -> tuple[int, int] | None:
     examples: Any = loader.sampler if is_sampled else loader.dataset
     try:
         return len(loader), len(examples) if len(loader) else 0
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return None

@@ -99,7 +99,7 @@ def _has_source(entry: Path) -> bool:
     try:
         with entry.open("rb") as file:
             return Path(json.loads(file.readline(1 << 16))).is_file()
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return False
 
 

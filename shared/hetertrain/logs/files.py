@@ -172,7 +172,7 @@ def _typed_errors(path: Path) -> Iterator[None]:
     except LogError as error:
         named = LogError(f"{path}: {str(error).removeprefix(f'{path}: ')}")
         raise (named.ambiguous() if error.is_ambiguous else named) from error
-    except (HetertrainError, MemoryError):
+    except HetertrainError, MemoryError:
         raise
     except Exception as error:  # The libraries raise all kinds for a damaged file.
         if isinstance(error, ImportError) and _is_library(error.name or ""):

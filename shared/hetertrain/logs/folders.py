@@ -37,7 +37,7 @@ def walk(root: Path, on_left_out: Callable[[Skipped], None]) -> Iterator[tuple[P
                             leave_out(folder / entry.name, why)
                     else:
                         names.append(entry.name)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except OSError as error:
             leave_out(folder, f"The folder {{!r}} cannot be read ({error.strerror}).")
@@ -54,7 +54,7 @@ def normalised(path: Path) -> Path:
 
 def common_length(one: Sequence[str], other: Sequence[str]) -> int:
     """Return how many leading parts two paths share."""
-    return sum(takewhile(bool, map(str.__eq__, one, other)))
+    return sum(takewhile(bool, map(str.__eq__, one, other, strict=False)))
 
 
 def _loss_behind(link: Path, root: Path) -> str:

@@ -150,7 +150,7 @@ class Subscriber:
                     value = child(value, step)
                     # The entries of an array may have their own stamps, as in ROS's TFMessage.
                     stamp = stamp_of(value) if type(step) is int and not stamp else stamp
-            except (LookupError, AttributeError, TypeError):
+            except LookupError, AttributeError, TypeError:
                 continue
             values.append(value if type(value) in NUMBERS else np.nan)
             times.append(seconds)

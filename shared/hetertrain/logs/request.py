@@ -223,7 +223,7 @@ class Request:
             named = zip(raw, self.names, self.units, self.stored_units, strict=True)
             raw = [replace(each[0], unit=stored_unit(log, *each)) for each in named]
             units = tuple(unit or each.unit for unit, each in zip(units, raw, strict=True))
-            signals = list(map(_converted, raw, self.names, units, self.offsets))
+            signals = list(map(_converted, raw, self.names, units, self.offsets, strict=True))
             pairs = zip(signals, self.holds, strict=True)
             holds = [each.hold_seconds if hold is None else hold for each, hold in pairs]
             yield _Source(source.drive, raw, signals, units, holds)

@@ -162,7 +162,7 @@ def _timing(one: Coverage, two: Coverage) -> tuple[bool, bool]:
 
 def _name_parts(one: Coverage, two: Coverage) -> bool:
     are_parts = any(_PART.fullmatch(word) for word, _ in one.parts ^ two.parts)
-    return are_parts and sum(map(str.__ne__, one.numbers, two.numbers)) == 1
+    return are_parts and sum(map(str.__ne__, one.numbers, two.numbers, strict=False)) == 1
 
 
 def _name_sensors(one: Coverage, two: Coverage) -> bool:

@@ -50,7 +50,7 @@ def read_head(file: CsvFile, sample: list[list[str]], *, is_certain: bool) -> He
             units, lower = units or lower[0], []
     if units:
         notes.append("A row beside its names is read as their units.")
-    units = list(map(_unit, headings, map(unit_in, units or [""] * len(headings))))
+    units = list(map(_unit, headings, map(unit_in, units or [""] * len(headings)), strict=False))
     if not is_certain:
         _check_later_names(file)
     head = Head(

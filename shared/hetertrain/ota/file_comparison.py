@@ -83,7 +83,7 @@ class Comparer:
                 result = forward(*call[0], **call[1])
             if images := _images(tensors, result):  # A detector's file takes one at a time.
                 feeds = ({"": each if graph.takes_one(each) else each[None]} for each in images)
-                return list(map(replaced, feeds, result))
+                return list(map(replaced, feeds, result, strict=False))
             return replaced(tensors, result)
 
         def replaced(tensors: Mapping[str, torch.Tensor], result: Any) -> Any:

@@ -45,7 +45,7 @@ class FitFile:
                 if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                     return Accepted(damage="it is not a plain file")
                 content = file.read(BYTES_MAX + 1)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             content = b""
         except OSError as error:
             return Accepted(damage=str(error.strerror))

@@ -15,7 +15,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import hypot, sqrt
 from statistics import fmean, median
-from typing import TypeVar
 
 import numpy as np
 
@@ -35,7 +34,6 @@ BIAS_SHARE = 0.2
 """The interval allows for a bias of this share of a vehicle's noise. Skewed errors bias the ratio
 over a short drive, and no number of vehicles averages that out."""
 CONTRAST_MAX, RATIO_MAX = 2.0, 1000.0
-K = TypeVar("K")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +114,7 @@ def ratio_of(contrast: float) -> float:
     return max(0.0, (2 + contrast) / (2 - contrast))
 
 
-def best_evidence(results: Mapping[K, Paired]) -> dict[K, Paired]:
+def best_evidence[K](results: Mapping[K, Paired]) -> dict[K, Paired]:
     """Select the comparisons to combine: only those with pairs, and only those with a detector's
     counts, wherever enough vehicles have them.
     """

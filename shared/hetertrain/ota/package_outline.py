@@ -87,7 +87,7 @@ def read_outline(part: Path) -> tuple[int, Outline] | None:
                 return size_bytes, Outline()
             rest = struct.Struct(f"{name_bytes}s{extra_bytes}x{length}s")
             name, content = rest.unpack(file.read(rest.size))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     try:
         return size_bytes, Outline.model_validate_json(

@@ -82,7 +82,7 @@ def run(
                     outcome.failure = _last_words(printed, process.returncode)
             except TimeoutError:
                 outcome.failure = f"it took longer than {seconds:g} s"
-            except (ValueError, LookupError, TypeError):
+            except ValueError, LookupError, TypeError:
                 outcome.failure = "its process gave a malformed reply"
             finally:
                 process.kill()

@@ -85,7 +85,7 @@ def open_envelope(plan: Plan, envelope: Envelope, key: X25519PrivateKey) -> byte
     info = _info(plan, envelope.node, envelope.number)
     try:
         seed = _suite().decrypt(envelope.sealed, key, info=info)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return b""
     return seed if len(seed) == SEED_BYTES else b""
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -32,8 +32,6 @@ STEP_TIMEOUT_SECONDS_MIN = 2.0
 MEETING_SECONDS = 900.0
 """How long ranks wait for each other at the start: a machine may be booting."""
 POLL_SECONDS = 0.05
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +181,7 @@ def timeout() -> timedelta:
     world: Any = dist.group.WORLD
     try:
         found: timedelta = world._get_backend(world._device_types[0]).options._timeout
-    except (AttributeError, IndexError, RuntimeError):  # Not every back end has options.
+    except AttributeError, IndexError, RuntimeError:  # Not every back end has options.
         return timedelta(seconds=STEP_TIMEOUT_SECONDS)
     return found
 
@@ -213,14 +211,14 @@ def as_site_error(error: BaseException | None) -> SiteError | None:
     return SiteError(f"{text}: {cause[:200]}").data_free(text)
 
 
-def broadcast(value: T, source: int = 0) -> T:
+def broadcast[T](value: T, source: int = 0) -> T:
     """Return the ``source`` rank's value on all ranks."""
     box = [value]
     dist.broadcast_object_list(box, source, group())
     return box[0]
 
 
-def all_gather(value: T) -> list[T]:
+def all_gather[T](value: T) -> list[T]:
     """Return every rank's value, in the order of ranks."""
     values = [value] * dist.get_world_size()
     dist.all_gather_object(values, value, group())

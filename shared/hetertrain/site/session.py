@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, SupportsFloat, TypeVar
+from typing import Any, Self, SupportsFloat
 
 import torch
 import torch.distributed as dist
@@ -34,8 +34,6 @@ from hetertrain.task.proximal import ProximalTerm
 
 TRAINING_PER_EXCHANGE = 4.0
 """A site trains this many times as long as its ranks take to exchange their tensors."""
-
-T = TypeVar("T")
 
 
 @ranks.watched()
@@ -300,7 +298,7 @@ class SiteSession:
             self._step_seconds = (began - self._began) / steps
         self._checkpoint, self._is_published = None, is_trained
 
-    def _on_rank_zero(self, call: Callable[[], T]) -> T:
+    def _on_rank_zero[T](self, call: Callable[[], T]) -> T:
         """Return what ``call`` returns on rank 0, or raise its error, on all ranks."""
         outcome: tuple[Any, HetertrainError | None] | None = None
         if self._is_rank_zero:

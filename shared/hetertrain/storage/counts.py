@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
@@ -27,10 +27,9 @@ CLOCK_SET = datetime(2026, 1, 1)  # local time, as an owner's months are
 PERIODS_MAX = 8
 """This many months or days keep their counts: those that the clock showed last."""
 MONTH, DAY = "%Y-%m", "%Y-%m-%d"
-Count = TypeVar("Count")
 
 
-def turn_to(wall: datetime, period: str, counts: dict[str, Count], new: Count) -> None:
+def turn_to[Count](wall: datetime, period: str, counts: dict[str, Count], new: Count) -> None:
     """Make the month or day that the clock shows the last one in ``counts``, with the count that it
     has already, or a ``new`` one.
     """

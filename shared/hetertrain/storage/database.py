@@ -151,7 +151,7 @@ def _snapshot(path: Path, ladder: tuple[str, ...], options: str = "") -> sqlite3
         (num_tables,) = database.execute("SELECT count(*) FROM sqlite_master").fetchone()
         if schema < 0 or (num_tables and not schema):
             raise FormatError.of(path, f"schema {schema}")
-    except (sqlite3.Error, StoreError):
+    except sqlite3.Error, StoreError:
         database.close()
         raise
     return database
@@ -245,7 +245,7 @@ def owner_of(directory: Path) -> int | None:
         file = directory / LOCK_FILE
         inode, owner = file.stat().st_ino, int(file.read_text(encoding="utf-8"))
         locks = Path("/proc/locks").read_text(encoding="utf-8")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     for lock in locks.splitlines():
         words = lock.split()

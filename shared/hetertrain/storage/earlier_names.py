@@ -23,7 +23,7 @@ def earlier_names(folder: Path) -> list[str]:
     """
     try:
         names = (folder / FILE).read_text(encoding="ascii", errors="replace").split()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         raise StoreError(f"cannot read {folder / FILE}: {error}") from error

@@ -113,7 +113,7 @@ def _stamps(entry: Path) -> Stamps:
 def _read_record(directory: Path) -> dict[str, Stamps]:
     try:
         record = json.loads((directory / RECORD_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}  # Without a record nothing is deleted.
     return record if isinstance(record, dict) else {}
 

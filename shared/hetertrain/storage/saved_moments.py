@@ -6,7 +6,7 @@ from base64 import b64decode, b64encode
 
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import FleetClasses, FleetMoments, NodeState
-from hetertrain.core.node.moment_share import P, Pooled
+from hetertrain.core.node.moment_share import Pooled
 from hetertrain.storage.store import Store
 
 NOTES = {FleetMoments: "moments", FleetClasses: "classes"}
@@ -19,7 +19,9 @@ def save_pooled(store: Store, state: NodeState, pooled: Pooled | None) -> None:
         store.note(NOTES[type(pooled)], f"{state.job} {state.cell} {text}", can_wait=True)
 
 
-def load_pooled(kind: type[P], store: Store, state: NodeState) -> P | None:
+def load_pooled[P: (FleetMoments, FleetClasses)](
+    kind: type[P], store: Store, state: NodeState
+) -> P | None:
     """Return the noted message of a ``kind``, unless it came from another job or cell."""
     *source, text = (store.noted(NOTES[kind]) or "").split(" ")
     return unpack_as(kind, b64decode(text)) if source == [state.job, state.cell] else None

@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic
 
 from hetertrain import codec
-from hetertrain.core.frames import PAYLOAD, M, pack_head, unpack_as
+from hetertrain.core.frames import PAYLOAD, Message, pack_head, unpack_as
 from hetertrain.core.layout import Vector
 from hetertrain.errors import FrameError, PayloadError, StoreError
 from hetertrain.logging import Logger
@@ -22,7 +21,7 @@ SAVE_SECONDS = 30.0
 SAVE_BYTES_PER_SECOND = 1 << 20
 
 
-class VectorFile(Generic[M]):
+class VectorFile[M: Message]:
     """One such file: a ``head_class`` that says what the vector is, which is its payload."""
 
     def __init__(self, path: Path, head_class: type[M], log: Logger) -> None:

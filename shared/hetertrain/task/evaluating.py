@@ -109,7 +109,7 @@ def _preserved(model: nn.Module) -> Iterator[None]:
         for module, mode in modes:
             module.training = mode
         # Frozen weights have no copy. If an adapter was merged into them, that must stay on record.
-        if all(map(torch.equal, frozen, _frozen_samples(model))):
+        if all(map(torch.equal, frozen, _frozen_samples(model), strict=False)):
             attributes.restore()
         for module, name, buffer in buffers:
             if id(buffer) in persistent:  # Others are caches, which go with plain attributes.

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TypeVar
 
 from hetertrain.errors import LinkError
 from hetertrain.transport.endpoint import Endpoint
@@ -25,7 +24,6 @@ HANDSHAKE_SECONDS = 30.0
 ROUND_TRIPS = 8
 """After a handshake, so many cover CONNECT, SUBSCRIBE, the guard's wait and the next handshake."""
 
-T = TypeVar("T")
 Open = Callable[[], socket.socket]
 
 
@@ -53,7 +51,7 @@ class Dialer:
         """Note that the connection has failed or ended."""
         self._answered_at = self._awaited_until = -inf
 
-    def connect(
+    def connect[T](
         self,
         endpoint: Endpoint,
         shake_hands: Callable[[Open], T],

@@ -5,9 +5,6 @@ publish, and what could not be used.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-E = TypeVar("E")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +38,7 @@ class TransferDeferred:
 
 
 @dataclass(frozen=True, slots=True)
-class LinkReady(Generic[E]):
+class LinkReady[E]:
     """What to send, what happened, and when to call ``tick``."""
 
     send: tuple[Outgoing, ...]

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Generic, TypeVar
 
 from hetertrain.core.frames import header_bytes, normal
 from hetertrain.core.messages import (
@@ -69,7 +68,6 @@ Signable = (
     | Call
     | MaskedReport
 )
-S = TypeVar("S", bound=Signable)
 
 
 class SignaturePendingError(Exception):
@@ -77,7 +75,7 @@ class SignaturePendingError(Exception):
 
 
 @dataclass(slots=True)
-class Unsigned(Generic[S]):
+class Unsigned[S: Signable]:
     """Messages that wait for their signatures, in order."""
 
     waiting: list[S] = field(default_factory=list)
@@ -97,7 +95,7 @@ class Unsigned(Generic[S]):
         return ready
 
 
-def signed(message: S, job: str, cell: str, sign: Sign | None) -> S:
+def signed[S: Signable](message: S, job: str, cell: str, sign: Sign | None) -> S:
     """Return a message with its signature; where there is no key, as it is."""
     if sign is None:
         return message

@@ -17,7 +17,7 @@ if __name__ == "__main__":
         with redirect_stdout(io.StringIO()) as output, redirect_stderr(io.StringIO()) as errors:
             try:
                 code = main(json.loads(line))
-            except (Exception, SystemExit):
+            except Exception, SystemExit:
                 traceback.print_exc()
                 code = 1
         sys.stdout.write(json.dumps([code, output.getvalue(), errors.getvalue()]) + "\n")

@@ -51,6 +51,6 @@ def _pass_back(upstream: socket.socket, client: ServerConnection) -> None:
     try:
         while piece := upstream.recv(PIECE_BYTES):
             client.send(piece)
-    except (OSError, ConnectionClosed):
+    except OSError, ConnectionClosed:
         return
     client.close()

@@ -86,7 +86,7 @@ class InstalledPackage:
             found = {path.relative_to(self.folder).as_posix(): _sha256(path) for path in files}
         except OSError as error:
             return f"it cannot be read: {error.strerror}"
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return "its checksums cannot be read"
         for name, checksum in expected.items():
             if found.pop(name, None) != checksum:

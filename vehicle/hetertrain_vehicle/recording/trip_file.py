@@ -86,7 +86,7 @@ def read_recording(path: Path) -> Recording | None:
         header = member.decompress(first, _FIRST_BYTES).decode()
         signals = tuple(name.partition(" ")[0] for name in next(csv.reader([header]))[1:])
         seconds = int(footer[1]) / float(mark[1]) if footer else 0.0
-    except (OSError, ValueError, zlib.error, csv.Error):
+    except OSError, ValueError, zlib.error, csv.Error:
         return None
     note, num_bytes = _NOTE.match(member.unused_data), on_disk(status.st_size)
     noted = (int(note[1]), note[2].decode(), note[3].decode()) if note else (0, "", "")

@@ -21,7 +21,7 @@ def is_metered() -> bool | None:
     command = ("busctl", "--system", "get-property", *where)
     try:
         done = subprocess.run(command, capture_output=True, timeout=ASK_SECONDS, check=True)  # noqa: S603  # fixed words
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return done.stdout.strip() in _METERED
 

@@ -67,7 +67,7 @@ def read_apart(settings: VehicleSettings, definition: Definition) -> Sequence[fl
     ends_at = time.monotonic() + seconds
     try:
         vector: list[float] = json.loads(_ask_reader(reader, request, ends_at, seconds))
-    except (subprocess.SubprocessError, OSError, ValueError):
+    except subprocess.SubprocessError, OSError, ValueError:
         vector = [0.0] * definition.size
     time.sleep(max(0.0, ends_at - time.monotonic()))
     return vector
@@ -171,7 +171,7 @@ def _outcome(output: IO[bytes], evaluation: Evaluation) -> tuple[float | None, s
     try:
         value, failure = json.loads(os.pread(output.fileno(), 4096, 0))
         return None if value is None else float(value), str(failure)
-    except (OSError, ValueError, TypeError, OverflowError, RecursionError):
+    except OSError, ValueError, TypeError, OverflowError, RecursionError:
         return None, f"it crashed, or did not end within its {evaluation.seconds:g} s"
 
 

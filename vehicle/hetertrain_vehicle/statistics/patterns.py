@@ -18,7 +18,7 @@ def is_listed(name: str, patterns: Sequence[str]) -> bool:
     """Tell whether the owner lets a file be asked about. The disk is not looked at."""
     parts = name.split("/")
     return any(
-        len(parts) == len(wanted) and all(map(_matches, parts, wanted))
+        len(parts) == len(wanted) and all(map(_matches, parts, wanted, strict=True))
         for wanted in (pattern.split("/") for pattern in patterns)
     )
 
@@ -52,7 +52,7 @@ def expand(directory: Path, pattern: str) -> list[str]:
 def overlaps(one: str, other: str) -> bool:
     """Tell whether any name can match both patterns. The disk is not looked at."""
     ours, theirs = one.split("/"), other.split("/")
-    return len(ours) == len(theirs) and all(map(_parts_overlap, ours, theirs))
+    return len(ours) == len(theirs) and all(map(_parts_overlap, ours, theirs, strict=True))
 
 
 def _parts_overlap(one: str, other: str) -> bool:

@@ -255,7 +255,7 @@ def _with_indices(data: Iterable[Batch]) -> torch_data.DataLoader[Batch] | None:
         return None
     try:
         return data if len(data) else None
-    except (TypeError, NotImplementedError):  # A sampler need have no length.
+    except TypeError, NotImplementedError:  # A sampler need have no length.
         return None
 
 

@@ -96,7 +96,7 @@ def serve(
             while True:
                 try:
                     command = pipe.receive() if pipe.poll(SCAN_SECONDS) else None
-                except (EOFError, ConnectionResetError):
+                except EOFError, ConnectionResetError:
                     state.save_personal(trainer.personal, is_last=True)
                     return  # The agent has gone.
                 if watch.has_changed():

@@ -83,7 +83,7 @@ def read_journal(rows: Iterable[tuple[int, bytes]]) -> Journal:
     for record, content in rows:
         try:
             found: Message | None = unpack(content)
-        except (FrameError, TypeError):  # Damage may have changed the column's type.
+        except FrameError, TypeError:  # Damage may have changed the column's type.
             found = None
         match found:
             case MaskedReport():

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import TypeVar
 
 from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import KeyHolderError, PrivacyError, StoreError
 from hetertrain.key_holder.interface import KeyHolderPort
 from hetertrain.logging import Logger
 from hetertrain.storage.writer import Done, Job, Writer
-
-T = TypeVar("T")
 
 
 class Opener:
@@ -41,7 +38,7 @@ class Opener:
         """Whether a request has no result yet."""
         return self._request is not None
 
-    def ask(self, call: Callable[[KeyHolderPort], T], then: Callable[[T, float], None]) -> None:
+    def ask[T](self, call: Callable[[KeyHolderPort], T], then: Callable[[T, float], None]) -> None:
         """Make a call, which must be safe to repeat, and give ``then`` its result."""
         assert self._request is None, "one request at a time"
         results: list[T] = []

@@ -124,7 +124,7 @@ class DynamicSecurity:
         try:
             (answer,) = json.loads(frame)["responses"]
             self._answers.put((answer["correlationData"], answer))
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return  # It answers somebody else.
 
     def reconcile(self, read: Callable[[], Mapping[str, Rights]]) -> int:

@@ -70,5 +70,5 @@ def _is_whole(path: Path) -> bool:
     try:
         rules = json.loads(path.read_bytes())
         return any(client["username"] == CONTROL for client in rules["clients"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return False

@@ -10,7 +10,6 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from alembic import command
 from alembic.config import Config
@@ -49,7 +48,6 @@ MIGRATION_IDLE_SECONDS = 60.0
 MIGRATION_LOCK, LEADER_LOCK = 0x48540001, 0x48540002
 """The first half of the keys of PostgreSQL's advisory locks."""
 _POSTGRES = "postgresql+psycopg"
-Row = TypeVar("Row", bound=Table)
 
 
 class Database:
@@ -86,7 +84,7 @@ class Database:
                 )
             else:
                 self.engine = sqlite_engine(self.url, self.room)
-        except (ArgumentError, ValueError, ImportError):
+        except ArgumentError, ValueError, ImportError:
             # Without its cause, which may quote the password.
             raise StoreError(
                 "the database's address is wrong, or its driver is not installed: use "
@@ -138,7 +136,7 @@ class Database:
         with self._transactions(bind=self._reader) as transaction:
             yield transaction
 
-    def find(self, table: type[Row], key: str) -> Row:
+    def find[Row: Table](self, table: type[Row], key: str) -> Row:
         """Read one row, in a transaction of its own.
 
         Raises:
@@ -202,7 +200,9 @@ class Database:
         self.engine.dispose()
 
 
-def find(transaction: Transaction, table: type[Row], key: str, *, is_locked: bool = False) -> Row:
+def find[Row: Table](
+    transaction: Transaction, table: type[Row], key: str, *, is_locked: bool = False
+) -> Row:
     """Return a row; locked: until the end of the transaction.
 
     Raises:

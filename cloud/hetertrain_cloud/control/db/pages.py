@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Select, and_, or_, select
 
@@ -12,13 +12,10 @@ from hetertrain_cloud.control.db.question_tables import Question
 from hetertrain_cloud.control.db.shared_tables import Supervisor
 from hetertrain_cloud.control.db.tables import Cell, Claim, Job, Node, Table, Token, User
 from hetertrain_cloud.schemas.fields import Body
-from hetertrain_cloud.schemas.pages import Page, T
-
-R = TypeVar("R", bound=Table)
-B = TypeVar("B", bound=Body)
+from hetertrain_cloud.schemas.pages import Page
 
 
-def page_of(
+def page_of[T](
     rows: Sequence[T], limit: int, key: Callable[[T], str | int]
 ) -> tuple[Sequence[T], str | None]:
     """Cut one row more than ``limit`` into a page and the cursor of the next: its last key."""
@@ -27,7 +24,7 @@ def page_of(
     return rows[:limit], str(key(rows[limit - 1]))
 
 
-def listed(
+def listed[R: Table, B: Body](
     database: Database, query: Select[R], limit: int, key: str, shown: type[B] | Callable[[R], B]
 ) -> Page[B]:
     """Read a page of a query's rows; ``key`` is the column that the query orders by.

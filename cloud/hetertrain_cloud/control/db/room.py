@@ -21,7 +21,6 @@ from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 
 from sqlalchemy.exc import OperationalError
 
@@ -35,7 +34,6 @@ AHEAD_BYTES, STEP_BYTES = 4 << 20, 1 << 20
 """The log holds this much beyond its end, and takes it in such steps."""
 LOG_SECONDS = 60.0
 _KEEP_SIZE = 1
-T = TypeVar("T")
 
 
 class Priority(Enum):
@@ -77,7 +75,7 @@ class Room:
         finally:
             self._local.priority = before
 
-    def insist(self, work: Callable[[], T], priority: Priority = Priority.URGENT) -> T:
+    def insist[T](self, work: Callable[[], T], priority: Priority = Priority.URGENT) -> T:
         """Do ``work`` with a priority, and repeat it with lent room while the disk is full."""
         with self.claim(priority):
             if self._reserve is None or priority is Priority.BOOKKEEPING:

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime, timedelta
 from math import isnan
-from typing import TypeVar
 
 from sqlalchemy import delete, select
 from sqlalchemy.orm import Session as Transaction
@@ -40,7 +39,6 @@ SAMPLES_MAX = 500
 """Of one release. Beyond that, every second one of the older half is deleted."""
 SAMPLE_SHARE, SAMPLE_PERIOD_MAX = 0.02, timedelta(hours=12)
 """The time between samples is this share of the release's age, up to the maximum."""
-T = TypeVar("T")
 
 
 def status_of(release: Release) -> FieldStatus:
@@ -146,7 +144,7 @@ def _groups(windows: Mapping[str, Window], fleet: Fleet, sign: str) -> dict[str,
     return {label: GroupFigures(**asdict(summarise(own, sign))) for label, own in groups}
 
 
-def by_label(figures: Mapping[str, T], fleet: Fleet) -> dict[str, list[T]]:
+def by_label[T](figures: Mapping[str, T], fleet: Fleet) -> dict[str, list[T]]:
     """Group vehicles' figures by KEY=VALUE. Keys with few values, so large groups, come first."""
     by_key: defaultdict[str, defaultdict[str, list[T]]] = defaultdict(lambda: defaultdict(list))
     for node, figure in figures.items():

@@ -16,7 +16,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -47,7 +46,6 @@ CELL_UNIT = "cell"
 """The organizational unit of the broker of a data centre's cell."""
 OWN_LIFETIME, OWN_RENEWAL = timedelta(days=90), timedelta(days=30)
 """How long the cloud's own certificates are valid, and what is left of it when they are renewed."""
-E = TypeVar("E", bound=x509.ExtensionType)
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,7 +293,7 @@ def _self_signed(
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
-def _extension(certificate: x509.Certificate, kind: type[E]) -> E | None:
+def _extension[E: x509.ExtensionType](certificate: x509.Certificate, kind: type[E]) -> E | None:
     return next((e.value for e in certificate.extensions if isinstance(e.value, kind)), None)
 
 
@@ -387,5 +385,5 @@ def certificate_in(path: Path) -> x509.Certificate | None:
     """Return the certificate in a file, or None if the file is missing or damaged."""
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import importlib.util
 import ssl
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from cryptography.fernet import Fernet, InvalidToken
 from pydantic import BaseModel
@@ -17,8 +17,6 @@ from hetertrain_cloud.control.sso_settings import SsoSettings
 
 if TYPE_CHECKING:
     from hetertrain_cloud.control.sso.provider import Provider
-
-M = TypeVar("M", bound=BaseModel)
 
 
 class RelyingParty:
@@ -47,11 +45,11 @@ class RelyingParty:
         """Return a value as authenticated ciphertext, which only the same purpose decrypts."""
         return self._cipher(purpose).encrypt(value.model_dump_json().encode()).decode()
 
-    def decrypt(self, purpose: str, kind: type[M], text: str) -> M | None:
+    def decrypt[M: BaseModel](self, purpose: str, kind: type[M], text: str) -> M | None:
         """Return an encrypted value, or None if the text was altered or has another key."""
         try:
             return kind.model_validate_json(self._cipher(purpose).decrypt(text))
-        except (InvalidToken, ValueError):
+        except InvalidToken, ValueError:
             return None
 
     def _cipher(self, purpose: str) -> Fernet:

@@ -120,7 +120,7 @@ def _old_names(stores: Stores, job: Job) -> Names:
 def _recorded(file: Path) -> Names:
     try:
         return recorded_names(metadata_of(file))
-    except (OSError, SafetensorError, TaskError):
+    except OSError, SafetensorError, TaskError:
         return Names()  # Whoever loads the file says what is wrong with it.
 
 

@@ -95,7 +95,7 @@ def _is_same(source: Path, target: Path) -> bool:
     """Tell whether an export is up to date: it may be of the version before it was evaluated."""
     try:
         return metadata_of(source)["digest"] == metadata_of(target)["digest"]
-    except (SafetensorError, OSError, KeyError):
+    except SafetensorError, OSError, KeyError:
         return False
 
 

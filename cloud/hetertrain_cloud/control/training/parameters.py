@@ -193,7 +193,7 @@ def runs_task(job: JobSpecification, initial: Path | None) -> bool:
         return initial is None
     try:
         is_plain = LAYOUT_KEY not in metadata_of(initial)
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return False  # The aggregator says what is wrong with it.
     return is_plain and is_installed(job.task.partition(":")[0].partition(".")[0])
 

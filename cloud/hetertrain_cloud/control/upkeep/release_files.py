@@ -176,7 +176,7 @@ def _attempt(
             runtime=told.runtime,
         )
         manifest = described.text()
-    except (NotLeaderError, SQLAlchemyError):
+    except NotLeaderError, SQLAlchemyError:
         raise
     except (HetertrainError, OSError, ValueError) as error:
         failure = str(error)

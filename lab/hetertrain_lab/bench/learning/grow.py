@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from hetertrain.task import Batch, Node, Task
 from hetertrain.task.names import names_metadata
-from hetertrain_lab.bench.harness import Bench, Results, T, Target, medians, missed
+from hetertrain_lab.bench.harness import Bench, Results, Target, medians, missed
 from hetertrain_lab.sim.scenario import Learning, Scenario, Vehicles
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 from hetertrain_lab.sim.world import Evaluation
@@ -128,7 +128,7 @@ def _windows(world: int, cue: str, source: int, count: int) -> tuple[Tensor, Ten
     return torch.from_numpy(values[:, signals]), torch.from_numpy(labels)
 
 
-def _present(entries: Iterable[T], new: int, cue: str) -> list[T]:
+def _present[T](entries: Iterable[T], new: int, cue: str) -> list[T]:
     return [each for place, each in enumerate(entries) if cue or place != new]
 
 

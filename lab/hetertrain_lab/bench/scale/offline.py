@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from itertools import product
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -33,10 +33,9 @@ TARGETS = {
     "steps_ratio": Target(at_most=0.2),
     "error_ratio": Target(at_most=1.05),
 }
-N = TypeVar("N", bound=str)
 
 
-class Cars(NamedTuple, Generic[N]):
+class Cars[N: str](NamedTuple):
     """A fleet on the road."""
 
     task: N
@@ -139,7 +138,7 @@ def simulate(case: Case, path: str, way: str, seed: int) -> Results:
     return run_fleet(case, OfflineTask, parameters, way, seed)
 
 
-def run_fleet(
+def run_fleet[N: str](
     case: Cars[N] | Buses, task: type[Task], parameters: Results, way: str, seed: int
 ) -> Results:
     """Train a task, whose headline metric is an error, in one of ``CAR_WAYS`` or ``BUS_WAYS``.
@@ -172,7 +171,7 @@ def _lose_uplink(gateway: GatewayProcess, seconds: float, way: str) -> None:
         gateway.driver.turns.on_uplink(gateway.fleet.clock.now, is_up=True)
 
 
-def _outages(case: Cars[N] | Buses, way: str) -> list[tuple[float, float]]:
+def _outages[N: str](case: Cars[N] | Buses, way: str) -> list[tuple[float, float]]:
     if isinstance(case, Buses):
         ends = DEPOT_UPLINK_SECONDS, (case.hours + 0.5) * HOUR
         return [] if way == "online" else [(EVENING_SECONDS + ends[0], EVENING_SECONDS + ends[1])]
@@ -180,7 +179,7 @@ def _outages(case: Cars[N] | Buses, way: str) -> list[tuple[float, float]]:
     return [(day * DAY + FIRST_UPLINK_SECONDS, (day + 1) * DAY - HOUR) for day in days]
 
 
-def _scenario(case: Cars[N] | Buses, learning: Results, way: str) -> Scenario:
+def _scenario[N: str](case: Cars[N] | Buses, learning: Results, way: str) -> Scenario:
     vehicles: dict[str, Any] = {"rate_bits_per_second": (2e6, 50e6), "latency_seconds": 0.25}
     vehicles["schedule"] = {"unevenness": 3}  # A depot replaces its trips.
     if isinstance(case, Cars):

@@ -16,7 +16,6 @@ from dataclasses import replace
 from datetime import timedelta
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 import numpy as np
 
@@ -43,8 +42,6 @@ SECONDS_MAX = 600.0
 THREADS = {"transport": "mqtt-", "disk": "disk "}
 """Parts of the CPU time, by how the names of their threads begin."""
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _signature_seconds = {"signatures": 0.0}
 
 
@@ -126,7 +123,7 @@ class _TimedSettings(AggregatorSettings):
         return check and _timed(check)
 
 
-def _timed(call: Callable[P, T]) -> Callable[P, T]:
+def _timed[**P, T](call: Callable[P, T]) -> Callable[P, T]:
     def timed(*arguments: P.args, **named: P.kwargs) -> T:
         began = time.thread_time()
         try:

@@ -23,7 +23,7 @@ def resnet18() -> Parts:
     widths = (64, 64, 64, 128, 128, 256, 256, 512, 512)
     model = nn.Sequential(
         nn.Sequential(_convolution(3, 64, 7, 2), nn.ReLU(inplace=True), nn.MaxPool2d(3, 2, 1)),
-        *map(_Residual, widths, widths[1:]),
+        *map(_Residual, widths, widths[1:], strict=False),
         nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, CLASSES)),
     )
     batch = torch.randn(IMAGES, 3, PIXELS, PIXELS), torch.randint(CLASSES, (IMAGES,))

@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Callable
 from dataclasses import fields, replace
 from itertools import count
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgpack
 import numpy as np
@@ -38,7 +38,6 @@ from hetertrain_lab.sim.hostile.keys import key_of, signer_of
 from hetertrain_lab.sim.hostile.stage import Script, Sent, Side, Stage
 from hetertrain_lab.sim.hostile.values import DIGEST, Case, Plain, example, message_kinds
 
-M = TypeVar("M", bound=Message)
 JOB, MEMBER, TASK = "fuel", "car-2", "hetertrain_lab.driving:DrivingTask"
 FLEET, HOLDER, PUBLISHER = "fleet", "holder", "publisher"
 LISTED = "trips.csv"
@@ -199,7 +198,7 @@ class Peers:
         }.get(subject, topics.inbox(self._node))
         return Sent("north", topic, self._frame(subject, **given))
 
-    def _last(self, kind: type[M], topic_part: str) -> M | None:
+    def _last[M: Message](self, kind: type[M], topic_part: str) -> M | None:
         said = reversed(self._stage.said)
         return next((m for topic, m in said if isinstance(m, kind) and topic_part in topic), None)
 
@@ -250,7 +249,7 @@ class Peers:
         try:
             integers = np.asarray(told["integers"], np.int64)
             self._digest = model_digest(vector, integers, told["config"]["run_id"])
-        except (TypeError, ValueError, LookupError, OverflowError, AttributeError):
+        except TypeError, ValueError, LookupError, OverflowError, AttributeError:
             self._digest = DIGEST
         yield from self._transfer(self._frame(subject, **given | {"model": self._digest}))
 

@@ -214,7 +214,7 @@ class Trainers:
             while end is not None and end.poll():
                 if isinstance(said := end.receive(), TrainCommand):
                     self._command = said
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.stop()
         if self._end is None or self._command is None or not self.may_report:
             return False

@@ -97,7 +97,7 @@ def _input_of(fit: Fit, row: int, column: int, width: int) -> float | None:
     """Return the input behind an output, if the columns of both correspond."""
     try:
         inputs = _matrix(fit.sample)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
     is_mixed = hasattr(getattr(fit.transform, "__self__", None), "components_")
     return None if is_mixed or inputs.shape[1] != width else float(inputs[row, column])

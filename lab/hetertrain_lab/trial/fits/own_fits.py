@@ -246,7 +246,7 @@ def _rows_of(batches: list[object]) -> Rows:
 
 
 def _are_equal(first: Rows, second: Rows) -> bool:
-    return len(first) == len(second) and all(map(np.array_equal, first, second))
+    return len(first) == len(second) and all(map(np.array_equal, first, second, strict=True))
 
 
 def _is_altered(usual: Rows, altered: Rows, site: Site, is_of_classes: bool) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import ceil
-from typing import Generic, TypeVar
 
 from hetertrain.core.batch_norm.evidence import NODES_MIN
 from hetertrain.core.recipe import BatchNorm
@@ -19,11 +18,10 @@ nodes, plus the second for each node that the quorum lacks."""
 EARLY_SHARE, EARLY_NODES_MIN = 1 / 3, 16
 """Nodes with main classes of their own learn little until the statistics are fixed, so this share
 of the fleet then suffices, with at least so many nodes. A faulty sixth is still a minority."""
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class Panel(Generic[T]):
+class Panel[T]:
     """Reports do not expire, or a few busy nodes would outlast all that report once a day."""
 
     rules: BatchNorm

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar
 
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.messages import FleetClasses, FleetMoments
@@ -23,7 +22,6 @@ EXPIRY_AGES = 4
 behind an offline gateway, for example, gets no newer one."""
 Pooled = FleetMoments | FleetClasses
 """What the cloud makes of nodes' reports, and gives back to those that train."""
-P = TypeVar("P", FleetMoments, FleetClasses)
 
 
 def is_outdated(pooled: Pooled, model: Model) -> bool:

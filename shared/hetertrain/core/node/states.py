@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum, StrEnum, auto
-from typing import TypeVar
 
 
 class State(StrEnum):
@@ -92,10 +91,8 @@ TRANSITIONS: Mapping[State | Duty, Mapping[Cause, State | Duty]] = {
     Duty.LATE: {**_INVITATIONS, **_REFUSALS, Cause.DISMISSED: Duty.LATE},
 }
 
-S = TypeVar("S", State, Duty)
 
-
-def after(state: S, cause: Cause) -> S:
+def after[S: (State, Duty)](state: S, cause: Cause) -> S:
     """Return the state or duty that follows. An unlisted transition is a programming error."""
     following = TRANSITIONS[state].get(cause)
     assert isinstance(following, type(state)), f"{cause.name} is illegal in {state.name}"

@@ -145,7 +145,9 @@ def has_drifted(headline: Headline, first: Score | None, now: Score | None) -> b
     has_moved = is_worse(*bests) or (is_same_fleet and is_worse(*worsts))
     if first.values and now.values:
         old, new = (sorted(s.values, key=headline.score, reverse=True) for s in (first, now))
-        has_moved &= any(map(replace(scale, is_young=False).is_beyond_noise, old[1:], new[:-1]))
+        has_moved &= any(
+            map(replace(scale, is_young=False).is_beyond_noise, old[1:], new[:-1], strict=False)
+        )
     return is_worse(first.value, now.value) and has_moved
 
 
@@ -327,7 +329,7 @@ def _compare(
     if not common:
         old, new = best.span or (best_value,) * 2, point.span or (point.value,) * 2
         if min(best.nodes, point.nodes) >= SPAN_NODES_MIN:
-            has_moved = all(map(scale.is_beyond_noise, old, new))
+            has_moved = all(map(scale.is_beyond_noise, old, new, strict=False))
         else:
             score = scale.headline.score
             has_moved = max(map(score, new)) < min(map(score, old))

@@ -358,7 +358,7 @@ def _pooled(
 ) -> Figure | None:
     """Pool the nodes' statistics; ``own``: their finite values. None: it is not defined."""
     nodes, counts = list(parts), capped([each.count for each in parts.values()])
-    together = pool(list(map(Statistic.scaled_to, parts.values(), counts)))
+    together = pool(list(map(Statistic.scaled_to, parts.values(), counts, strict=True)))
     kind, value = parts[nodes[0]].kind, together.value()
     if len(nodes) == 1:
         value = own.get(nodes[0], value)  # It is exact.

@@ -20,7 +20,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from math import nan
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,7 +28,6 @@ from hetertrain.core.results.average_precision import CLASS, FEW_OBJECTS, Rankin
 from hetertrain.core.results.pooling import Floats, Kind, Statistic, hit_weight, sizes_of
 
 Flags = NDArray[np.bool_]
-Load = TypeVar("Load", int, float)
 SCORES = frozenset(Kind) - {Kind.RMSE, Kind.QUANTILE}
 WEIGHT_MEDIANS_MAX = 4
 """In a comparison, a node counts up to this many times the median node."""
@@ -116,7 +114,7 @@ def speak_for(num: int, num_nodes: int) -> bool:
     return num > max(num_nodes >= CROWD_NODES, num_nodes // NODES_PER_TRIMMED)
 
 
-def capped(loads: Sequence[Load]) -> list[Load]:
+def capped[Load: (int, float)](loads: Sequence[Load]) -> list[Load]:
     """Limit the largest magnitude in a crowd to ``WEIGHT_MEDIANS_MAX`` times the next one.
 
     A limit in medians would also change the sums of sound fleets, whose nodes differ widely.

@@ -48,7 +48,7 @@ def frames(path: Path, assumptions: set[str]) -> Messages:
             cells = dict(zip(columns, text.split(None, len(columns) - 1), strict=False))
             try:
                 yield _frame(cells, start)
-            except (KeyError, ValueError):
+            except KeyError, ValueError:
                 if not _WITHOUT_DATA.search(text):
                     yield None
 

@@ -59,7 +59,9 @@ def difference(
                     kept = (move.index >= 0).nonzero()[:, 0]
                     before = before.index_select(site.axis, move.index[kept])
                     now = now.index_select(site.axis, kept)
-            if before.dim() != now.dim() or any(map(int.__gt__, before.shape, now.shape)):
+            if before.dim() != now.dim() or any(
+                map(int.__gt__, before.shape, now.shape, strict=True)
+            ):
                 return None
             worst = max(worst, gap(before, now[tuple(map(slice, before.shape))]))
     return worst

@@ -154,7 +154,14 @@ class Growth:
             if any(move.kind == "signals" and move.removed for move in moves.tensors.values()):
                 text += ", apart from the effect of the removed signals"
             first = (tensors, probe.draws[0])
-            if any(map(comparing.gap, probe.run(*first), probe.run(*first, moves.class_counts))):
+            if any(
+                map(
+                    comparing.gap,
+                    probe.run(*first),
+                    probe.run(*first, moves.class_counts),
+                    strict=False,
+                )
+            ):
                 text += ", before the softmax"
             if any(note.startswith("assumed") for note in moves.notes):
                 text += ", if the assumptions above hold"

@@ -4,7 +4,7 @@ import os
 
 try:
     descriptor = os.open(os.environ["TEST_STARTS_FILE"], os.O_WRONLY | os.O_APPEND)
-except (KeyError, OSError):  # A sandboxed process, or another user's, cannot open the file.
+except KeyError, OSError:  # A sandboxed process, or another user's, cannot open the file.
     pass
 else:
     os.write(descriptor, b".")

@@ -77,13 +77,13 @@ def test_the_search_has_no_edge_but_the_natural_ones():
 
 def test_the_lead_is_over_the_first_baseline_to_arrive():
     errors = [1, 0.13], [1, 1, 1, 0.13], [1, 1, 0.13], [1, 0.2]
-    (row,) = standings.summarise(list(map(run_of, standings.SIDES, errors)))["race"]
+    (row,) = standings.summarise(list(map(run_of, standings.SIDES, errors, strict=False)))["race"]
     assert (row["best_baseline"], row["times_sooner"]) == ("FedAdam", 2)
 
 
 def test_the_road_chart_shows_the_most_accurate_baseline():
     errors = [1, 0.3, 0.25], [1, 0.3, 0.2], [1, 0.5, 0.15], [1, 0.2, 0.2]
-    *_, (name, _, paint) = standings.plots(list(map(run_of, standings.SIDES, errors)))
+    *_, (name, _, paint) = standings.plots(list(map(run_of, standings.SIDES, errors, strict=False)))
     figure = Figure()
     paint(figure.subplots())
     assert name == "road_sgd"

@@ -52,7 +52,7 @@ def test_each_tensor_meets_the_tolerance(tensors):
     delta, sizes = delta_of(*tensors), [size for size, _ in tensors]
     decoded = sent(delta, 100_000, 0.4, tensors=[Tensor(size) for size in sizes])
     parts = (np.split(each, np.cumsum(sizes)[:-1]) for each in (delta, decoded))
-    assert max(map(lost, *parts)) < 0.45
+    assert max(map(lost, *parts, strict=False)) < 0.45
 
 
 def test_each_statistic_keeps_its_precision_and_no_variance_overshoots():

@@ -16,7 +16,7 @@ def test_the_recipe_adapts_a_classifier_but_reports_the_releases_own_error(car, 
     labels = rng.choice(3, 200, p=[0.9, 0.1, 0])
     inputs = rng.normal(size=(200, 3)) + np.eye(3)[labels]
     car.install(GRAPH)
-    shown = [*map(classify, [car.runner()] * 200, inputs, labels)]
+    shown = [*map(classify, [car.runner()] * 200, inputs, labels, strict=False)]
     is_right = inputs.argmax(1) == labels
     assert (shown != labels).sum() < 0.6 * (~is_right).sum()
     assert [each["accuracy"] for each in car.lines()] == is_right.tolist()

@@ -36,7 +36,9 @@ class Counts:
     labels: int = 0
 
     def __add__(self, other: Counts) -> Counts:
-        return Counts(list(map(add, self.weights, other.weights)), self.labels + other.labels)
+        return Counts(
+            list(map(add, self.weights, other.weights, strict=False)), self.labels + other.labels
+        )
 
     @property
     def shares(self) -> Shares:

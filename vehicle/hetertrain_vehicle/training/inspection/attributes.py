@@ -166,7 +166,7 @@ def _differs(value: Any, other: Any) -> bool:
     if _texts(value) != _texts(other):
         return True
     first, second = _numbers(value), _numbers(other)
-    return len(first) != len(second) or not all(map(_are_equal, first, second))
+    return len(first) != len(second) or not all(map(_are_equal, first, second, strict=True))
 
 
 def _texts(value: Any) -> list[str]:
@@ -207,5 +207,5 @@ def _are_equal(first: Any, second: Any) -> bool:
     try:
         a, b = (e.detach().double() if isinstance(e, torch.Tensor) else e for e in (first, second))
         return np.array_equal(a, b) or np.array_equal(a, b, equal_nan=True)
-    except (TypeError, ValueError, RuntimeError):  # It has objects, or is sparse.
+    except TypeError, ValueError, RuntimeError:  # It has objects, or is sparse.
         return False

@@ -58,7 +58,9 @@ def test_a_question_gets_its_result_and_leaves_no_report_and_no_key(fleet):
     assert column["mean"]["high"] - column["mean"]["low"] < 100
     for name, truth in {"vehicles": 22, "rows": 44, "mean": 500, "std": 250}.items():
         assert is_near(column[name], truth), name
-    assert all(map(is_near, [each["share"] for each in column["histogram"]], [0.5, 0.5, 0, 0]))
+    assert all(
+        map(is_near, [each["share"] for each in column["histogram"]], [0.5, 0.5, 0, 0], strict=True)
+    )
     assert sorted(fleet.asked) == sorted(fleet.agents)
     assert [account["is_pending"] for account in fleet.accounts("car-1")] == [False]
     with fleet.plane.database.read() as transaction:
