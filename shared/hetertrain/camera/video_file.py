@@ -34,7 +34,7 @@ def open_video(path: Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
     # Other formats include playlists, which would make FFmpeg open further files.
     options = {"format_whitelist": ",".join(("mov", "matroska", "avi", *RAW_FORMATS))} | limit
     try:
-        container = av.open(f"file:{path}", "r", options=options, metadata_errors="replace")
+        container = av.open(f"file:{path}", "r", options=options)
     except (ValueError, EOFError) as error:
         advice = NO_INDEX * (path.suffix.lower() in (".mp4", ".mov"))
         raise LogError(f"it is unfinished or damaged{advice}") from error

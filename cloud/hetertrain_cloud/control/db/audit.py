@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from sqlalchemy import Select, inspect, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain_cloud.control.db.database import Row, find
+from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.tables import (
     FIRST_DIGEST,
     AuditEntry,
@@ -45,7 +45,7 @@ class Change:
     actor: str
     now: datetime
 
-    def find(self, table: type[Row], key: str) -> Row:
+    def find[Row: Table](self, table: type[Row], key: str) -> Row:
         """Return a row, locked until the end of the change.
 
         Raises:
