@@ -33,7 +33,7 @@ def test_a_node_joins_with_a_claim_made_here_and_both_sides_see_it(
         secret = found[0]
         fleet.run(
             *("vehicle", "enroll", "--url", fleet.url, "--token", secret, "--node", "car-new"),
-            *("--directory", str(fleet.directory / "car-new")),
+            *("--directory", str(fleet.directory / "car-new"), "--no-fleet-key"),
         )
         expect(dialog.get_by_text("car-new has joined")).to_be_visible()
         dialog.get_by_role("button", name="Done").click()

@@ -39,6 +39,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     made = Production(tmp_path_factory.mktemp("cloud"))
     try:
         made.start()
+        made.run("publisher", "create", "anna")
         made.create_job(sync_seconds=10.0, cut_seconds=3.0, pacing="fixed")
         yield made
     finally:

@@ -49,6 +49,7 @@ from hetertrain_cloud.operator.publisher_commands import (
     create_at_login,
     run_announce,
     run_create,
+    run_fingerprint,
     run_list,
     run_revoke,
 )
@@ -278,6 +279,11 @@ COMMANDS = (
         help="send the list of publishers to all vehicles, if `publisher revoke` could not",
         run=run_announce,
         add_arguments=add_url,
+    ),
+    Command(
+        name="publisher fingerprint",
+        help="print the fleet key's fingerprint, which a vehicle needs to enrol",
+        run=run_fingerprint,
     ),
     Command(name="publisher list", help="list who may send code", run=run_list),
     Command(

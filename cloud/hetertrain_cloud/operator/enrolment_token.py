@@ -9,6 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from hetertrain.errors import CredentialError
+from hetertrain.identity.fleet_key import FINGERPRINT_NEEDED
 from hetertrain.identity.issued import AUTHORITY_NAME, holder_names
 from hetertrain.identity.security import is_issued_by
 from hetertrain_cloud.client import routes
@@ -27,7 +28,11 @@ def checked_token(client: Client, made: ClaimMade) -> ClaimMade:
     Raises:
         CredentialError: the token is malformed, or names another fleet CA than this machine has.
     """
-    made = parse(type(made), as_sent(made) | {"secret": add_fleet_key(made.secret)})
+    secret = add_fleet_key(made.secret)
+    advice = FINGERPRINT_NEEDED if secret == made.secret and made.claim.role == "vehicle" else None
+    made = parse(type(made), as_sent(made) | {"secret": secret, "fleet_key_advice": advice})
+    if advice is not None:
+        sys.stderr.write(f"This machine has no fleet key. {advice}\n")
     named = made.secret.split(".")[3]
     pem = trusted_authority()
     trusted = x509.load_pem_x509_certificates(pem.encode()) if pem else []

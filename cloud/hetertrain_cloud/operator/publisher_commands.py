@@ -117,6 +117,18 @@ def _depots_behind(client: Client) -> str:
     return depot_text.who_has_not_confirmed(behind)
 
 
+def run_fingerprint(_arguments: argparse.Namespace) -> int:
+    """Print the fleet key's fingerprint."""
+    keys = _keys()
+    if not keys.fleet_key:
+        raise CredentialError(
+            f"there is no fleet key in {keys.folder}: run this on a publisher's machine. If the "
+            "fleet has no publisher yet, run hetertrain publisher create NAME"
+        )
+    sys.stdout.write(f"{keys.fleet_key}\n")
+    return 0
+
+
 def run_list(_arguments: argparse.Namespace) -> int:
     """List the publishers."""
     sys.stdout.write("".join(f"{name}\n" for name in _keys().names))

@@ -33,6 +33,11 @@ class ClaimMade(Body):
 
     claim: ClaimShown
     secret: str = Field(description="the token that a node enrols with; shown only now")
+    fleet_key_advice: str | None = Field(
+        None,
+        description="says that a vehicle also needs the fleet key's fingerprint, and where that "
+        "comes from; null for a gateway, which needs none",
+    )
 
 
 class BrokerShown(Body):

@@ -11,6 +11,8 @@ from hetertrain import config
 from hetertrain.cli.command import Command, api_name
 from hetertrain.errors import SettingsError, StoreError
 
+TOKEN_BYTES_MAX = 1024
+
 
 def enrol_command(part: str) -> Command:
     """Return the command by which a vehicle or a gateway joins a fleet."""
@@ -29,7 +31,7 @@ def enrol_command(part: str) -> Command:
             dest="claim_file",
             metavar="FILE",
             type=Path,
-            help="read the enrolment token from this file",
+            help="read the enrolment token from this file, or with - from standard input",
         )
         parser.add_argument("--node", required=True, help="this node's name")
         default = "by default, the cloud assigns jobs"
@@ -51,11 +53,7 @@ def enrol_command(part: str) -> Command:
                 action="store_true",
                 help="create the key in this machine's TPM 2.0, in place of a key file",
             )
-            parser.add_argument(
-                "--replace-fleet-key",
-                action="store_true",
-                help="trust the token's fleet key, even if the vehicle already trusts another",
-            )
+            _add_fleet_key_arguments(parser)
         parser.add_argument("--start", action="store_true", help="then run until stopped")
 
     return Command(
@@ -63,20 +61,38 @@ def enrol_command(part: str) -> Command:
     )
 
 
+def _add_fleet_key_arguments(parser: argparse.ArgumentParser) -> None:
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument(
+        "--fleet-key",
+        metavar="FINGERPRINT",
+        help="trust this fleet key, from `publisher fingerprint`; required unless the token or the "
+        "vehicle's settings name one",
+    )
+    choice.add_argument(
+        "--no-fleet-key",
+        action="store_true",
+        help="enrol a vehicle that takes no uploaded code and no releases",
+    )
+    parser.add_argument(
+        "--replace-fleet-key",
+        action="store_true",
+        help="trust the given fleet key, even if the vehicle already trusts another",
+    )
+
+
 def run_enrol(arguments: argparse.Namespace) -> int:
     """Join a fleet."""
     from hetertrain.identity.enrolment import enrol
+    from hetertrain.identity.fleet_key import FleetKeyChoice
 
     data = getattr(arguments, "data", None)
     if data is not None and not data.is_dir():  # Before the claim is used up.
         raise SettingsError(f"--data {data} is not a folder")
-    claim = arguments.claim
-    if arguments.claim_file is not None:
-        claim = config.read_text(arguments.claim_file, "the enrolment token")
     part = arguments.command.partition(" ")[0]
     enrolled = enrol(
         url=arguments.url,
-        claim=claim.removeprefix("\ufeff").strip(),
+        claim=_token(arguments).removeprefix("\ufeff").strip(),
         node=arguments.node,
         directory=arguments.directory,
         job=arguments.job,
@@ -84,7 +100,11 @@ def run_enrol(arguments: argparse.Namespace) -> int:
         on_waiting=_say_waiting,
         in_tpm=getattr(arguments, "tpm", False),
         role=api_name(part),
-        replaces_fleet_key=getattr(arguments, "replace_fleet_key", False),
+        fleet_key=FleetKeyChoice(
+            fingerprint=getattr(arguments, "fleet_key", None),
+            is_declined=getattr(arguments, "no_fleet_key", False),
+            replaces=getattr(arguments, "replace_fleet_key", False),
+        ),
     )
     jobs = ", ".join(enrolled.jobs) or "none yet"
     sys.stderr.write(f"enrolled as {enrolled.node}; jobs: {jobs}\n")
@@ -98,6 +118,15 @@ def run_enrol(arguments: argparse.Namespace) -> int:
         # A new program has neither the claim in its arguments nor the HTTP library in memory.
         os.execv(sys.executable, [sys.executable, *command])  # noqa: S606  # our own program
     return 0
+
+
+def _token(arguments: argparse.Namespace) -> str:
+    if arguments.claim_file is None:
+        return str(arguments.claim)
+    # After `runuser` or `sudo -u`, /dev/stdin cannot be opened: the pipe is another user's.
+    if arguments.claim_file == Path("-"):
+        return sys.stdin.buffer.readline(TOKEN_BYTES_MAX).decode(errors="replace")
+    return config.read_text(arguments.claim_file, "the enrolment token")
 
 
 def _connect_data(place: Path, given: Path | None, earlier: Path | None) -> None:

@@ -13,7 +13,7 @@ _OPERATOR_GROUPS = {
     "gateway": "list",
     "job": "change create delete exclude include list move pause show start status stop",
     "node": "approve decommission forget label list log revoke show software",
-    "publisher": "announce create list revoke",
+    "publisher": "announce create fingerprint list revoke",
     "query": "cancel close delete list show",
     "refusal": "list",
     "release": "approve card create list monitor promote rollback show sign vehicles",

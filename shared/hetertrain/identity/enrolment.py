@@ -33,6 +33,7 @@ from hetertrain.errors import (
     StoreError,
     TpmError,
 )
+from hetertrain.identity.fleet_key import NOTHING_SAID, FleetKeyChoice
 from hetertrain.identity.issued import (
     Enrolment,
     holder_names,
@@ -98,6 +99,8 @@ class Enrolled:
     """Where a vehicle's task finds its data; None for a gateway."""
     earlier_data_directory: Path | None = None
     """The data directory of the vehicle's previous name, if this enrolment has renamed it."""
+    job: str | None = None
+    """The job that the settings name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +133,7 @@ def enrol(
     on_waiting: Callable[[], None],
     in_tpm: bool = False,
     role: str = "vehicle",
-    replaces_fleet_key: bool = False,
+    fleet_key: FleetKeyChoice = NOTHING_SAID,
 ) -> Enrolled:
     """Enrol this machine as ``node`` and write what it needs into ``directory``; to do so again is
     harmless. Wait for approval, where the claim asks for it.
@@ -140,19 +143,17 @@ def enrol(
 
     Raises:
         CredentialError: the claim is malformed, somebody else answers at ``url``, or the TPM fails.
-        SettingsError: the key would move to the TPM while its agent runs, or the token has another
-            fleet key than the settings and ``replaces_fleet_key`` is false.
+        SettingsError: the key would move to the TPM while its agent runs, or it is unclear which
+            fleet key a vehicle trusts. The token is not spent then.
         ControlError: it is refused, not approved in time, or nobody answers.
     """
     from hetertrain.identity.control import ControlClient, fetch_authority
 
-    token, before = _read_token(claim), _stored_settings(directory, role)
-    pinned = str(before.get("fleet_key", "")).lower()
-    if pinned and token.fleet_key not in (None, pinned) and not replaces_fleet_key:
-        raise SettingsError(
-            f"this vehicle trusts the fleet key {pinned}, but the enrolment token names "
-            f"{token.fleet_key}: if the fleet's publisher confirms that, add --replace-fleet-key"
-        )
+    token, stored = _read_token(claim), _stored_settings(directory, role)
+    fingerprint = None
+    if role != GATEWAY_ROLE:
+        trusted = _vehicle_setting(stored, "fleet_key").lower()
+        fingerprint = fleet_key.decide(in_token=token.fleet_key, trusted=trusted)
     pem = fetch_authority(url, token.authority)
     key_file = _choose_key(directory, node, in_tpm=in_tpm)
     store: KeyStore = "tpm" if is_in_tpm(key_file) else "file"
@@ -171,7 +172,7 @@ def enrol(
     verified = verify_enrolment(
         answer, fingerprint=token.authority, node=node, role=role, key=key.public_key()
     )
-    enrolled = write_enrolment(directory, url, verified, job, token.fleet_key)
+    enrolled = write_enrolment(directory, url, verified, job, fingerprint)
     if key_file.name == NEXT_KEY_FILE:
         try:
             write_private(directory / KEY_FILE, key_file.read_bytes())
@@ -281,7 +282,7 @@ def write_enrolment(
         known = KnownBrokers(enrolled=broker.place, advertised=broker, working=broker)
         rewrite(brokers_file(directory / CERTIFICATE_FILE), known.model_dump_json())
     data = _data_directory({**common, **own}) if is_vehicle else None
-    return Enrolled(enrolment.node, jobs, settings, data, earlier)
+    return Enrolled(enrolment.node, jobs, settings, data, earlier, {**common, **own}.get("job"))
 
 
 def _set_connection(
@@ -315,9 +316,14 @@ def _set_connection(
             common[key] = value
 
 
+def _vehicle_setting(settings: Mapping[str, Any], name: str) -> str:
+    """Return a setting as the agent will read it: the environment overrides the file."""
+    variables = (f"{PREFIX}VEHICLE_{name.upper()}", f"{PREFIX}{name.upper()}")
+    return next(filter(None, map(os.environ.get, variables)), str(settings.get(name, "")))
+
+
 def _data_directory(settings: Mapping[str, Any]) -> Path:
-    variables = (f"{PREFIX}VEHICLE_STATE_DIRECTORY", f"{PREFIX}STATE_DIRECTORY")
-    state = next(filter(None, map(os.environ.get, variables)), str(settings["state_directory"]))
+    state = _vehicle_setting(settings, "state_directory")
     # Not created: installations put a link there, with a command that fails on a folder.
     return Path(state, str(settings["node"]), "data")
 

@@ -278,7 +278,7 @@ def test_a_wrong_authority_is_noticed_before_anything_is_said(
     claim = "htc.0.0." + "0" * 64
     production.run(
         *("vehicle", "enroll", "--url", production.url, "--token", claim),
-        *("--node", "car-9", "--directory", str(tmp_path)),
+        *("--node", "car-9", "--directory", str(tmp_path), "--no-fleet-key"),
         code=10,
     )
     assert not (tmp_path / "node.key").exists()

@@ -17,6 +17,7 @@ import pytest
 from hetertrain import config
 from hetertrain.core.frames import pack
 from hetertrain.identity.enrolment import enrol
+from hetertrain.identity.fleet_key import NO_FLEET_KEY
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
@@ -38,7 +39,7 @@ class Asked(Centre):
 
     def settings_of(self, node: str, claim: str, **more: object) -> VehicleSettings:
         folder = self.directory / node
-        waits = {"wait_seconds": 0, "on_waiting": lambda: None}
+        waits = {"wait_seconds": 0, "on_waiting": lambda: None, "fleet_key": NO_FLEET_KEY}
         enrol(url=self.url, claim=claim, node=node, directory=folder, job=None, **waits)
         settings = config.load(VehicleSettings, {}, folder / "hetertrain.toml").settings
         (settings.directory / "data").mkdir(parents=True, exist_ok=True)

@@ -54,7 +54,7 @@ def shown(fleet):
 
 def enroll(fleet, *claim):
     secret = fleet.run("enrolment-token", "create", *claim).strip()
-    place = ("--node", "car", "--directory", str(fleet.directory / "car"))
+    place = ("--node", "car", "--directory", str(fleet.directory / "car"), "--no-fleet-key")
     words = ("vehicle", "enroll", "--tpm", "--url", fleet.url, "--token", secret, *place)
     return commands.run(words, fleet.environment)
 

@@ -44,9 +44,11 @@ class Release:
     def words(self, *words: str) -> list[str]:
         """Return a command line of today under the names that this release knows."""
         page = self.tree / "docs" / "reference" / "cli.md"
-        if page.exists() and "enrolment-token" in page.read_text():
-            return list(words)
-        return [_EARLIER_WORDS.get(word, word) for word in words]
+        known = page.read_text() if page.exists() else ""
+        kept = [word for word in words if word != "--no-fleet-key" or word in known]
+        if "enrolment-token" in known:
+            return kept
+        return [_EARLIER_WORDS.get(word, word) for word in kept]
 
     def command(self, *arguments: str) -> list[str]:
         """Return ``hetertrain ARGUMENTS``, to be started in ``environment()``."""

@@ -10,6 +10,7 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Query, Request, Response
 from pydantic import Field, StringConstraints
 
+from hetertrain.identity.fleet_key import FINGERPRINT_NEEDED
 from hetertrain.identity.security import REQUEST_CHARACTERS_MAX
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.api.limits import caller_network, limited, limiter_of
@@ -92,10 +93,13 @@ def list_claims(
 
 @router.post("/claims", status_code=201, dependencies=[needs("claims:write")])
 def create_claim(body: NewClaim, caller: Caller, plane: Plane) -> ClaimMade:
-    """Create an enrolment token."""
+    """Create an enrolment token. A vehicle also needs the fleet key's fingerprint, which the cloud
+    never supplies: `hetertrain publisher fingerprint` prints it on a publisher's machine.
+    """
     with plane.change(caller.name) as change:
         claim, secret = enrolment.create_claim(change, body, plane.authority)
-    return ClaimMade(claim=ClaimShown.of(claim), secret=secret)
+    advice = FINGERPRINT_NEEDED if body.role == "vehicle" else None
+    return ClaimMade(claim=ClaimShown.of(claim), secret=secret, fleet_key_advice=advice)
 
 
 @router.get("/claims/{identifier}", dependencies=[needs("claims:read")])

@@ -28,6 +28,7 @@ from hetertrain.url_paths import url_path
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.problems import time_text
 from hetertrain_cloud.control.db.tables import Job, Node
+from hetertrain_cloud.control.findings.declined_jobs import advice_for
 from hetertrain_cloud.control.nodes.events import (
     LINK_CLOSED,
     doing_of,
@@ -340,12 +341,8 @@ def _assigned(case: Case) -> str | Fault:
         why = "; ".join(f"{job}: {reason}" for job, reason in sorted(said.refused_jobs.items()))
         if not why:
             return Fault("The node has no job yet", "wait a few seconds", None, "waiting")
-        advice = "change what the job needs, or accept_jobs in the node's settings"
-        if "task_unsupported" in why and " missing" in why:
-            advice = "install what is missing in the Python environment of the node's agent"
-        elif " is bundled for " in why:
-            advice = "bundle the library for this node's architecture, Python and C library"
-        return Fault(f"The node declines every job that it is eligible for: {why}", advice)
+        text = f"The node declines every job that it is eligible for: {why}"
+        return Fault(text, advice_for(said))
     job = next((job for job in case.jobs if job.name == said.job), None)
     if job is None:
         advice = f"set `job` to one of {names} in the node's settings, or create the job"

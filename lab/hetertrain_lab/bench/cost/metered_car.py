@@ -15,6 +15,7 @@ import psutil
 from hetertrain.errors import HetertrainError
 from hetertrain.identity.control import ControlClient
 from hetertrain.identity.enrolment import enrol
+from hetertrain.identity.fleet_key import NO_FLEET_KEY
 from hetertrain_lab.bench.harness import STOP_SECONDS
 from hetertrain_lab.demo.proxy import ShapingProxy
 
@@ -53,6 +54,7 @@ class MeteredCar:
             job=None,
             wait_seconds=0,
             on_waiting=lambda: None,
+            fleet_key=NO_FLEET_KEY,
         ).settings
         self._log = directory / f"{name}.log"
         self._proxy = proxy

@@ -25,6 +25,7 @@ import httpx2
 from hetertrain.core.frames import pack
 from hetertrain.errors import HetertrainError, LayoutError, TrainError, TransportError
 from hetertrain.identity import enrolment
+from hetertrain.identity.fleet_key import NO_FLEET_KEY
 from hetertrain.identity.security import fingerprint
 from hetertrain.logging import silent_logger
 from hetertrain.privacy.plan import Scope, read_plan
@@ -215,6 +216,7 @@ class _Story:
             job=None,
             wait_seconds=0.0,
             on_waiting=lambda: None,
+            fleet_key=NO_FLEET_KEY,
         )
 
     def _enrolment(self, cases: list[Case]) -> None:

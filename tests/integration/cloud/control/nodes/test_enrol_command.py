@@ -12,6 +12,7 @@ import pytest
 from hetertrain.cli import main
 from hetertrain.config import load
 from hetertrain.doctor.checks_node import node_checks
+from hetertrain.errors import SettingsError
 from hetertrain.identity.security import read_certificate, read_key, utc_now
 from hetertrain.logging import silent_logger
 from hetertrain.ota.released import CALIBRATION
@@ -24,6 +25,7 @@ from tests.support.cloud.stand_in import StandIn
 from tests.support.nodes.recording import Car
 
 SECRET = "correct-horse-battery"
+FIRST, SECOND = "a" * 64, "b" * 64
 
 
 @pytest.fixture
@@ -32,8 +34,8 @@ def enrol(bench, tmp_path, monkeypatch):
     admin = bench.client()
     StandIn(admin, monkeypatch)
 
-    def run(node, *flags, folder="unit", suffix="", **claim):
-        token = bench.claim(admin, node=node, **claim) + suffix
+    def run(node, *flags, folder="unit", suffix=f".{FIRST}", token=None, **claim):
+        token = token or bench.claim(admin, node=node, **claim) + suffix
         place = ["--url=https://cloud.invalid", f"--directory={tmp_path / folder}"]
         return main(["vehicle", "enroll", f"--node={node}", f"--token={token}", *place, *flags])
 
@@ -73,7 +75,7 @@ def test_only_a_server_of_the_pinned_ca_receives_a_secret(command, offered, tmp_
     pin = cas["fleet"].fingerprint()
     colons = bytes.fromhex(pin).hex(":").upper()
     words = {
-        "enroll": f"vehicle enroll --node car --directory car --token htc.1.{SECRET}.{pin}",
+        "enroll": f"vehicle enroll --node car --directory car --token htc.1.{SECRET}.{pin}.{FIRST}",
         "login": f"login --name a --password-file password --authority-fingerprint {colons}",
     }[command].split()
 
@@ -102,16 +104,53 @@ def test_the_doctor_names_an_authority_file_with_a_foreign_certificate(enrol, tm
 
 
 def test_only_the_owner_replaces_the_fleet_key(enrol, tmp_path, capsys):
-    first, second = "a" * 64, "b" * 64
-    assert enrol("car", suffix=f".{first}") == enrol("car", suffix=f".{first}") == enrol("car") == 0
+    assert enrol("car") == enrol("car") == enrol("car", suffix="") == 0
 
-    assert enrol("car", suffix=f".{second}") != 0
-    assert "--replace-fleet-key" in capsys.readouterr().err
+    assert enrol("car", suffix=f".{SECOND}") != 0
+    assert enrol("car", f"--fleet-key={SECOND}", suffix="") != 0
+    assert capsys.readouterr().err.count("--replace-fleet-key") == 2
     assert enrol("car", "--replace-fleet-key", suffix=".") != 0
-    assert settings_of(tmp_path / "unit").fleet_key == first
+    assert enrol("car", "--no-fleet-key") != 0
+    assert settings_of(tmp_path / "unit").fleet_key == FIRST
 
-    assert enrol("car", "--replace-fleet-key", suffix=f".{second}") == 0
-    assert settings_of(tmp_path / "unit").fleet_key == second
+    assert enrol("car", "--replace-fleet-key", suffix=f".{SECOND}") == 0
+    assert settings_of(tmp_path / "unit").fleet_key == SECOND
+
+
+def test_the_apis_token_is_not_spent_until_the_owner_gives_the_fingerprint(
+    bench, enrol, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    assert main(["publisher", "fingerprint"]) != 0
+    assert "publisher create" in capsys.readouterr().err
+    assert main(["publisher", "create", "anna"]) == main(["publisher", "fingerprint"]) == 0
+    created, fingerprint = capsys.readouterr().out.split()
+    made = bench.client().post("/api/v1/claims", json={"role": "vehicle"}).json()
+    assert "hetertrain publisher fingerprint" in made["fleet_key_advice"]
+
+    assert enrol("car", token=made["secret"]) != 0
+    assert made["fleet_key_advice"] in capsys.readouterr().err
+    assert not (tmp_path / "unit").exists()
+
+    assert enrol("car", f"--fleet-key={fingerprint.upper()}", token=made["secret"]) == 0
+    assert settings_of(tmp_path / "unit").fleet_key == created
+
+
+@pytest.mark.parametrize("given", ["", "FINGERPRINT", FIRST[1:], SECOND])
+def test_a_malformed_fingerprint_or_another_than_the_tokens_is_refused(enrol, tmp_path, given):
+    assert enrol("car", f"--fleet-key={given}") == SettingsError.exit_code
+    assert not (tmp_path / "unit").exists()
+
+
+@pytest.mark.parametrize("suffix", ["", f".{FIRST}"])
+def test_an_owner_can_enrol_a_vehicle_that_takes_no_code(enrol, tmp_path, suffix):
+    assert enrol("car", "--no-fleet-key", suffix=suffix) == 0
+    assert settings_of(tmp_path / "unit").fleet_key is None
+
+
+def test_a_fleet_key_in_the_environment_suffices(enrol, monkeypatch):
+    monkeypatch.setenv("HETERTRAIN_VEHICLE_FLEET_KEY", FIRST)
+    assert enrol("car", suffix="") == 0
 
 
 def test_a_gateways_token_does_not_leave_a_vehicle_without_its_safe_defaults(enrol, tmp_path):
