@@ -2,12 +2,10 @@
 # and `broker` is Debian's Mosquitto. All run as user 10001, who owns /data; nothing else of their file
 # systems needs to be written. Our code is the last layer, so a change of source rebuilds in seconds.
 ARG BASE=debian:bookworm-slim
+ARG PYTHON_BASE=python:3.14-slim-bookworm
 
-FROM ${BASE} AS python
-RUN apt-get update \
- && apt-get install -y --no-install-recommends python3 ca-certificates \
- && rm -rf /var/lib/apt/lists/* \
- && groupadd --gid 10001 hetertrain \
+FROM ${PYTHON_BASE} AS python
+RUN groupadd --gid 10001 hetertrain \
  && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /data hetertrain \
  && for folder in /data /broker /handover /witness; do \
       install -d -o 10001 -g 10001 -m 0750 "$folder"; \
@@ -16,9 +14,6 @@ ENV PATH=/opt/hetertrain/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 ENTRYPOINT ["hetertrain"]
 
 FROM python AS tools
-RUN apt-get update \
- && apt-get install -y --no-install-recommends python3-venv \
- && rm -rf /var/lib/apt/lists/*
 RUN python3 -m venv /opt/hetertrain
 WORKDIR /source
 # Wheels in this folder come first, for networks without these indices.

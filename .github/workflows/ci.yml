@@ -17,10 +17,6 @@ jobs:
     # The sandbox's tests need Linux 6.12. On an older kernel they fail; they are not skipped.
     # The runner is pinned, because Ubuntu 26.04 confines Mosquitto with AppArmor.
     runs-on: ubuntu-24.04
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -29,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - uses: mamba-org/setup-micromamba@v2
@@ -53,10 +49,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install -c constraints.txt -e '.[dev]'
       - name: Downgrade PyTorch, and the libraries that depend on its version
-        run: python -m pip install torch==2.4.0 accelerate torchmetrics 'transformers<5'
+        run: python -m pip install torch==2.9.0 accelerate torchmetrics transformers
       - run: python -m pytest tests/unit/vehicle/training tests/unit/shared/task
 
   arm:
@@ -69,7 +65,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install a vehicle as the manual says
         run: script/install-vehicle "$RUNNER_TEMP/vehicle" && "$RUNNER_TEMP/vehicle/bin/hetertrain" --version
       - run: script/setup dev && script/mosquitto
@@ -94,7 +90,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: python -m pip install -c constraints.txt "${{ matrix.package }}"

@@ -127,6 +127,11 @@ def _run_console_demo(settings: DemoSettings) -> int:
     return 0
 
 
+def _pairs(destination: str, text: str) -> dict[str, Any]:
+    """Declare an option that collects ``NAME=VALUE`` pairs, as ``--set`` does."""
+    return PARAMETERS | {"dest": destination, "help": text}
+
+
 def add_try_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the trial's flags."""
     parser.add_argument(
@@ -157,10 +162,7 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         help="train with each of these values of one task parameter or job option, and mark the "
         "best; or compare sizes of the fleet, as vehicles=30,300",
     )
-    parser.add_argument(
-        "--option",
-        **PARAMETERS | {"dest": "options", "help": "a job option, as strategy=fedadam"},
-    )
+    parser.add_argument("--option", **_pairs("options", "a job option, as strategy=fedadam"))
     parser.add_argument(
         "--explain", action="store_true", help="find out why the fleet is behind pooled training"
     )
@@ -211,9 +213,7 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         "--secure-aggregation", action="store_true", help="as --epsilon, with masks but no noise"
     )
     parser.add_argument(
-        "--privacy",
-        **PARAMETERS
-        | {"dest": "privacy", "help": "another key of a job's [privacy], as reports=10"},
+        "--privacy", **_pairs("privacy", "another key of a job's [privacy], as reports=10")
     )
     parser.add_argument("--seed", type=_at_least(0), default=1, metavar="K", help="random seed (1)")
     parser.add_argument(

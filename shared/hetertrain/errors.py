@@ -23,17 +23,16 @@ def install_advice(extra: str) -> str:
 
     from hetertrain.builds import builds_of
 
-    names = ("numpy", "torch", *builds_of("onnxruntime")[1:])
+    names = ("torch", *builds_of("onnxruntime")[1:])
     found = {name: each.version or "" for name in names for each in distributions(name=name)}
-    # A runtime that was built for NumPy 1 fails with the pinned NumPy.
-    command = _pip_advice(extra, is_pinned=not found.pop("numpy", "").startswith("1."))
+    command = _pip_advice(extra)
     runtimes = " and ".join(name for name, version in found.items() if "+cpu" not in version)
     if runtimes and extra in ("cloud", "lab", "EXTRA"):  # The last stands for any part's extra.
         return f"to keep your build of {runtimes}, activate a new virtual environment and {command}"
     return command
 
 
-def _pip_advice(extra: str, *, is_pinned: bool) -> str:
+def _pip_advice(extra: str) -> str:
     """Say how to install an extra from where this copy came: the project is on no package index."""
     import json
     from importlib.metadata import PackageNotFoundError, distribution
@@ -50,7 +49,7 @@ def _pip_advice(extra: str, *, is_pinned: bool) -> str:
     if url and "dir_info" not in origin:
         return f"run pip install {shell_word(f'hetertrain[{extra}] @ {url}')}"
     where = f" ({unquote(url.removeprefix('file://'))})" if url else ""
-    wanted = "-c constraints.txt " * is_pinned + shell_word(f".[{extra}]")
+    wanted = "-c constraints.txt " + shell_word(f".[{extra}]")
     return f"run pip install {wanted} in the Heter-Train checkout{where}"
 
 

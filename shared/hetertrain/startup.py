@@ -38,9 +38,9 @@ def preload(*names: str) -> None:
 
 
 def fork_by_default() -> None:
-    """Let ``DataLoader`` workers be forked on Linux, as they were before Python 3.14.
+    """Let ``DataLoader`` workers be forked on Linux.
 
-    Its fork server needs a data set that can be pickled, and imports PyTorch again in each epoch.
+    A fork server needs a data set that can be pickled, and imports PyTorch again in each epoch.
     ``set_start_method`` would make a task's own call of it fail, so only the default changes.
     """
     if sys.platform == "linux":

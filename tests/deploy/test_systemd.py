@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -27,7 +28,7 @@ def machine() -> Iterator[Machine]:
         ignored = shutil.ignore_patterns(".*", "build", "__pycache__")
         shutil.copytree(REPOSITORY, made.root / "opt" / "checkout", ignore=ignored)
         installer = "/opt/checkout/script/install-vehicle"
-        made.run("env", "PYTHON=/usr/bin/python3", installer, "--extras", "edge")
+        made.run("env", f"PYTHON={Path(sys.executable).resolve()}", installer, "--extras", "edge")
         made.run("useradd", "--system", "--shell", "/usr/sbin/nologin", "hetertrain")
         yield made
     finally:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 from nicegui import core
 from nicegui.element import Element
@@ -24,7 +24,10 @@ ABSENT_MAX = 100
 _PRUNE_SECONDS = 60.0
 """The age at which NiceGUI deletes a page that has never connected."""
 _STABLE = "region "
-"""The prefix of listener IDs that stay the same when a region is rebuilt."""
+"""The prefix of listener IDs that stay the same when a region is rebuilt.
+
+NiceGUI's own IDs are numbers, but it only looks them up, so these texts can stand among them.
+"""
 _connections: dict[str, Connection] = {}
 _absent: dict[str, Connection] = {}
 
@@ -62,8 +65,8 @@ class Connection(Element, component="static/connection.js"):
             self.client.delete()
 
     def _dispatch(self, event: dict[str, Any]) -> None:
-        elements, listener = self.client.elements, str(event.get("listener_id"))
-        if event["id"] not in elements and listener.startswith(_STABLE):
+        elements, listener = self.client.elements, event.get("listener_id", "")
+        if event["id"] not in elements and str(listener).startswith(_STABLE):
             successor = next((e for e in elements.values() if listener in e._event_listeners), None)
             if successor is not None:
                 event = event | {"id": successor.id}
@@ -111,7 +114,8 @@ def keep_listeners(region: Element, controls: Sequence[tuple[str, Element]]) -> 
         if label and counts[label] == 1:
             listeners = list(control._event_listeners.values())
             for index, listener in enumerate(listeners):
-                listener.id = f"{_STABLE}{region.id} {label} {index} {listener.type}"
+                listener.id = cast("int", f"{_STABLE}{region.id} {label} {index} {listener.type}")
+                listener._dict = None  # It caches the former ID.
             control._event_listeners = {listener.id: listener for listener in listeners}
 
 

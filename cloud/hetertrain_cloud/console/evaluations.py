@@ -73,10 +73,10 @@ def headline_stats(job: JobShown) -> list[Stat]:
     if job.headline is None:
         return []
     name, newest, found = job.headline.name, job.newest, []
-    latest = (newest.version, newest.metrics) if newest else (None, None)
-    for label, version, metrics, evaluation, note in (
-        ("Best", *figure_text.best_result(job), "being saved" if job.unsaved_best else ""),
-        ("Latest", *latest, job.newest_evaluation, figure_text.latest_note(job)),
+    latest = (newest.version if newest else None, newest.metrics if newest else None)
+    for label, (version, metrics, evaluation), note in (
+        ("Best", figure_text.best_result(job), "being saved" if job.unsaved_best else ""),
+        ("Latest", (latest[0], latest[1], job.newest_evaluation), figure_text.latest_note(job)),
     ):
         if version is not None:
             is_carried = figure_text.is_carried(job, version)

@@ -42,7 +42,7 @@ def open_video(path: Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
         if not container.streams.video or not (stream := container.streams.video[0]).codec_context:
             raise LogError("it has no video in a known codec")
         # A vehicle's owner limits the cores, and a loader's workers are the way to use more.
-        stream.codec_context.thread_count, stream.codec_context.options = 1, limit
+        stream.codec_context.thread_count, stream.codec_context.options = 1, {**limit}
         yield container, stream
 
 
@@ -68,6 +68,7 @@ def is_whole(path: Path, packet: Packet) -> bool:
     # An encoder may pad a packet with NUL bytes, but those end where the packet does.
     if len(content) < packet.size - 1 and read_bytes(path, end, 8) == bytes(8):
         return False
+    assert packet.stream is not None
     # These codecs escape every run of NUL bytes.
     return packet.stream.codec_context.name not in ("h264", "hevc") or SECTOR not in content
 

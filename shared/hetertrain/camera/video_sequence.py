@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count, pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import av
 import numpy as np
@@ -96,7 +96,7 @@ def read_packets(
         packet = _packet(content, stamp, is_key=is_key)
         if head is not None and head.has_sidedata("palette"):
             packet.set_sidedata(head.get_sidedata("palette"))
-        yield from unpacker.filter(packet)
+        yield from cast("list[Packet]", unpacker.filter(packet))
 
 
 def _packet(content: bytes, stamp: int | None, *, is_key: bool) -> Packet:

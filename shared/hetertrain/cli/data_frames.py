@@ -56,7 +56,8 @@ def survey_frames(arguments: argparse.Namespace, signals: dict[str, str]) -> dic
         if trips is not None and not len(index):
             found["notes"].append(f"No frame has labels: {why_none(files, trips, offset)}")
         counts = np.bincount(index["clip"], minlength=len(files.clips)) * (trips is not None)
-        found["clips"] = [_figures(*each, offset) for each in zip(files.clips, counts, strict=True)]
+        counted = zip(files.clips, counts.tolist(), strict=True)
+        found["clips"] = [_figures(*each, offset) for each in counted]
     reports = [*files.skipped, *(clip.skipped for clip in files.clips)]
     if not files.clips:  # A plot beside the logs, or a damaged log, is no sign of a camera.
         found["notes"], reports = [], [each for each in reports if _suggests_camera(each)]

@@ -183,12 +183,12 @@ def _rows(vector: Floats, segments: Segments) -> Values:
     return values.reshape(-1, SEGMENT_VALUES)
 
 
-def _spacings(grids: NDArray[np.int8]) -> Values:
+def _spacings(grids: NDArray[np.integer]) -> Values:
     spacings: Values = np.ldexp(np.float32(1), grids.clip(-GRID_MAX, GRID_MAX))[:, np.newaxis]
     return spacings
 
 
-def _points(rows: Values, grids: NDArray[np.int8]) -> NDArray[np.int32]:
+def _points(rows: Values, grids: NDArray[np.integer]) -> NDArray[np.int32]:
     """Return the nearest grid points. A value out of range gives any, and fails the checksum."""
     with np.errstate(all="ignore"):
         scaled = rows * (1 / _spacings(grids))
@@ -204,7 +204,9 @@ def _grids(rows: Values) -> NDArray[np.int8]:
     is_on_grid = (rebuilt.view(np.uint32) == rows.view(np.uint32)).all(axis=1)
     # The added bit gives a row of zeros a coarse grid.
     bits = np.bitwise_or.reduce(points, axis=1) | 1 << 30
-    return np.where(is_on_grid, finest + np.frexp(bits & -bits)[1] - 1, NO_GRID).astype(np.int8)
+    return np.asarray(
+        np.where(is_on_grid, finest + np.frexp(bits & -bits)[1] - 1, NO_GRID), np.int8
+    )
 
 
 def _checksums(rows: Values) -> NDArray[np.uint32]:

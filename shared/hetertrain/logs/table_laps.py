@@ -83,7 +83,7 @@ def _as_laps(column: Column) -> Samples:
     found = [re.search(r"\d{1,9}", texts.distinct[code]) for code in used]
     laps = np.zeros(len(texts.distinct))
     laps[used] = [int(m[0]) for m in found if m] if all(found) else firsts.argsort().argsort()
-    return laps.take(texts.codes)
+    return np.asarray(laps.take(texts.codes))
 
 
 def _as_clock(column: Column) -> Samples:

@@ -141,7 +141,7 @@ class TableTimes:
         seconds, doubts = times_of_images(list(column.distinct))
         for doubt in sorted(doubts):
             self._head.warn(f"{doubt}: add a column of times to settle it.")
-        if _is_mostly_unknown(times := seconds.take(column.codes)):
+        if _is_mostly_unknown(times := np.asarray(seconds.take(column.codes))):
             raise LogError(f"the names in {self._name!r} have no times: add a column of times")
         return times
 
@@ -269,7 +269,7 @@ class TableTimes:
         days, seconds, lacks_zone = self._parse(column)
         has_date = np.asarray(~np.isnan(days).all(1))
         if 2 * has_date[column.codes].sum() <= np.isfinite(seconds)[column.codes].sum():
-            return np.where(has_date, np.nan, seconds).take(column.codes)
+            return np.asarray(np.where(has_date, np.nan, seconds).take(column.codes))
         if lacks_zone:
             self._head.assume(NO_TIME_ZONE)
         readings = self._readings(column, days, seconds[column.codes])
@@ -330,7 +330,9 @@ class TableTimes:
             readings = self._readings(texts, self._parse(texts, part=0)[0], clock)
         if not len(known := np.flatnonzero(~np.isnan(readings[0]))):
             return readings[0]
-        days = np.round(min(readings, key=lambda t: np.nanmax(t) - np.nanmin(t)) - clock)
+        days = np.round(
+            min(readings, key=lambda t: float(np.nanmax(t)) - float(np.nanmin(t))) - clock
+        )
         days[: known[0]] = days[known[0]]  # Some tables write a date only where it changes.
         days = days[np.maximum.accumulate(np.where(np.isnan(days), 0, np.arange(len(days))))]
         if is_one_day := bool((days == days[0]).all()):

@@ -259,7 +259,7 @@ def _scores(predicted: ArrayLike) -> Floats:
             f"scores have the shape (classes,) or (inputs, classes), with 1 to {CLASSES_MAX:,} "
             f"classes, and not {scores.shape}"
         )
-    return scores.astype(np.float64)
+    return np.array(scores, np.float64)
 
 
 def _array(name: str, values: ArrayLike, kinds: str) -> Any:

@@ -84,7 +84,7 @@ class _InSpawnedChildren:
 def share_without_connecting() -> _InSpawnedChildren:
     """From now on, this process and its children pass descriptors without connecting."""
     resource_sharer.DupFd = SharedFile  # type: ignore[misc, assignment]
-    if multiprocessing.get_all_start_methods()[0] == "forkserver":  # From Python 3.14 on.
+    if multiprocessing.get_all_start_methods()[0] == "forkserver":
         multiprocessing.set_start_method("fork", force=True)
     inherited = _InSpawnedChildren()
     multiprocessing.current_process()._config[__name__] = inherited  # type: ignore[attr-defined]

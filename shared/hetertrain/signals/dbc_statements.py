@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-# Groups that repeat possessively are atomic, because Python before 3.11.5 mismatches other ones.
 NUMBER = r"[-+]?(?:\d++\.?\d*+|\.\d++)(?:[eE][-+]?\d++)?"
 TEXT = r'"(?>\\"|[^"\n])*+"'
 _LONG_TEXT = r'"(?>\\"|[^"])*+"'

@@ -17,8 +17,6 @@ Read = Callable[[str, tuple[object, ...]], Iterable[tuple[Any, ...]]]
 """Asks a database a query with values."""
 LARGE_BYTES = 8 << 20
 """From this size on, a record is written straight into its pages."""
-BLOB_ID_MAX = (1 << 31) - 1
-"""Early releases of Python 3.11 cannot open a blob in a later row (CPython gh-100370)."""
 
 
 class Inbox:
@@ -67,7 +65,7 @@ def _insert(
     rows: Iterable[tuple[int, int, bytes | memoryview]], database: sqlite3.Connection
 ) -> None:
     for number, version, content in rows:
-        if len(content) < LARGE_BYTES or number > BLOB_ID_MAX:
+        if len(content) < LARGE_BYTES:
             database.execute("INSERT INTO records VALUES (?, ?, ?)", (number, version, content))
             continue
         # SQLite copies a bound value twice before it fills the pages, each time into fresh memory.

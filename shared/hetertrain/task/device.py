@@ -153,6 +153,6 @@ def forked_rng(
 @contextmanager
 def uncompiled() -> Iterator[None]:
     """Run compiled code as it is written, where PyTorch can (from 2.6 on) and may have any."""
-    is_needed = "torch._dynamo" in sys.modules and hasattr(torch.compiler, "set_stance")
+    is_needed = "torch._dynamo" in sys.modules
     with torch.compiler.set_stance("force_eager") if is_needed else nullcontext():
         yield

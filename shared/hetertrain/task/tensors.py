@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -307,7 +307,7 @@ def _is_constant(array: Array) -> bool:
     infinity there is no mean.
     """
     if np.issubdtype(array.dtype, np.floating):
-        return not np.isfinite(array).all()
+        return not np.isfinite(cast("Any", array)).all()
     return not np.issubdtype(array.dtype, np.complexfloating) and array.size > COUNTERS_MAX
 
 

@@ -103,7 +103,7 @@ def copy(agent: socket.socket, server: ssl.SSLSocket) -> None:
 def _send(server: ssl.SSLSocket, data: bytes) -> int:
     try:
         return server.send(data)
-    except ConnectionError, ssl.SSLEOFError:
+    except (ConnectionError, ssl.SSLEOFError):
         with suppress(*_NOT_NOW):
             server.recv(1)  # This raises the server's alert, if it sent one before it closed.
         raise

@@ -29,6 +29,8 @@ PAGE = (ROOT / "docs/how-to/client.md").read_text(encoding="utf-8")
 FLOWER = (
     f"flwr=={FLOWER_VERSION}",
     "grpcio-health-checking==1.81.1",
+    "httpcore==1.0.9",
+    "httpx==0.29.0",
     "iterators==0.0.2",
     "pycryptodome==3.24.1",
     "shellingham==1.5.4",

@@ -23,12 +23,12 @@ from tests.support.paths import ROOT
 
 CACHE = ROOT / "build" / "arm"
 SYSTEM, KERNEL, INITRD = CACHE / "root", CACHE / "vmlinuz", CACHE / "initrd"
-SITE = SYSTEM / "opt/hetertrain/lib/python3.11/site-packages"
+SITE = SYSTEM / "opt/hetertrain/lib/python3.14/site-packages"
 HOST_ADDRESS = "10.0.2.100"
 """Where the machine finds the ports of the host's loopback that it may reach."""
 STEP_SECONDS = 1800.0
 
-PACKAGES = "python3 libstdc++6 bash busybox-static can-utils coreutils iproute2 tzdata util-linux"
+PACKAGES = "libstdc++6 bash busybox-static can-utils coreutils iproute2 tzdata util-linux"
 MODULES = (
     "virtio_mmio virtio_blk virtio_net virtio-rng crc32c_generic ext4 9pnet_virtio 9p vcan can-raw"
 )
@@ -40,8 +40,8 @@ FILES = {
     "etc/nsswitch.conf": "hosts: files\n",
     # The tests' clouds have certificates for this name, and give it out as their broker's.
     "etc/hosts": f"{HOST_ADDRESS} localhost\n",
-    "opt/hetertrain/pyvenv.cfg": "home = /usr/bin\n",
-    "opt/hetertrain/lib/python3.11/site-packages/checkout.pth": "/checkout/site\n",
+    "opt/hetertrain/pyvenv.cfg": "home = /opt/python/bin\n",
+    "opt/hetertrain/lib/python3.14/site-packages/checkout.pth": "/checkout/site\n",
     "opt/hetertrain/bin/hetertrain": (
         "#!/opt/hetertrain/bin/python\nfrom hetertrain.cli import main\n"
         "if __name__ == '__main__':\n    raise SystemExit(main())\n"
@@ -57,6 +57,7 @@ def build(disk: Path) -> None:
     if not stamp.exists():
         shutil.rmtree(CACHE, ignore_errors=True)
         _unpack_debian(CACHE / "downloads")
+        _install_python()
         _install_libraries(CACHE / "downloads")
         shutil.rmtree(CACHE / "downloads")
         stamp.touch()
@@ -123,6 +124,16 @@ def _write_initrd(kernel: Path, version: str, folder: Path) -> None:
     INITRD.write_bytes(_run("cpio", "--quiet", "-o", "-H", "newc", input=names, cwd=folder))
 
 
+def _install_python() -> None:
+    print("Installing Python for aarch64 from conda-forge.", flush=True)
+    _run(
+        *("micromamba", "create", "--yes", "--quiet", "--always-copy", "--no-pyc"),
+        *("--prefix", SYSTEM / "opt/python", "--relocate-prefix", "/opt/python"),
+        *("--platform", "linux-aarch64", "--override-channels", "--channel", "conda-forge"),
+        "python=3.14",
+    )
+
+
 def _install_libraries(work: Path) -> None:
     print("Installing the libraries for aarch64.", flush=True)
     pins = (ROOT / "constraints.txt").read_text().splitlines()
@@ -132,7 +143,7 @@ def _install_libraries(work: Path) -> None:
 
     # pip would evaluate the markers of PyTorch's requirements for the host, and add CUDA.
     (installed,) = distributions(path=[str(SITE)])
-    machine = {"platform_machine": "aarch64", "python_version": "3.11", "extra": ""}
+    machine = {"platform_machine": "aarch64", "python_version": "3.14", "extra": ""}
     needed = map(Requirement, installed.requires or ())
     wanted = [
         f"{r.name}{r.specifier}" for r in needed if not r.marker or r.marker.evaluate(machine)
@@ -149,9 +160,9 @@ def _install_libraries(work: Path) -> None:
         (SYSTEM / name).parent.mkdir(exist_ok=True)
         (SYSTEM / name).write_text(text)
     (SYSTEM / "opt/hetertrain/bin/hetertrain").chmod(0o755)
-    (SYSTEM / "opt/hetertrain/bin/python").symlink_to("/usr/bin/python3.11")
+    (SYSTEM / "opt/hetertrain/bin/python").symlink_to("/opt/python/bin/python3.14")
     print("Compiling them.", flush=True)
-    _compile(SYSTEM / "usr/lib/python3.11", SITE)
+    _compile(SYSTEM / "opt/python/lib/python3.14", SITE)
 
 
 def _install_checkout() -> None:
@@ -170,7 +181,7 @@ def _pip(target: Path, *arguments: str | Path) -> None:
     _run(
         *(sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target", target),
         *(f"--platform={tag}_aarch64" for tag in tags),
-        *("--python-version=3.11", "--only-binary=:all:", "--no-warn-conflicts", *arguments),
+        *("--python-version=3.14", "--only-binary=:all:", "--no-warn-conflicts", *arguments),
     )
 
 
@@ -183,7 +194,7 @@ def _compile(*folders: Path) -> None:
         "import compileall, sys\nfor folder in sys.argv[2:]:\n"
         "    compileall.compile_dir(folder, quiet=2, stripdir=sys.argv[1], prependdir='/')"
     )
-    _run("python3.11", "-W", "ignore", "-c", program, SYSTEM, *folders)
+    _run(sys.executable, "-W", "ignore", "-c", program, SYSTEM, *folders)
 
 
 def _run(*command: str | Path, **options) -> bytes:

@@ -53,7 +53,8 @@ class Board:
         (checkout / "backend.py").write_text(BACKEND)
         (checkout / "constraints.txt").write_text("onnxruntime==1\ntorch==2.13.0\n")
         (checkout / "script").mkdir()
-        shutil.copy(ROOT / "script/torch-index", checkout / "script")
+        for name in ("script/torch-index", "script/python", ".python-version"):
+            shutil.copy(ROOT / name, checkout / name)
         self._script = shutil.copy(ROOT / "script/install-vehicle", checkout / "script")
         for version in ("1", "2"):
             write_wheel(folder / "pypi/onnxruntime", "onnxruntime", version)
@@ -155,12 +156,8 @@ def test_only_a_runtime_for_cpus_is_replaced(board: Board, code: str, added: set
     assert board.installed == {"hetertrain-1"} | added
 
 
-def test_a_vendors_pytorch_keeps_its_numpy(board: Board) -> None:
-    write_wheel(board.folder / "check out", "hetertrain", "1", "Requires-Dist: numpy")
-    (board.folder / "check out/constraints.txt").write_text("numpy==2\n")
-    write_wheel(board.folder / "pypi/numpy", "numpy", "2")
-    for own in (("torch", "2.5.0a0+nv"), ("numpy", "1.26")):
-        shutil.unpack_archive(write_wheel(board.folder, *own), board.site, "zip")
+def test_an_environment_of_another_python_is_left_as_it_is(board: Board) -> None:
+    (board.folder / "check out/.python-version").write_text("3.99\n")
     done = board.install()
-    assert done.returncode == 0, done.stderr
-    assert board.installed == {"hetertrain-1", "numpy-1.26", "torch-2.5.0a0+nv"}
+    assert (done.returncode, board.installed, board.requests) == (1, set(), [])
+    assert "needs Python 3.99, and env has another version" in done.stderr

@@ -44,10 +44,11 @@ def test_torch_comes_from_its_own_index_where_that_answers(index: str) -> None:
 
 def test_the_demo_installs_no_developers_tools_and_nothing_twice(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "script", tmp_path / "script")
-    for name in ("pyproject.toml", "constraints.txt"):
+    for name in ("pyproject.toml", "constraints.txt", ".python-version"):
         shutil.copy(ROOT / name, tmp_path)
     pip, installed = tmp_path / ".venv" / "bin" / "pip", tmp_path / "installed"
     pip.parent.mkdir(parents=True)
+    (tmp_path / ".venv/lib/python3.14").mkdir(parents=True)
     pip.write_text(f'#!/bin/bash\necho "${{@: -1}}" >> {installed}\n')
     pip.chmod(0o755)
 

@@ -9,10 +9,11 @@ from tests.support.paths import ROOT
 
 def set_up(folder, pip_code):
     shutil.copytree(ROOT / "script", folder / "script")
-    for name in ("pyproject.toml", "constraints.txt"):
+    for name in ("pyproject.toml", "constraints.txt", ".python-version"):
         shutil.copy(ROOT / name, folder)
     pip = folder / ".venv/bin/pip"
     pip.parent.mkdir(parents=True)
+    (folder / ".venv/lib/python3.14").mkdir(parents=True)
     pip.write_text(f"#!/bin/bash\n{pip_code}\n")
     pip.chmod(0o755)
     environment = os.environ | {"TORCH_INDEX": ""}

@@ -43,22 +43,6 @@ def test_nothing_that_travels_or_is_kept_is_pickled() -> None:
     assert users == []
 
 
-def test_no_pattern_repeats_a_plain_group_possessively() -> None:
-    """Before Python 3.11.5, ``(?:x)*+`` keeps what a failed ``x`` consumed; ``(?>x)*+`` is right.
-
-    Debian 12, and so the container image, has Python 3.11.2.
-    """
-    faulty = []
-    for path in SOURCES:
-        is_atomic = []
-        for each in re.finditer(r"\\.|\(\)|\((\?>)?|\)([*+?]\+|\{[\d,]+\}\+)?", path.read_text()):
-            if each[0] in ("(", "(?>"):
-                is_atomic.append(bool(each[1]))
-            elif each[0][0] == ")" and is_atomic and not is_atomic.pop() and each[2]:
-                faulty.append(f"{path.name}: {each.string[each.start() - 20 : each.end()]}")
-    assert faulty == []
-
-
 def test_an_agent_loads_large_libraries_only_when_it_uses_them(tmp_path: Path) -> None:
     (settings := tmp_path / "settings.toml").write_text("# Köln", encoding="utf-8")
     code = (

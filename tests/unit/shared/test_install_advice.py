@@ -15,7 +15,7 @@ from hetertrain.inference.runtime import import_runtime
         ({"onnxruntime-gpu": "1.23"}, "lab", "to keep your build of onnxruntime-gpu, activate"),
         ({"torch": "2.8.0+cu128"}, "cloud", "to keep your build of torch, activate"),
         ({"torch": "2.13.0+cpu", "numpy": "2.0"}, "lab", "run pip install -c"),
-        ({"torch": "2.5.0a0+nv", "numpy": "1.26"}, "can", "run pip install '.[can]'"),
+        ({"torch": "2.9.0a0+nv"}, "can", "run pip install -c constraints.txt '.[can]'"),
     ],
 )
 def test_the_advice_keeps_the_environments_runtime(monkeypatch, versions, extra, beginning):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from hetertrain.core.frames import Message, carries, pack
 from hetertrain.core.messages import Assignment, Begin, Chunk, Missing, NodeState
 from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
@@ -37,7 +39,13 @@ class PrivateUplink(Uplink):
         """The last heartbeat before a silence."""
         del waiting_for
         text = FAREWELLS.get(doing, "the node, which is not connected")
-        said = {"is_online": False, "doing": doing, "waiting_for": text, "active": 0, "reasons": {}}
+        said: dict[str, Any] = {
+            "is_online": False,
+            "doing": doing,
+            "waiting_for": text,
+            "active": 0,
+            "reasons": {},
+        }
         state = PrivateState(**{name: getattr(self.state, name) for name in DISCLOSED} | said)
         return Outgoing(self._state_topic, pack(state), retain=True)
 

@@ -56,7 +56,7 @@ def measure(order: Order) -> float:
 
     torch.set_num_threads(order.threads)
     task = load_task(order.task, json.loads(read_weights(order.model)[1].get(PARAMETERS_KEY, "{}")))
-    folders = {
+    folders: dict[str, Any] = {
         n: Path(order.node[n]) for n in ("data_directory", "recordings") if order.node.get(n)
     }
     node = Node(**order.node | folders)

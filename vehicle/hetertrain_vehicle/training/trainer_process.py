@@ -300,7 +300,8 @@ def node_of(settings: VehicleSettings) -> Node:
 
 def node_from(fields: dict[str, Any]) -> Node:
     """Return the node whose fields came as JSON."""
-    return Node(**fields | {name: fields[name] and Path(fields[name]) for name in NODE_FOLDERS})
+    folders: dict[str, Any] = {name: fields[name] and Path(fields[name]) for name in NODE_FOLDERS}
+    return Node(**fields | folders)
 
 
 def run_trainer(

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import Any, cast
 
 import msgpack
 import numpy as np
@@ -102,7 +103,7 @@ class TrainerState:
         arrays, content = {f"/{name}": array for name, array in personal().items()}, io.BytesIO()
         np.savez(content, **arrays, **{_TRAINED_ONLY: True})  # type: ignore[arg-type]  # no key is allow_pickle
         self._save_at = time.monotonic() + max(SAVE_SECONDS, content.tell() / SAVE_BYTES_PER_SECOND)
-        if arrays and all(np.isfinite(array).all() for array in arrays.values()):
+        if arrays and all(np.isfinite(cast("Any", array)).all() for array in arrays.values()):
             self._write(PERSONAL, content.getbuffer(), "personal_tensors_not_kept")
         return True
 

@@ -27,8 +27,10 @@ def caller_network(request: Request) -> str:
         address = ipaddress.ip_address(host)
     except ValueError:
         return host
-    if address.version == 4 or address.ipv4_mapped is not None:
-        return str(address if address.version == 4 else address.ipv4_mapped)
+    if isinstance(address, ipaddress.IPv4Address):
+        return str(address)
+    if address.ipv4_mapped is not None:
+        return str(address.ipv4_mapped)
     return str(ipaddress.ip_network((int(address), IPV6_PREFIX_BITS), strict=False))
 
 

@@ -116,7 +116,7 @@ def story(
 
 
 def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
-    shown = verdicts.tally(transaction, release) | {"unfit": 0}
+    shown: dict[str, Any] = verdicts.tally(transaction, release) | {"unfit": 0}
     silent = release.num_vehicles - sum(shown["vehicles"].values())
     if release.state in (Phase.SHADOW, *OFFERED) and silent > 0:
         shown["vehicles"] = {"offered": silent} | shown["vehicles"]

@@ -140,7 +140,9 @@ def _dealt(table: str, cars: int, means: dict[int, float], rng: np.random.Genera
     sizes = counts.tolist()
     parts = list(zip(torch.split(inputs, sizes), torch.split(targets, sizes), strict=True))
     dates = np.array(list(means))[np.arange(len(parts)) * len(means) // len(parts)]
-    weather = np.array([means[day] for day in dates]) + rng.normal(0, WEATHER_CELSIUS, len(dates))
+    weather = np.array([means[day] for day in dates.tolist()]) + rng.normal(
+        0, WEATHER_CELSIUS, len(dates)
+    )
     ranks = np.argsort([float(each[:, _TEMPERATURE].mean()) for each, _ in parts], kind="stable")
     day_of = dict(zip(ranks.tolist(), dates[weather.argsort()].tolist(), strict=True))
     car_of, loads = {}, np.zeros(cars)

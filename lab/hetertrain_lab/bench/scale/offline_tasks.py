@@ -226,7 +226,7 @@ def _flights(path: str) -> Problem:
     is_held = rng.random(len(table)) < 0.02
     aircraft = (rows[~is_held[rows]] for rows in table.groupby("tailnum").indices.values())
     owners = [torch.tensor(rows) for rows in aircraft if len(rows) >= AIRCRAFT_FLIGHTS_MIN]
-    held = values[rng.permutation(np.flatnonzero(is_held))[:HELD_OUT_ROWS]]
+    held = values[torch.tensor(rng.permutation(np.flatnonzero(is_held))[:HELD_OUT_ROWS])]
     return Problem((values[:, :-1], values[:, -1:]), owners, (held[:, :-1], held[:, -1:]))
 
 

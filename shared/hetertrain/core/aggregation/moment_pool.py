@@ -115,7 +115,7 @@ class MomentPool:
         dropped = {node: each for node, each in samples.items() if node in self._dropped}
         falls = np.array([self._dropped[node] for node in self._far_below(mean, dropped, rules)])
         alike = (np.sum((falls >= each) & (falls <= rules.steady_factor * each)) for each in falls)
-        return 2 * max(alike, default=0) > len(samples)
+        return 2 * int(max(alike, default=0)) > len(samples)
 
     def _far_below(
         self, mean: Vector, samples: Mapping[str, _Sample], rules: SecondMoment

@@ -63,7 +63,7 @@ class Spectrum:
             total = _rounded(factor @ total)
             gram = _rounded(_rounded(factor @ gram) @ factor.T)
             least *= linear - cubic * least * least
-        return (_rounded(sqrt(self._largest) * total) @ self._matrix).astype(np.float32)
+        return np.asarray(_rounded(sqrt(self._largest) * total) @ self._matrix, np.float32)
 
 
 def one_thread() -> AbstractContextManager[object]:

@@ -80,7 +80,9 @@ def decode_report(content: bytes, layers: Sequence[Layer]) -> Report:
         head = float(np.frombuffer(content, "<f4", 1, start)[0])
         channels = np.frombuffer(content, _CHANNEL, layer.channels, start + 4)
         mean, variance = channels["mean"], (channels["variance"].astype("u4") << 16).view("f4")
-        if not (np.isfinite((mean, variance)).all() and variance.min() >= 0 and head >= 0):
+        if not (
+            np.isfinite(np.stack((mean, variance))).all() and variance.min() >= 0 and head >= 0
+        ):
             return {}
         noise, is_raw = (0.0, head > 0) if content.startswith(WHILE_FIXED) else (head, False)
         report[layer.name] = Batches(mean.astype(float), variance.astype(float), noise, is_raw)

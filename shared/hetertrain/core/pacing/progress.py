@@ -195,7 +195,8 @@ class Progress:
     def from_plain(cls, plain: Mapping[str, Any], terms: str, recipe: Recipe) -> Progress:
         """Continue the record that ``to_plain`` returned, unless it is of other ``terms``."""
         kept = plain.keys() & _KEPT if plain.get("terms") == terms else ()
-        return cls(**{name: plain[name] for name in kept} | {"terms": terms, "recipe": recipe})
+        given: dict[str, Any] = {"terms": terms, "recipe": recipe}
+        return cls(**{name: plain[name] for name in kept} | given)
 
 
 def _is_confirmed(signs: Iterable[_Sign], fleet: int) -> bool:

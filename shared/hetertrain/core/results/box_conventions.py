@@ -66,7 +66,7 @@ def check(sample: Table, objects: float, empty: float) -> None:
             "torchvision's box_convert does, and give padding the label -1"
         ).data_free()
     found, true = sample[:, 0], sample[:, 1]
-    most = TIGHT_WEIGHT * np.isfinite(true[..., 0]).sum()
+    most = TIGHT_WEIGHT * int(np.isfinite(true[..., 0]).sum())
     if not _is_far_more(most, given := _finds(found, true)):
         return
     text, ours, theirs = max(_readings(found, true), key=lambda each: _finds(*each[1:]))

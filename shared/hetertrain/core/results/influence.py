@@ -265,7 +265,7 @@ class _R2(_Table):
             spreads = (weights * self._spreads + counts * (self._means - centre) ** 2).sum(1)
             # The targets are the same, so no model gains by a node that reports wider ones.
             scores = 1 - ((weights * self._errors).sum(1) / spreads.mean(0)).mean(1)
-        return np.where(np.isfinite(scores), scores, nan)
+        return np.asarray(np.where(np.isfinite(scores), scores, nan))
 
 
 class _Auc(_Table):

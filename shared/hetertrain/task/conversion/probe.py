@@ -196,7 +196,7 @@ def probing(model: nn.Module, inputs: Any) -> Iterator[Probe]:
         undo.callback(setattr, torch.backends.mkldnn, "enabled", torch.backends.mkldnn.enabled)
         torch.backends.mkldnn.enabled = False  # type: ignore[assignment]  # it is a property
         is_compiled = any(COMPILED in name for name in model.state_dict())
-        if is_compiled and hasattr(torch.compiler, "set_stance"):
+        if is_compiled:
             undo.enter_context(torch.compiler.set_stance("force_eager"))
         yield Probe(model.eval(), inputs)
 

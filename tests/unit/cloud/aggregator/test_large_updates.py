@@ -17,7 +17,7 @@ from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import HEAD, pack, unpack
 from hetertrain.core.messages import Chunk, Outcome
 from hetertrain.errors import StoreError
-from hetertrain.storage.inbox import BLOB_ID_MAX, LARGE_BYTES, Inbox
+from hetertrain.storage.inbox import LARGE_BYTES, Inbox
 from hetertrain.storage.store import Store
 from hetertrain.wire import topics
 from hetertrain.wire.events import FrameRefused
@@ -187,7 +187,7 @@ def test_a_large_record_is_not_copied_into_a_statement_and_is_written_once(tmp_p
 
 def test_a_large_record_is_stored_under_any_id(tmp_path: Path) -> None:
     store = Store(tmp_path / "state.db")
-    store.write(lambda db: db.execute("INSERT INTO records VALUES (?, 0, x'')", (BLOB_ID_MAX,)))
+    store.write(lambda db: db.execute("INSERT INTO records VALUES (?, 0, x'')", (2**31 - 1,)))
     store.commit(0.0)
     inbox = Inbox(store)
     inbox.append([RECORD], 1)

@@ -78,10 +78,7 @@ def measured(trainer, steps=2, counter=None):
     return decode_report(content, layers_of(trainer.layout.places))
 
 
-COMPILES = (
-    pytest.mark.slow,
-    pytest.mark.skipif(not hasattr(torch.compiler, "set_stance"), reason="needs PyTorch 2.6"),
-)
+COMPILES = (pytest.mark.slow,)
 HABITS = {
     "plain": {},
     "pretrained": {"norm": pretrained},

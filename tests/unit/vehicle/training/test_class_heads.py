@@ -30,9 +30,6 @@ TOKENS = torch.randint(1, 20, (8, 5), generator=torch.Generator().manual_seed(2)
 FEW = torch.arange(40).view(8, 5) % 8 == 0
 """A mask that keeps fewer tokens than the batch has examples."""
 LENGTHS = torch.tensor([5, 1, 2, 3, 4, 5, 2, 3])
-needs_stances = pytest.mark.skipif(
-    not hasattr(torch.compiler, "set_stance"), reason="this PyTorch cannot suspend compiled code"
-)
 
 
 class Parts(nn.Module):
@@ -249,7 +246,6 @@ def test_a_compiled_model_gets_the_offset_and_stays_compiled(backend):
     assert trainer.model.was_compiled
 
 
-@needs_stances
 @pytest.mark.slow
 def test_a_compiled_model_whose_layers_are_as_wide_as_its_head_gets_the_offset():
     def model():
@@ -275,7 +271,6 @@ def within(logits):
     return lambda net, _x, _y: loss(net)
 
 
-@needs_stances
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "failure"),
@@ -294,7 +289,6 @@ def test_a_head_that_compiled_code_hides_is_left_alone_and_reported(loss, failur
     assert turn(trainer, offsets_classes=False).offset_failure is None
 
 
-@needs_stances
 @pytest.mark.slow
 def test_a_compiled_step_gets_the_offset():
     torch.compiler.reset()
@@ -307,7 +301,6 @@ def test_a_compiled_step_gets_the_offset():
     assert not found.allclose(plain, atol=0.01)
 
 
-@needs_stances
 @pytest.mark.slow
 def test_pixels_that_compiled_code_flattens_are_left_alone():
     torch.compiler.reset()

@@ -27,9 +27,6 @@ from tests.support.tasks.observed_steps import (
 from tests.support.tasks.offset_classifiers import HEAD, X, Y, start, turn
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(nested tensors|torch.jit)")
-needs_stances = pytest.mark.skipif(
-    not hasattr(torch.compiler, "set_stance"), reason="this PyTorch cannot suspend compiled code"
-)
 compiled = partial(torch.compile, backend="aot_eager")
 
 
@@ -157,7 +154,6 @@ COMPILED = {
 }
 
 
-@needs_stances
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COMPILED)
 def test_layers_in_compiled_code_are_measured_without_a_change(name):
@@ -204,7 +200,6 @@ def test_each_step_runs_its_compiled_code_and_nothing_is_compiled_again():
     assert (len(graphs), len(calls), trainer.classes.heads) == (1, 8, {"3.weight": 4})
 
 
-@needs_stances
 @pytest.mark.slow
 def test_a_loss_between_the_pieces_of_a_compiled_function_gets_the_offset():
     def loss(net, x, y):
@@ -220,7 +215,6 @@ def test_a_loss_between_the_pieces_of_a_compiled_function_gets_the_offset():
     assert (set(report.classes), report.offset_failure) == ({HEAD}, None)
 
 
-@needs_stances
 @pytest.mark.slow
 def test_a_compiled_lightning_module_is_measured_without_a_change():
     lightning = pytest.importorskip("lightning.pytorch")
