@@ -34,8 +34,10 @@ LOADER = "tests.support.tasks.troubled_task:LoaderTask"
 
 TASK = "hetertrain_lab.driving:DrivingTask"
 SIGNS = "tests.support.tasks.signs_task:SignsTask"
-TOO_LITTLE_BYTES = 730 << 20
-"""The imports take 190 MiB, a step of the whole model 790 more, and one of its last stage 210."""
+TOO_LITTLE_BYTES = 540 << 20
+"""Beyond the imports, a step of the whole model takes 790 MiB, and one of its last stage 210."""
+IMPORTED_BYTES = "import psutil, torch; print(psutil.Process().memory_info().data)"
+"""Prints what the imports take, which is four times as much in PyTorch's build for GPUs."""
 TRAIN_SECONDS = 3.0
 STEPS_WITHOUT_END = 1_000_000
 
@@ -121,9 +123,12 @@ def test_a_step_that_hangs_is_ended_told_of_and_training_goes_on(
 def test_a_vehicle_without_the_memory_to_train_a_whole_model_trains_a_part(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
 ) -> None:
+    imported = subprocess.check_output([sys.executable, "-c", IMPORTED_BYTES], timeout=WAIT_SECONDS)
+    limit = int(imported) + TOO_LITTLE_BYTES
+
     def vehicle(trains: str) -> AbstractContextManager[object]:
         flags = ("--node", "car-1", "--labels", f"part={trains}")
-        return part(tmp_path, broker, "vehicle", SIGNS, *flags, memory_bytes=TOO_LITTLE_BYTES)
+        return part(tmp_path, broker, "vehicle", SIGNS, *flags, memory_bytes=limit)
 
     with part(tmp_path, broker, "aggregator", SIGNS):
         with vehicle("all"):
@@ -131,6 +136,17 @@ def test_a_vehicle_without_the_memory_to_train_a_whole_model_trains_a_part(
             assert "memory" in monitor.nodes()["car-1"].failure
         with vehicle("last"):
             wait_until(lambda: (JobHistory(tmp_path / "job").newest() or 0) > 0, "a version")
+
+
+def test_a_memory_limit_that_is_too_small_for_pytorch_is_named(tmp_path: Path) -> None:
+    settings = VehicleSettings(
+        node="car-1", job="job", task=TASK, state_directory=tmp_path, trainer_memory_mib=64
+    )
+    trainers = TrainerProcess(multiprocessing.get_context("spawn"), settings)
+    with trainers.start() as pipe:
+        has_closed = pipe.poll(WAIT_SECONDS)
+    assert "trainer_memory_mib is only 64" in trainers.ending()
+    assert has_closed
 
 
 @pytest.mark.broker

@@ -97,6 +97,9 @@ class TrainerProcess:
             return "the sandbox cannot be entered: hetertrain vehicle doctor shows why"
         if code == -signal.SIGKILL:
             return f"killed, perhaps because memory ran out; children had up to {peak} MiB"
+        if (limit := self._settings.trainer_memory_mib) is not None:
+            # Libraries that cannot be mapped fail with errors that do not name memory.
+            return f"ended with code {code}, perhaps because trainer_memory_mib is only {limit}"
         return f"ended with code {code}; children had up to {peak} MiB"
 
     def pause(self) -> None:
