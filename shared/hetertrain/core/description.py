@@ -181,5 +181,13 @@ class ModelDescription:
             return f"tensor {surplus[0]!r} is not in the job's model"
         if adapts or own.digest == self.layout.digest:
             return ""
-        moved = next(a for a, b in zip(own.places, self.layout.places, strict=True) if a != b)
-        return f"tensor {moved.name!r} has another position or tie here than in the job"
+        return _misplaced(own, self.layout)
+
+
+def _misplaced(own: ParameterLayout, job: ParameterLayout) -> str:
+    """Describe the first difference of two layouts whose tensors have the same shapes and roles."""
+    here, there = next((a, b) for a, b in zip(own.places, job.places, strict=True) if a != b)
+    if here.name != there.name:
+        return f"tensor {here.name!r} comes before {there.name!r} here, and after it in the job"
+    ties = [f"tied to {p.tied_to!r}" if p.tied_to else "not tied" for p in (here, there)]
+    return f"tensor {here.name!r} is {ties[0]} here, and {ties[1]} in the job"

@@ -34,6 +34,7 @@ from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
 from hetertrain.storage.files import sha256_of
 from hetertrain.storage.store import FILE as STORE_FILE
 from hetertrain.task.folders import is_task_folder
+from hetertrain.text import without_middle
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.package_gate import RECHECK_SECONDS, missing_libraries
@@ -278,7 +279,8 @@ class Choice(StoredAssignment):
             if not reason and self._is_intact.get(wanted.package):
                 reason = InstalledPackage(self._packages / wanted.package).against_task(wanted.task)
             if reason:
-                self.refused[wanted.job] = recoded(reason[:REASON_CHARACTERS_MAX], reason)
+                short = without_middle(reason, REASON_CHARACTERS_MAX)
+                self.refused[wanted.job] = recoded(short, reason)
             elif self.job is None:
                 self.job = wanted
         if self._package not in self._is_intact:

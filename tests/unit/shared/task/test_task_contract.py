@@ -14,6 +14,7 @@ import hetertrain
 from hetertrain import Node, Task
 from hetertrain.arrays import layout_of_arrays
 from hetertrain.core.description import ModelDescription, are_alike, fingerprint
+from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import TrainCommand
 from hetertrain.errors import LayoutError, TaskError
 from hetertrain.ota.task_process import export_task
@@ -260,6 +261,15 @@ def test_a_loop_fits_a_tasks_job_by_names_and_shapes(change, local, message):
     found = job.mismatch(own, adapts=True)
     assert message in found
     assert bool(found) == bool(message)
+
+
+def test_tensors_in_another_order_are_named_with_their_places():
+    tensors = {name: np.zeros(1, np.float32) for name in "ab"}
+    job, own = (ParameterLayout.of({n: tensors[n] for n in names}, "ab") for names in ("ab", "ba"))
+    found = ModelDescription(job).mismatch(own, adapts=False)
+    assert found == "tensor 'b' comes before 'a' here, and after it in the job"
+    tied = ParameterLayout.of(tensors, "ab", tied={"b": "a"})
+    assert "tied to 'a' here, and not tied" in ModelDescription(job).mismatch(tied, adapts=False)
 
 
 def test_arrays_without_names_are_asked_for_names(tmp_path):

@@ -42,6 +42,14 @@ def test_a_job_whose_model_is_behind_its_code_is_tried_again_a_few_times(tmp_pat
     assert made.refused == {"fuel": "the job's layout is not this task's"}
 
 
+def test_a_reason_that_is_too_long_for_a_heartbeat_keeps_its_end(tmp_path: Path) -> None:
+    made = choice(tmp_path, fleet_key=FINGERPRINT, allow_weak_sandbox=True)
+    made.take(order(1, "fuel", package="0" * 64))
+    made.give_up(f"tensor {'body.' * 30!r} has the role integer here, and parameter in the job")
+    assert made.refused["fuel"].endswith("the role integer here, and parameter in the job")
+    assert len(made.refused["fuel"]) == 128
+
+
 def test_a_vehicle_without_torch_declines_tasks_and_runs_on(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     made = choice(tmp_path, fleet_key=FINGERPRINT, allow_weak_sandbox=True)
