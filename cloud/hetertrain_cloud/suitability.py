@@ -6,22 +6,19 @@ from __future__ import annotations
 
 import json
 import math
-import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.arrays import load_initial
 from hetertrain.errors import FrameError, HetertrainError, TaskError
-from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.task_process import examine_task
 from hetertrain.task.private import Suitability, examine_layout, origin_of, recorded_in, weight_rms
 from hetertrain_cloud.control.stored_package import StoredPackage
-from hetertrain_cloud.control.training.parameters import is_installed
+from hetertrain_cloud.control.training.task_code import folders_for, modified_at
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 if TYPE_CHECKING:
@@ -68,27 +65,11 @@ def examine_job(
 
 def _ask(task: str, package: StoredPackage | None, parameters: Mapping[str, Any]) -> Suitability:
     if package is None:
-        return _ask_installed(task, json.dumps(dict(parameters)), _modified(task))
-    with tempfile.TemporaryDirectory(prefix="hetertrain-suitability-") as folder:
-        code, scratch = Path(folder) / "code", Path(folder) / "scratch"
-        package.unpack(code)
-        return examine_task(Sandbox(code=code, reads=(), scratch=scratch), task, parameters)
+        return _ask_installed(task, json.dumps(dict(parameters)), modified_at(task))
+    with folders_for(task, package) as folders:
+        return examine_task(folders.sandbox, task, parameters)
 
 
 @lru_cache(FINDINGS_KEPT)
 def _ask_installed(task: str, parameters: str, _modified_at: int) -> Suitability:
     return examine_task(None, task, json.loads(parameters))
-
-
-def _modified(task: str) -> int:
-    """Return when the top-level package of an installed task last changed, without running it.
-
-    Raises:
-        TaskError: it is not installed.
-    """
-    name = task.partition(":")[0].partition(".")[0]
-    if not is_installed(name) or (spec := find_spec(name)) is None:
-        raise TaskError(f"{name} is not installed in the cloud")
-    folders = map(Path, spec.submodule_search_locations or ())
-    files = [Path(spec.origin or ""), *(file for each in folders for file in each.rglob("*.py"))]
-    return max((file.stat().st_mtime_ns for file in files if file.is_file()), default=0)

@@ -20,7 +20,7 @@ from torch import nn
 import hetertrain
 from hetertrain import Task, load_model, try_task
 from hetertrain.errors import SettingsError, TaskError
-from hetertrain.ota.task_process import Built, start_warm
+from hetertrain.ota.built_model import Built, start_warm
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.trial import run as trial
 from hetertrain_lab.trial.rehearsal import rehearsal_findings

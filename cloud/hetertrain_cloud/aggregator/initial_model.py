@@ -17,7 +17,7 @@ from hetertrain.core.description import Fingerprint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.results.evaluation import Direction
 from hetertrain.errors import TaskError
-from hetertrain.ota.task_process import START_KEY, TORCH_KEY, start_warm
+from hetertrain.ota.built_model import TORCH_KEY, recorded_start, start_warm
 from hetertrain.task import FROZEN_KEY, frozen_of
 from hetertrain.task.names import CONVERTS_KEY, NAMES_KEY, names_metadata
 from hetertrain.task.pretrained import start_of
@@ -116,7 +116,7 @@ def from_file(path: Path) -> InitialModel:
         layout = replace(layout, frozen=frozenset(found.frozen))
     initial = Checkpoint(0, *layout.flatten(arrays))
     torch_version = metadata.get(TORCH_KEY, "")
-    start = next((each for each in Start if each == metadata.get(START_KEY)), Start.PARTLY_TRAINED)
+    start = recorded_start(metadata)
     names = {key: metadata[key] for key in (NAMES_KEY, CONVERTS_KEY) if key in metadata}
     headline = name, direction
     return InitialModel(layout, initial, None, frozen, headline, torch_version, start, names)

@@ -18,6 +18,8 @@ class Route[T]:
     """The path below ``/api/v1``, such as ``/jobs/{name}``."""
     model: Callable[[], type[T]]
     """Returns the response's type. It is a function so that models are imported on first use."""
+    work_seconds: float = 0.0
+    """How much longer than usual the response may take."""
 
     @property
     def parameters(self) -> list[str]:

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     import hetertrain_cloud.schemas.users
     import hetertrain_cloud.schemas.versions  # noqa: F401  # `schemas` loads them on first use
 
+TASK_SECONDS = 1260.0
+"""The cloud builds a task's model and converts weights to it, in two stages of ten minutes."""
+
 
 def _no_json() -> type[None]:
     return type(None)
@@ -86,9 +89,10 @@ list_gateways = Route("GET", "/gateways", lambda: Page[schemas.fleet.GatewayShow
 show_job_schema = Route("GET", "/job-schema", lambda: schemas.jobs.JobForm)
 list_uploaded_code = Route("GET", "/uploaded-code", lambda: list[schemas.jobs.UploadedCode])
 list_jobs = Route("GET", "/jobs", lambda: schemas.jobs.JobPage)
-create_job = Route("POST", "/jobs", lambda: schemas.jobs.JobShown)
+create_job = Route("POST", "/jobs", lambda: schemas.jobs.JobShown, TASK_SECONDS)
+download_initial_model = Route("GET", "/initial-models/{source}", _no_json)
 show_job = Route("GET", "/jobs/{name}", lambda: schemas.jobs.JobShown)
-change_job = Route("PUT", "/jobs/{name}", lambda: schemas.jobs.JobShown)
+change_job = Route("PUT", "/jobs/{name}", lambda: schemas.jobs.JobShown, TASK_SECONDS)
 delete_job = Route("DELETE", "/jobs/{name}", _no_json)
 start_job = Route("POST", "/jobs/{name}/start", lambda: schemas.jobs.JobShown)
 pause_job = Route("POST", "/jobs/{name}/pause", lambda: schemas.jobs.JobShown)

@@ -10,6 +10,7 @@ from hetertrain.errors import StoreError, TaskError
 from hetertrain.ota.messages import TaskPackage
 from hetertrain.ota.packages import unpack_archive
 from hetertrain.ota.sandbox import kernel_refusal
+from hetertrain.ota.stages import InconclusiveError
 from hetertrain.storage.stored_files import StoredFile
 
 
@@ -25,10 +26,11 @@ class StoredPackage:
 
         Raises:
             FrameError: the file is no package.
-            TaskError: it is damaged, or this kernel cannot hold its sandbox.
+            InconclusiveError: this kernel cannot hold its sandbox.
+            TaskError: it is damaged.
         """
         if refusal := kernel_refusal(allow_older_landlock=self.allow_older_landlock):
-            raise TaskError(f"the cloud cannot run the task: {refusal}")
+            raise InconclusiveError(f"the cloud cannot run the task: {refusal}")
         try:
             size_bytes = StoredFile(self.file).size_bytes
         except StoreError as error:

@@ -42,6 +42,11 @@ def argument(*names: str, **options: Any) -> Argument:
     return names, options
 
 
+def version(text: str) -> int | str:
+    """Read the argument that names a version; ``argparse`` shows this function's name."""
+    return text if text in ("best", "latest") else int(text)
+
+
 def command(name: str, text: str, run: Run, *arguments: Argument, is_list: bool = False) -> Command:
     """Return a command that uses a client of the API."""
 

@@ -18,7 +18,7 @@ from hetertrain.storage.outputs import check_file
 from hetertrain.text import many, printable
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
-from hetertrain_cloud.operator import rows
+from hetertrain_cloud.operator import calls, rows
 from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.broker_definitions import BROKER_DEFINITIONS
 from hetertrain_cloud.operator.calls import (
@@ -84,15 +84,13 @@ def _log_in(a: argparse.Namespace) -> int:
 def _create_job(client: Client, a: argparse.Namespace) -> None:
     from hetertrain_cloud.operator.job_requests import create_job
 
-    job, made = create_job(client, a)
-    show_job(a, job, made.conversion if made else None)
+    show_job(a, *create_job(client, a))
 
 
 def _change_job(client: Client, a: argparse.Namespace) -> None:
     from hetertrain_cloud.operator.job_requests import change_job
 
-    job, made = change_job(client, a)
-    show_job(a, job, made.conversion if made else None)
+    show_job(a, *change_job(client, a))
 
 
 def _is_downloaded_model(path: Path) -> bool:
@@ -200,7 +198,7 @@ RIGHTS = (
 )
 """For the help only: the control plane checks them, and a newer one may know more."""
 JOB = argument("job", help="the job's name")
-VERSION = argument("version", type=int, help="the version")
+VERSION = argument("version", type=calls.version, help="the version's number, best or latest")
 FILE = argument("file", type=Path, nargs="?", help="a TOML or JSON file of options")
 PRIORITY = argument(
     "--priority",

@@ -7,7 +7,7 @@ import json
 import sys
 import time
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,10 +15,11 @@ from hetertrain.acceptance import JOB_REFUSALS
 from hetertrain.cli.progress import working
 from hetertrain.config import read_text, read_toml
 from hetertrain.errors import SettingsError, TaskError
+from hetertrain.task.conversion import Conversion
 from hetertrain.text import printable, size, suggestion
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
-from hetertrain_cloud.operator.old_model import old_model
+from hetertrain_cloud.operator.old_model import is_in_cloud, old_model
 from hetertrain_cloud.operator.samples import remember_sample
 from hetertrain_cloud.operator.scaling import scaling_parameters
 from hetertrain_cloud.operator.task_package import Prepared, prepare
@@ -79,8 +80,10 @@ def _plain(text: str) -> bool | int | float | str:
     return text
 
 
-def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Prepared | None]:
-    """Create a job from a file of options and the command line. Return it, and its new code."""
+def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Conversion | None]:
+    """Create a job from a file of options and the command line. Return it, and what became of
+    the weights that it starts from.
+    """
     specification = _specification(a)
     starts_privately = a.start and specification.get("privacy") is not None
     if starts_privately and specification.get("record") is not None:
@@ -89,13 +92,12 @@ def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Prepare
             "Leave out --start: vehicles record from now on. When they have driven enough, run "
             f"hetertrain job start {a.name}"
         )
-    with old_model(a.initial_model, client) as start:
-        num_values, made = _add_code(client, a, specification, start)
+    num_values, made = _add_code(client, a, specification)
     body = {"name": a.name, "specification": specification}
     accepted = _accepted(a)
     job = client.send(routes.create_job(body=body | ({"accept": accepted} if accepted else {})))
     remember_sample(client, a.name, getattr(a, "sample", None))
-    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
+    conversion = _report_model(job, made)
     traffic = traffic_lines(job, num_values, made.download_bytes if made else 0)
     sys.stderr.writelines(f"{line}\n" for line in traffic)
     if starts_privately and job.record and job.wanted != "running":
@@ -104,7 +106,17 @@ def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Prepare
             "vehicles that have recorded nothing yet. If they have logs, or when they have driven "
             f"enough, run hetertrain job start {a.name}"
         )
-    return client.send(routes.start_job(a.name)) if a.start else job, made
+    return client.send(routes.start_job(a.name)) if a.start else job, conversion
+
+
+def _report_model(job: JobShown, made: Prepared | None) -> Conversion | None:
+    """Print what the cloud has found about a job's model; return the conversion of its weights."""
+    if is_in_cloud(job.started_from):
+        sys.stderr.write(f"Starting from {printable(str(job.started_from))}\n")
+    conversion = job.conversion and Conversion(**as_sent(job.conversion))
+    sys.stderr.writelines(f"{line}\n" for line in (conversion.lines() if conversion else ()))
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
+    return conversion or (made and made.conversion)
 
 
 def _accepted(a: argparse.Namespace) -> list[str]:
@@ -116,53 +128,70 @@ def _add_code(
     client: Client,
     a: argparse.Namespace,
     specification: dict[str, Any],
-    start: Path | None,
     from_cloud: Collection[str] = (),
 ) -> tuple[int | None, Prepared | None]:
-    """Check and upload the command line's task and the initial model ``start``, and name them in a
-    specification. Return the number of the model's values and the task, each None if not given.
+    """Check and upload the command line's task and initial model, and name them in a
+    specification. Return the number of the model's values and the task, each None if not known.
     """
-    num_values, made = None, None
     given, source = specification["parameters"], getattr(a, "scaling", None)
     given |= scaling_parameters(source, given, client)
-    exports = not getattr(a, "skip_export", False)
-    if not exports and a.task is None:
+    if getattr(a, "skip_export", False) and a.task is None:
         raise SettingsError("--skip-export has no effect without --task")
-    hub_files = getattr(a, "hub_files", False)
-    if hub_files and a.task is None:
+    if getattr(a, "hub_files", False) and a.task is None:
         raise SettingsError("--hub-files has no effect without --task")
-    if start is not None and a.task is None:
-        _check_initial_model(start, has_task=bool(specification.get("task")))
-        num_values = count_values(start)
-        specification["initial_model"] = _upload(client, start, "initial model")
-    if a.task is not None:
-        is_private = specification.get("privacy") is not None
-        headline = specification.get("headline_metric"), specification.get("headline_direction")
-        evaluates = is_private or specification.get("evaluate_on_nodes", True)
-        with prepare(
-            a.task,
-            a.publisher,
-            a.sample,
-            given,
-            start,
-            is_private=is_private,
-            exports=exports,
-            hub_files=hub_files,
-            from_cloud=from_cloud,
-            headline=headline if evaluates else None,
-            accept=getattr(a, "accept", ()),
-        ) as made:
+    is_private = specification.get("privacy") is not None
+    # The cloud converts the weights. But only a dry run has a sample to examine a private job's
+    # model with, and records its findings in the model that it has converted by itself.
+    is_for_dry_run = is_private and a.task is not None
+    is_named = is_in_cloud(a.initial_model) and not is_for_dry_run
+    num_values, made = None, None
+    with ExitStack() as stack:
+        start = stack.enter_context(old_model(None if is_named else a.initial_model, client))
+        if start is not None:
+            _check_initial_model(start, has_task=bool(a.task or specification.get("task")))
+            num_values = count_values(start)
+        if a.task is not None:
+            warm_start = start if is_for_dry_run else None
+            made = stack.enter_context(_prepare(a, specification, warm_start, from_cloud))
             num_values = count_values(made.initial_model)
             if is_private:
                 _check_private_metric(specification, made.metrics)
             _check_release_metrics(specification, made.metrics, is_private=is_private)
-            specification |= {
-                "task": made.task,
-                "package": _upload(client, made.package_file, "package"),
-                "initial_model": _upload(client, made.initial_model, "initial model"),
-            }
-        specification.setdefault("evaluate_on_nodes", specification.get("privacy") is None)
+            specification["task"] = made.task
+            specification["package"] = _upload(client, made.package_file, "package")
+            specification.setdefault("evaluate_on_nodes", not is_private)
+            if start is None or is_for_dry_run:
+                start = made.initial_model
+        if is_named:
+            specification["initial_model"] = a.initial_model
+        elif start is not None:
+            specification["initial_model"] = _upload(client, start, "initial model")
     return num_values, made
+
+
+def _prepare(
+    a: argparse.Namespace,
+    specification: Mapping[str, Any],
+    warm_start: Path | None,
+    from_cloud: Collection[str],
+) -> AbstractContextManager[Prepared]:
+    """Pack the command line's task, after a dry run for a job with this specification."""
+    is_private = specification.get("privacy") is not None
+    headline = specification.get("headline_metric"), specification.get("headline_direction")
+    evaluates = is_private or specification.get("evaluate_on_nodes", True)
+    return prepare(
+        a.task,
+        a.publisher,
+        a.sample,
+        specification["parameters"],
+        warm_start,
+        is_private=is_private,
+        exports=not getattr(a, "skip_export", False),
+        hub_files=getattr(a, "hub_files", False),
+        from_cloud=from_cloud,
+        headline=headline if evaluates else None,
+        accept=getattr(a, "accept", ()),
+    )
 
 
 def _upload(client: Client, file: Path, what: str) -> str:
@@ -220,9 +249,9 @@ def _check_release_metrics(
         )
 
 
-def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Prepared | None]:
+def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Conversion | None]:
     """Change the options and the code that are given, and say when each takes effect; all others
-    stay. With other code, wait until the job's model has it. Return the job, and that code.
+    stay. With other code, wait until the job's model has it. Return as ``create_job`` does.
     """
     given, known = _specification(a), client.send(routes.show_job(a.name))
     present, before = known.specification, as_sent(known.specification)
@@ -230,7 +259,7 @@ def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Prepare
     for name in a.unset:
         if wanted["parameters"].pop(name, None) is None:
             raise SettingsError(f"{a.name} sets no parameter {printable(name)}")
-    if a.task is None and (a.sample or a.publisher or (a.initial_model and present.package)):
+    if a.task is None and (a.sample or a.publisher):
         raise SettingsError("give --task too: the job's code is packed and checked with the others")
     if a.new_model or a.initial_model is not None:
         if present.privacy is None:
@@ -240,8 +269,7 @@ def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Prepare
     if a.task is not None and not present.package and "evaluate_on_nodes" not in given:
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
     from_cloud = sorted(present.parameters.keys() - given["parameters"].keys())
-    with old_model(a.initial_model, client) as start:
-        _, made = _add_code(client, a, wanted, start, from_cloud)
+    _, made = _add_code(client, a, wanted, from_cloud)
     if wanted["evaluate_on_nodes"] and not present.evaluate_on_nodes and "outliers" not in given:
         # A job without results stores "alert" in place of the default.
         wanted["outliers"] = "ignore" if present.outliers == "ignore" else "suspend"
@@ -252,9 +280,9 @@ def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Prepare
     job = client.change(routes.change_job(a.name, body=before | changed, accept=accept))
     if a.sample:
         remember_sample(client, a.name, a.sample)
-    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
+    conversion = _report_model(job, made)
     sys.stderr.writelines(f"{line}\n" for line in _effects(before, job))
-    return _wait_for_code(client, job), made
+    return _wait_for_code(client, job), conversion
 
 
 def _wait_for_code(client: Client, job: JobShown) -> JobShown:

@@ -120,9 +120,10 @@ def prepare(
             with working("Packing the task"):
                 write_package(package, files | added, libraries, signer)
                 unpack_archive(package, code)
-            origin = origin_of(sha256_of(package), parameters) if is_private else None
+            origin = origin_of(sha256_of(package), parameters)
+            private_origin = origin if is_private else None
             with working("Starting dry run"):
-                found = rehearse(replace(plan, private_origin=origin))
+                found = rehearse(replace(plan, origin=origin, private_origin=private_origin))
             if found.failure:
                 raise TaskError(found.failure)
             return found

@@ -35,6 +35,7 @@ class Client:
             query=request.query,
             body=request.body,
             headers=None if etag is None else {"If-Match": etag},
+            work_seconds=request.route.work_seconds,
         )
         return request.parse(response.json() if response.content else None)
 

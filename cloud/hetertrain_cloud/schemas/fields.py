@@ -13,6 +13,9 @@ from pydantic import (
     ConfigDict,
     Field,
     StringConstraints,
+    ValidationError,
+    ValidatorFunctionWrapHandler,
+    WrapValidator,
 )
 
 from hetertrain.core.messages import NAME_PATTERN
@@ -89,6 +92,20 @@ def _in_utc(at: datetime) -> datetime:
 
 
 Time = Annotated[AwareDatetime, AfterValidator(_in_utc)]
+
+
+def _one_error(value: object, validate: ValidatorFunctionWrapHandler) -> object:
+    """Report a wrong version once, and not once for each of its forms."""
+    try:
+        return validate(value)
+    except ValidationError:
+        raise ValueError("it must be a version's number, best or latest") from None
+
+
+VersionName = Annotated[
+    Annotated[int, Field(ge=0, lt=1 << 62)] | Literal["best", "latest"], WrapValidator(_one_error)
+]
+VERSION_WORDS = "a number, `best`, or `latest` for the newest version whose model is saved"
 
 
 def expected(error: Mapping[str, Any]) -> str:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, ConfigDict, Field, model_validator
 
-from hetertrain.core.messages import MetricName
+from hetertrain.core.messages import NAME_PATTERN, MetricName
 from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.rules.eligibility import RULE_CHARACTERS_MAX, RULES_MAX, check_rules
 from hetertrain.privacy.statistics import BOUND_MAX, Bound
@@ -22,6 +22,17 @@ Rules = Annotated[
     AfterValidator(check_rules),
 ]
 FileName = Annotated[str, like(r"[0-9a-f]{64}", "the SHA-256 of an uploaded file")]
+_VERSION, _RELEASE = r"[0-9]{1,18}|best|latest", r"[A-Za-z0-9][A-Za-z0-9._-]{0,75}"
+IN_CLOUD_PATTERN = f"job:{NAME_PATTERN}(?:@(?:{_VERSION}))?|release:{_RELEASE}"
+_IN_CLOUD_WORDS = "job:NAME, job:NAME@VERSION or release:NAME"
+ModelInCloud = Annotated[str, like(f"(?:{IN_CLOUD_PATTERN})", _IN_CLOUD_WORDS)]
+ModelSource = Annotated[
+    str,
+    like(
+        f"(?:[0-9a-f]{{64}}|{IN_CLOUD_PATTERN})",
+        f"the SHA-256 of an uploaded file, {_IN_CLOUD_WORDS}",
+    ),
+]
 
 
 def _check_bounds(bounds: tuple[float, ...]) -> tuple[float, ...]:
@@ -46,7 +57,8 @@ class JobSpecification(JobOptions):
         None,
         Section.TASK,
         Applies.CODE,
-        description="the task to train, as module:Class; unset: nodes run their own training loops",
+        description="the task to train, as module:Class; unset: the package's only task, or "
+        "without a package, nodes run their own training loops",
         examples=["hetertrain_lab.driving:DrivingTask"],
     )
     package: FileName | None = option(
@@ -55,11 +67,13 @@ class JobSpecification(JobOptions):
         Applies.CODE,
         description="SHA-256 of the uploaded task package; unset: nodes have it installed",
     )
-    initial_model: FileName | None = option(
+    initial_model: ModelSource | None = option(
         None,
         Section.MORE,
         Applies.CODE,
-        description="SHA-256 of the uploaded initial model; unset: the task builds it",
+        description="the weights to start from: the SHA-256 of an uploaded safetensors file, "
+        "job:NAME, job:NAME@VERSION or release:NAME. The cloud converts them to a package's model, "
+        "and the job shows the result's SHA-256; unset: the task builds its model",
     )
     eligible_labels: dict[str, str] = option(
         {},
@@ -129,10 +143,10 @@ class JobSpecification(JobOptions):
 
     @model_validator(mode="after")
     def _check(self) -> JobSpecification:
-        if self.task is None and self.initial_model is None:
-            raise ValueError("give a task, or an initial_model for your own training loops")
-        if self.package is not None and self.initial_model is None:
-            raise ValueError("a package needs an initial_model: its code never runs in the cloud")
+        if self.task is None and self.package is None and self.initial_model is None:
+            raise ValueError(
+                "give a task or a package, or an initial_model for your own training loops"
+            )
         is_packaged = self.package is not None or self.task is None
         if self.privacy is not None and is_packaged and self.stop_when is not None:
             raise ValueError(

@@ -210,6 +210,23 @@ class LibraryCounts(Body):
     more_reasons: int = Field(description="how many reasons are left out")
 
 
+class ConversionShown(Body):
+    """How a job's initial model came from older weights."""
+
+    kept: list[str] = Field(description="the tensors that have the old values")
+    filled: dict[str, list[list[int]]] = Field(
+        description="the old and the new shape of each tensor whose entries were moved, added or "
+        "removed",
+        examples=[{"head.weight": [[2, 16], [3, 16]]}],
+    )
+    new: list[str] = Field(description="the shared tensors that the old model lacks")
+    dropped: list[str] = Field(description="the old tensors that are not used")
+    notes: list[str] = Field(description="what has changed about signals, classes and layers")
+    is_grown: bool = Field(description="the model has new tensors or entries, which are untrained")
+    is_verified: bool = Field(description="both models were run, and gave the same old outputs")
+    outputs: str = Field(description="that result in words, or why there is none")
+
+
 class JobShown(Body):
     """A job."""
 
@@ -331,6 +348,15 @@ class JobShown(Body):
         [],
         description="only in an answer that gives a job its code or parameters: what may not "
         "train privately, or cannot be recorded",
+    )
+    started_from: str | None = Field(
+        None,
+        description="only in an answer that gives a job weights to start from: their source, with "
+        "a version's number in place of `best` or `latest`",
+        examples=["job:fuel@264"],
+    )
+    conversion: ConversionShown | None = Field(
+        None, description="only in such an answer: how the cloud has converted those weights"
     )
     outliers: list[OutlierShown] = Field(
         [], description=f"the first {NAMED_MAX} nodes whose results differ from the fleet's"

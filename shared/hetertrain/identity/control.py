@@ -137,9 +137,7 @@ class ControlClient:
         try:
             with content.open("rb") if isinstance(content, Path) else io.BytesIO(content) as file:
                 name = hashlib.file_digest(file, "sha256").hexdigest()
-                timeout = httpx2.Timeout(self._http.timeout)
-                seconds = file.seek(0, io.SEEK_END) / STORED_BYTES_PER_SECOND
-                timeout.read = (timeout.read or TIMEOUT_SECONDS) + seconds
+                timeout = self._patient(file.seek(0, io.SEEK_END) / STORED_BYTES_PER_SECOND)
                 file.seek(0)
                 path = _api_path(url_path("files", name))
                 response = self._http.put(path, content=file, timeout=timeout)
@@ -157,8 +155,9 @@ class ControlClient:
         query: Mapping[str, object] | None = None,
         body: object = None,
         headers: Mapping[str, str] | None = None,
+        work_seconds: float = 0.0,
     ) -> httpx2.Response:
-        """Send a request; see ``get``."""
+        """Send a request, whose response may take ``work_seconds`` longer; see ``get``."""
         given = {k: v for k, v in (query or {}).items() if v is not None}
         try:
             response = self._http.request(
@@ -166,12 +165,19 @@ class ControlClient:
                 _api_path(path),
                 params={k: str(v).encode(errors="replace").decode() for k, v in given.items()},
                 **json_request(body, headers),
+                **({"timeout": self._patient(work_seconds)} if work_seconds else {}),
             )
         except httpx2.HTTPError as error:
             raise _unreachable(self.url, error) from error
         if response.is_error:
             raise _refusal(response)
         return response
+
+    def _patient(self, seconds: float) -> httpx2.Timeout:
+        """Return the usual timeouts, with so much more time for the response."""
+        timeout = httpx2.Timeout(self._http.timeout)
+        timeout.read = (timeout.read or TIMEOUT_SECONDS) + seconds
+        return timeout
 
 
 def http_client(

@@ -83,6 +83,8 @@ class Rehearsal:
     """A safetensors file with the weights to begin with, which are converted if necessary."""
     repacks: bool = False
     """End early if there are ``shaping`` parameters, because the caller then packs those too."""
+    origin: str = ""
+    """The ``origin_of`` the package and its parameters, so that the cloud need not build again."""
     private_origin: str | None = None
     """The job is private, and the initial model is to record a ``Suitability`` of this origin."""
     headline: tuple[str | None, Direction | None] | None = (None, None)
@@ -244,6 +246,7 @@ def _question(plan: Rehearsal) -> dict[str, Any]:
         "data": data and str(data.resolve()),
         "warm_start": plan.warm_start and str(plan.warm_start.resolve()),
         "repacks": plan.repacks,
+        "origin": plan.origin,
         "private_origin": plan.private_origin,
         "headline": plan.headline,
         "exports": plan.exports,

@@ -57,11 +57,13 @@ def run(
     seconds: float = SECONDS,
     *,
     is_own_code: bool = False,
+    needs_torch: bool = True,
 ) -> Outcome:
     """Ask a module that calls ``serve``, with so many ``seconds`` for each stage.
 
     ``is_own_code`` says that the sandbox's code comes from this user, and not from a cloud. Only
-    such code runs on a system that has no sandbox.
+    such code runs on a system that has no sandbox. A question's ``path`` lists further folders to
+    import from.
     """
     code = None if sandbox is None or sandbox.code is None else str(sandbox.code.absolute())
     if sys.platform != "linux" and is_own_code and sandbox is not None:
@@ -70,7 +72,7 @@ def run(
     with tempfile.TemporaryFile() as asked, tempfile.TemporaryFile() as printed:
         asked.write(json.dumps({**question, "code": code, "seconds": seconds}).encode())
         asked.seek(0)
-        command = python_command(sandbox, "hetertrain.startup", module)
+        command = python_command(sandbox, *["hetertrain.startup"] * needs_torch, module)
         with subprocess.Popen(  # noqa: S603  # our own program
             command, stdin=asked, stdout=subprocess.PIPE, stderr=printed
         ) as process:
@@ -87,6 +89,13 @@ def run(
             finally:
                 process.kill()
     return outcome
+
+
+def installed_path() -> list[str]:
+    """Return a question's ``path`` for installed code: this process's, which an aggregator inherits
+    too, but never the working directory.
+    """
+    return [each for each in sys.path if Path(each).is_absolute()]
 
 
 def _follow(

@@ -1,8 +1,8 @@
 """Runs a task's own code for operators and the cloud, in a process with a sandbox like a vehicle's.
 
-A task's model is built with a job's parameters, examined for a private job, exported for a
-release, or measured beside that release's files. A ``rehearsal`` builds and exports with the same
-functions.
+A task describes itself, or its model is built with a job's parameters and older weights, examined
+for a private job, exported for a release, or measured beside that release's files. A ``rehearsal``
+builds, converts and exports with the same functions.
 """
 
 from __future__ import annotations
@@ -10,46 +10,37 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from hetertrain.arrays import HEADLINE_KEY, write_initial
-from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.layout import ParameterLayout, Role
+from hetertrain.core.results.names import Direction
 from hetertrain.errors import TaskError
 from hetertrain.export import GRAPH
 from hetertrain.export.verification import Verification
 from hetertrain.logs.signal_task import declared_input
+from hetertrain.ota.built_model import ORIGIN_KEY, Beginning, Built, origin_mark, start_warm
 from hetertrain.ota.file_figures import Measurement, Measuring
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.signature import check_names, folder_signature, model_signature
-from hetertrain.ota.stages import Stages, run, serve
+from hetertrain.ota.stages import InconclusiveError, Stages, installed_path, run, serve
 from hetertrain.ota.task_declaration import Declaration, check_declaration
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.task import (
-    FROZEN_KEY,
     Task,
-    build_model,
-    check_tensors,
     find_task,
-    frozen_of,
-    layout_of,
     load_model,
     load_task,
-    make_task,
     personal_of,
-    read_tensors,
 )
-from hetertrain.task.loading import fixed_class
-from hetertrain.task.names import Names, declared_names, names_metadata
-from hetertrain.task.pretrained import start_of
-from hetertrain.task.private import Suitability, examine
-from hetertrain.task.weights import check_order, load_start, read_start
-from hetertrain.text import first_of, printable
+from hetertrain.task.conversion import Conversion
+from hetertrain.task.failures import cause_of, causes
+from hetertrain.task.names import Names, declared_names
+from hetertrain.task.private import SUITABILITY_KEY, Suitability, examine
+from hetertrain.task.weights import read_start
+from hetertrain.text import first_of, printable, without_middle
 
 if TYPE_CHECKING:
     from hetertrain.export.verdict import Verdict
@@ -57,11 +48,21 @@ if TYPE_CHECKING:
 INITIAL_MODEL = "initial.safetensors"
 EXPORTED = "exported"
 """In the scratch folder, afterwards."""
-TORCH_KEY = "hetertrain-torch"
-"""In an initial model's metadata: the version of PyTorch that built its frozen tensors."""
-START_KEY = "hetertrain-start"
-"""In an initial model's metadata: its ``Start``."""
+_LOADING = "load the initial model"
 FAILURE_CHARACTERS_MAX, RUNTIME_CHARACTERS_MAX, DOUBT_CHARACTERS_MAX = 800, 64, 160
+
+
+class StartError(TaskError):
+    """A task works, but the weights that it was to begin with do not fit it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Described:
+    """What a task's class declares."""
+
+    parameters: dict[str, Any] | None = None
+    """JSON Schema of its ``Parameters``; None: it has none."""
+    headline: tuple[str | None, Direction | None] = (None, None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +71,17 @@ class Tried:
 
     task: str
     """As module:Class."""
-    parameters: dict[str, Any] | None
-    """JSON Schema of its ``Parameters``; None: it has none."""
+    conversion: Conversion | None = None
+    """What became of the weights that it began with."""
+
+
+def describe_task(sandbox: Sandbox | None, task: str) -> Described:
+    """Import a task, without building its model. Without a ``sandbox``, it is installed.
+
+    Raises:
+        TaskError: the task cannot be loaded here.
+    """
+    return _validated(TypeAdapter(Described), _ask(sandbox, task=task, describes=True))
 
 
 def read_declaration(
@@ -83,30 +93,36 @@ def read_declaration(
     Raises:
         TaskError: the task cannot be loaded here.
     """
-    path = sys.path if sandbox is None else []
-    answer = _ask(sandbox, task=task, declares=True, path=path, parameters=dict(parameters))
-    try:
-        return TypeAdapter[Declaration | str | None](Declaration | str | None).validate_python(
-            answer
-        )
-    except ValidationError:
-        raise TaskError("its process gave a malformed reply") from None
+    answer = _ask(sandbox, task=task, declares=True, parameters=dict(parameters))
+    return _validated(TypeAdapter[Declaration | str | None](Declaration | str | None), answer)
 
 
-def try_task(code: Path, scratch: Path, task: str, parameters: Mapping[str, Any]) -> Tried:
-    """Build the task of this name, ``module:Class`` or ``module:``, whose code is in a folder, and
-    write its ``INITIAL_MODEL``.
+def try_task(
+    code: Path | None,
+    scratch: Path,
+    task: str,
+    parameters: Mapping[str, Any],
+    beginning: Beginning | None = None,
+) -> Tried:
+    """Build the task of this name, ``module:Class`` or ``module:``, and write its
+    ``INITIAL_MODEL``. ``code`` is as for ``export_task``.
 
     Raises:
+        InconclusiveError: it may work on another machine, which has more time or libraries.
+        StartError: the weights of the ``beginning`` do not fit it.
         TaskError: it does not work; the message says why.
     """
+    beginning = beginning or Beginning()
+    weights = beginning.weights and beginning.weights.absolute()
+    reads = () if weights is None else (weights,)
     answer = _ask(
-        Sandbox(code=code, reads=(), scratch=scratch),
+        None if code is None else Sandbox(code=code, reads=reads, scratch=scratch),
         scratch=str(scratch.absolute()),
         task=task,
         parameters=dict(parameters),
+        begins=TypeAdapter(Beginning).dump_python(replace(beginning, weights=weights), mode="json"),
     )
-    return Tried(str(answer["task"]), answer["parameters"])
+    return _validated(TypeAdapter(Tried), answer)
 
 
 def examine_task(sandbox: Sandbox | None, task: str, parameters: Mapping[str, Any]) -> Suitability:
@@ -116,8 +132,7 @@ def examine_task(sandbox: Sandbox | None, task: str, parameters: Mapping[str, An
     Raises:
         TaskError: it does not work; the message says why.
     """
-    path = sys.path if sandbox is None else []  # An aggregator inherits it too.
-    answer = _ask(sandbox, task=task, examines=True, path=path, parameters=dict(parameters))
+    answer = _ask(sandbox, task=task, examines=True, parameters=dict(parameters))
     return Suitability.from_json(json.dumps(answer))
 
 
@@ -186,28 +201,39 @@ def measure_task(code: Path | None, scratch: Path, plan: Measuring) -> Measureme
     )
     if isinstance(answer, str):
         raise TaskError(printable(answer[:FAILURE_CHARACTERS_MAX]))
-    try:
-        return Measurement.model_validate(answer)
-    except ValidationError:
-        raise TaskError("its process gave a malformed reply") from None
+    return _validated(TypeAdapter(Measurement), answer)
 
 
 def _ask(sandbox: Sandbox | None, **question: object) -> Any:
     """Ask a process of its own; return its answer."""
-    outcome = run(sandbox, "hetertrain.ota.task_process", question)
-    if outcome.failure:
-        raise TaskError(outcome.failure[:FAILURE_CHARACTERS_MAX])
-    return outcome.answer
+    path = installed_path() if sandbox is None else []
+    outcome = run(sandbox, "hetertrain.ota.task_process", question | {"path": path})
+    if not outcome.failure:
+        return outcome.answer
+    text = without_middle(outcome.failure, FAILURE_CHARACTERS_MAX)
+    if not outcome.is_certain:
+        raise InconclusiveError(text)
+    raise StartError(text) if outcome.stage == _LOADING else TaskError(text)
+
+
+def _validated[T](kind: TypeAdapter[T], answer: object) -> T:
+    try:
+        return kind.validate_python(answer)
+    except ValidationError:
+        raise TaskError("its process gave a malformed reply") from None
 
 
 def _answer(stages: Stages) -> None:
     asked = stages.asked
     stages.begin("answer")
-    if "examines" in asked:
-        sys.path[:0] = asked["path"]
+    sys.path[:0] = asked["path"]
+    if "describes" in asked:
+        task_class = find_task(asked["task"])
+        headline = task_class.headline_metric, task_class.headline_direction
+        stages.answer({"parameters": schema_of(task_class), "headline": headline})
+    elif "examines" in asked:
         stages.answer(asdict(examine(load_task(asked["task"], asked["parameters"]))))
     elif "declares" in asked:
-        sys.path[:0] = asked["path"]
         task = load_task(asked["task"], asked["parameters"])
         try:
             found = check_declaration(task, type(task)())
@@ -234,9 +260,30 @@ def _answer(stages: Stages) -> None:
         told |= {"warning": verification.warning, "names": asdict(declared_names(task))}
         stages.answer({"input": declared and declared.model_dump(), **told})
     else:
-        built = Built.of(find_task(asked["task"]), asked["parameters"])
-        built.write(Path(asked["scratch"]) / INITIAL_MODEL)
-        stages.answer({"task": built.name, "parameters": schema_of(type(built.task))})
+        _begin(stages, TypeAdapter(Beginning).validate_python(asked["begins"]))
+
+
+def _begin(stages: Stages, plan: Beginning) -> None:
+    """Write a job's initial model."""
+    try:
+        built = Built.of(find_task(stages.asked["task"]), stages.asked["parameters"])
+    except Exception as error:  # the user's code may raise anything
+        if any(isinstance(each, ImportError) for each in causes(error)):
+            raise InconclusiveError(cause_of(error)) from error
+        raise
+    conversion, start = None, None
+    metadata = plan.metadata | {ORIGIN_KEY: origin_mark(built.name, plan.origin)}
+    if plan.weights is not None:
+        stages.begin(_LOADING)
+        if plan.converts:
+            conversion, start = built.convert(plan.weights)
+        else:
+            start_warm(built.task, built.model, built.layout, plan.weights)
+        # Only a dry run has had data to examine the model with, and the findings name their code.
+        if examined := read_start(plan.weights)[1].get(SUITABILITY_KEY):
+            metadata[SUITABILITY_KEY] = examined
+    built.write(Path(stages.asked["scratch"]) / INITIAL_MODEL, metadata, start=start)
+    stages.answer({"task": built.name, "conversion": conversion and conversion.model_dump()})
 
 
 def _measure(plan: Measuring) -> dict[str, Any] | str:
@@ -316,90 +363,6 @@ def personal_warning(task: Task, model: Any) -> str:
         f"nodes train their own {listed}, which the task names in 'local'; a release would have "
         "them untrained, so it would not be the evaluated model"
     )
-
-
-@dataclass(frozen=True, slots=True)
-class Built:
-    """A task with its model as the cloud builds it."""
-
-    task: Task
-    model: Any
-    layout: ParameterLayout
-    shaping: Mapping[str, Any]
-    """The parameters that decide its tensors, and have therefore become the task's defaults."""
-
-    @classmethod
-    def of(
-        cls, task_class: type[Task], parameters: Mapping[str, Any], *, may_shape: bool = False
-    ) -> Built:
-        """Build it. ``may_shape``: its code is being packed, so parameters may decide its tensors.
-
-        Raises:
-            LayoutError, TaskError: the model is unusable, or the parameters change its tensors. The
-                task's own exceptions pass.
-        """
-        task = make_task(task_class, parameters)
-        declared_input(task)  # A faulty declaration would fail less clearly in ``model``.
-        model = build_model(task, None)
-        layout, usual = layout_of(task, model), task_class()
-        check_declaration(task, usual)
-        by_default = layout_of(usual, build_model(usual, None))
-        if may_shape and parameters and layout.digest != by_default.digest:
-            shaping = _shaping(task_class, parameters, layout)
-            return replace(cls.of(fixed_class(task_class, shaping), parameters), shaping=shaping)
-        check_tensors(layout, by_default)
-        return cls(task, model, layout, {})
-
-    @property
-    def name(self) -> str:
-        """The task, as module:Class."""
-        return f"{type(self.task).__module__}:{type(self.task).__name__}"
-
-    def write(
-        self, file: Path, metadata: Mapping[str, str] | None = None, *, start: Start | None = None
-    ) -> None:
-        """Write the model as a job begins with it, with further ``metadata``.
-
-        ``start`` is given if the weights are those of an initial model.
-        """
-        import torch
-
-        task, tensors = self.task, read_tensors(self.model)
-        names = [p.name for p in self.layout.places if p.role is not Role.LOCAL and not p.tied_to]
-        own = {
-            HEADLINE_KEY: json.dumps([task.headline_metric, task.headline_direction]),
-            FROZEN_KEY: json.dumps(frozen_of(task, self.model)),
-            TORCH_KEY: str(torch.__version__),
-            START_KEY: str(start or start_of(task, self.model)),
-            **names_metadata(task),
-        }
-        write_initial(
-            file, self.layout, {n: tensors[n] for n in names}, {**own, **(metadata or {})}
-        )
-
-
-def _shaping(
-    task_class: type[Task], parameters: Mapping[str, Any], layout: ParameterLayout
-) -> dict[str, Any]:
-    """Return those of the parameters without which a task does not build this layout."""
-    needed = dict(parameters)
-    for name in parameters:
-        with suppress(Exception):  # It may be valid only together with another.
-            task = make_task(task_class, {n: each for n, each in needed.items() if n != name})
-            if layout_of(task, build_model(task, None)).digest == layout.digest:
-                del needed[name]
-    return needed
-
-
-def start_warm(task: Task, model: Any, layout: ParameterLayout, file: Path) -> None:
-    """Load a file's weights, without a conversion, into a model that its task has just built.
-
-    Raises:
-        TaskError: it is of another model, or has values that would not reach the nodes.
-    """
-    tensors, metadata = read_start(file)
-    check_order(task, metadata, file)
-    load_start(task, model, layout, tensors, file)
 
 
 def schema_of(task_class: type[Task]) -> dict[str, Any] | None:

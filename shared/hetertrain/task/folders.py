@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from importlib.machinery import all_suffixes
 from pathlib import Path
 
 TASK_MODULE, TASK_FILE = "task", "task.py"
@@ -11,6 +12,12 @@ TASK_MODULE, TASK_FILE = "task", "task.py"
 def is_task_folder(path: Path) -> bool:
     """Tell whether a path is a folder that can be named as a task."""
     return (path / "__init__.py").is_file() or (path / TASK_FILE).is_file()
+
+
+def module_files(module: str) -> set[str]:
+    """Return the names of which a package must have one, if a task's module is its own."""
+    path = module.replace(".", "/")
+    return {path + end for end in (*all_suffixes(), "/__init__.py", f"/{TASK_FILE}")}
 
 
 def is_script_folder(path: Path) -> bool:

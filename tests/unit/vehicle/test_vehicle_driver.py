@@ -33,7 +33,7 @@ from hetertrain.core.status import milestone
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import LayoutError
 from hetertrain.logging import silent_logger
-from hetertrain.ota.task_process import TORCH_KEY
+from hetertrain.ota.built_model import TORCH_KEY
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
 from hetertrain.storage.version_floor import SavedVersionFloor

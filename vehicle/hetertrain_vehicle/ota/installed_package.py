@@ -9,12 +9,11 @@ import json
 import shutil
 from contextlib import suppress
 from dataclasses import dataclass
-from importlib.machinery import all_suffixes
 from pathlib import Path
 
 from hetertrain.ota.package_outline import OUTLINE, Libraries
 from hetertrain.storage.files import write_whole
-from hetertrain.task.folders import TASK_FILE
+from hetertrain.task.folders import module_files
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,10 +70,8 @@ class InstalledPackage:
         The cloud names the task, and the publisher's signature covers only the package's files.
         """
         module = task.partition(":")[0]
-        path = module.replace(".", "/")
-        files = {path + end for end in (*all_suffixes(), "/__init__.py", f"/{TASK_FILE}")}
         with suppress(OSError, TypeError, ValueError):  # That is ``damage``, and is repaired.
-            if files.isdisjoint(self.checksums()):
+            if module_files(module).isdisjoint(self.checksums()):
                 return f"task_unsupported: {module} is not a module of the job's package"
         return ""
 

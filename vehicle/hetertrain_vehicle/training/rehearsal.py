@@ -31,15 +31,10 @@ from hetertrain.export.check import InputsError
 from hetertrain.export.verdict import Verdict
 from hetertrain.export.verification import Verification
 from hetertrain.ota import hub_files
+from hetertrain.ota.built_model import ORIGIN_KEY, Built, origin_mark
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import InconclusiveError, Stages, serve
-from hetertrain.ota.task_process import (
-    INITIAL_MODEL,
-    Built,
-    export,
-    judge_export,
-    personal_warning,
-)
+from hetertrain.ota.task_process import INITIAL_MODEL, export, judge_export, personal_warning
 from hetertrain.task import (
     Node,
     Task,
@@ -51,7 +46,6 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
-from hetertrain.task.conversion.convert import start_from
 from hetertrain.task.device import called_from_processor
 from hetertrain.task.failures import causes, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
@@ -117,12 +111,12 @@ class _Rehearsal:
             self._class = find_task(self._asked["task"])
         stages.method = self._class.model
         self._cloud = cloud = Built.of(self._class, self._asked["parameters"], may_shape=True)
-        self._class, self._conversion = type(cloud.task), None
+        self._class, self._conversion, self._trained = type(cloud.task), None, None
         self._must_repack = bool(cloud.shaping and self._asked["repacks"])
         if (file := self._asked["warm_start"]) is not None and not self._must_repack:
             has_own = self._class.convert_weights is not Task.convert_weights
             self._begin(Stage.CONVERT, self._class.convert_weights if has_own else None)
-            self._conversion = start_from(cloud.task, cloud.model, cloud.layout, Path(file))
+            self._conversion, self._trained = cloud.convert(Path(file))
         self._initial = self._evaluated = cloud.layout.flatten(read_tensors(cloud.model))
         if text := personal_warning(cloud.task, cloud.model):
             self._findings.append(suspicion("tensors_local", text))
@@ -150,6 +144,8 @@ class _Rehearsal:
             self._begin(Stage.EXAMINE, self._class.local_step)
             found = examine(self._new_task(), node)
             metadata[SUITABILITY_KEY] = replace(found, origin=origin).to_json()
+        if self._asked["origin"]:
+            metadata[ORIGIN_KEY] = origin_mark(self._cloud.name, self._asked["origin"])
         # A task that caches its model has had this one trained: the sample must not be sent.
         file = self._write(INITIAL_MODEL, self._initial, metadata)
         self._answer()
@@ -197,8 +193,7 @@ class _Rehearsal:
     ) -> Path:
         cloud = self._cloud
         write_tensors(cloud.model, cloud.layout.unflatten(*version))
-        start = None if self._conversion is None else self._conversion.start
-        cloud.write(self._scratch / name, metadata, start=start)
+        cloud.write(self._scratch / name, metadata, start=self._trained)
         return self._scratch / name
 
     def _new_task(self) -> Task:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Annotated, Literal
 
-from fastapi import APIRouter, Path, Query, Response
+from fastapi import APIRouter, Depends, Path, Query, Response
+from fastapi.responses import FileResponse
 
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -19,17 +21,19 @@ from hetertrain_cloud.control.api.convention import (
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.operations import jobs as operations
-from hetertrain_cloud.control.operations.job_view import (
-    job_page,
-    job_shown,
-)
+from hetertrain_cloud.control.operations.initial_model import Settled
+from hetertrain_cloud.control.operations.job_view import job_page, job_shown
+from hetertrain_cloud.control.operations.model_sources import Source, opened, right_for
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training import job_code
 from hetertrain_cloud.control.training import jobs as rules
 from hetertrain_cloud.control.training.parameters import schema_of
 from hetertrain_cloud.control.training.refusals import refusal_page
+from hetertrain_cloud.control.users import Principal
 from hetertrain_cloud.schemas.fields import Name, like
+from hetertrain_cloud.schemas.job_specification import ModelInCloud
 from hetertrain_cloud.schemas.jobs import (
+    ConversionShown,
     JobForm,
     JobPage,
     JobShown,
@@ -82,11 +86,57 @@ def list_jobs(
 
 @router.post("/jobs", status_code=201, dependencies=WRITE)
 def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
-    """Create a job without starting it. Creating the same job again changes nothing. A private job
-    is refused if its model cannot train privately; examining the model may take seconds.
+    """Create a job without starting it. Creating the same job again changes nothing. The cloud
+    builds a package's model and converts `initial_model` to it, which may take a minute. It refuses
+    a model that no vehicle could train, and a private job's that cannot train privately.
     """
-    job, warnings = operations.create_job(plane, caller.name, body)
-    return job_shown(plane, job).model_copy(update={"model_warnings": warnings})
+    _require_source(caller, body.specification.initial_model)
+    return _with_model(plane, *operations.create_job(plane, caller.name, body))
+
+
+def _require_source(caller: Principal, source: str | None) -> None:
+    if right := right_for(source):
+        caller.require(right)
+
+
+def _with_model(plane: ControlPlane, job: Job, settled: Settled) -> JobShown:
+    """Show a job, with what a request has found about its model."""
+    made = settled.conversion if settled.started_from else None
+    found = {
+        "model_warnings": list(settled.warnings),
+        "started_from": settled.started_from,
+        "conversion": made and ConversionShown(**made.model_dump(mode="json")),
+    }
+    return job_shown(plane, job).model_copy(update=found)
+
+
+def _source_in_path(
+    source: Annotated[
+        ModelInCloud,
+        Path(description="job:NAME, job:NAME@VERSION or release:NAME", examples=["job:fuel"]),
+    ],
+    caller: Caller,
+    plane: Plane,
+) -> Iterator[Source]:
+    """Lend the file until it has been sent."""
+    _require_source(caller, source)
+    with opened(plane.stores, source) as found:
+        yield found
+
+
+@router.get(
+    "/initial-models/{source}",
+    response_class=FileResponse,
+    dependencies=READ,
+    responses={
+        200: {"description": "the model, safetensors", "content": {"application/octet-stream": {}}}
+    },
+)
+def download_initial_model(found: Annotated[Source, Depends(_source_in_path)]) -> FileResponse:
+    """Download the weights that an `initial_model` names, before their conversion. A job's version
+    also needs the right `versions:read`, and a release `releases:read`.
+    """
+    return FileResponse(found.file, media_type="application/octet-stream")
 
 
 @router.get("/jobs/{name}", dependencies=READ)
@@ -113,11 +163,12 @@ def change_job(
     `live` and `restart` within seconds, the latter by a restart of the job's aggregator; `code`
     once `waiting_for` is no longer `code_changing`; `beginning` only with a new model.
     """
-    job, warnings = operations.change_job(
+    _require_source(caller, body.initial_model)
+    job, settled = operations.change_job(
         plane, caller.name, name, body, if_match, [accept] if accept else []
     )
     set_etag(response, job.revision)
-    return job_shown(plane, job).model_copy(update={"model_warnings": warnings})
+    return _with_model(plane, job, settled)
 
 
 @router.delete("/jobs/{name}", status_code=204, dependencies=WRITE)

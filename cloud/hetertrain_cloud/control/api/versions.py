@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path as FilePath
 from typing import Annotated
 
-from fastapi import APIRouter, Path, Query
+from fastapi import APIRouter, Depends, Path, Query
 from fastapi.responses import FileResponse
 
 from hetertrain.core.messages import MetricName
@@ -24,11 +24,12 @@ from hetertrain_cloud.control.operations import version_view
 from hetertrain_cloud.control.operations.job_view import job_shown
 from hetertrain_cloud.control.questions.evaluation_view import measurements
 from hetertrain_cloud.control.questions.job_results import JobResults
+from hetertrain_cloud.control.questions.named_versions import version_number
 from hetertrain_cloud.control.training import versions
 from hetertrain_cloud.control.training.groups import read_groups
 from hetertrain_cloud.control.training.headline import job_headline
 from hetertrain_cloud.control.training.spread import read_spread
-from hetertrain_cloud.schemas.fields import LabelKey
+from hetertrain_cloud.schemas.fields import VERSION_WORDS, LabelKey, VersionName
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.spread import Spread
@@ -44,7 +45,15 @@ from hetertrain_cloud.store.checkpoints import checkpoint_path
 router = APIRouter(prefix="/api/v1", tags=["jobs"])
 READ, WRITE = [needs("versions:read")], [needs("versions:write")]
 METRICS_MAX = 5000
-VersionNumber = Annotated[int, Path(ge=0, lt=1 << 62, description="the version")]
+
+
+def _number_in_path(
+    name: JobName, version: Annotated[VersionName, Path(description=VERSION_WORDS)], plane: Plane
+) -> int:
+    return version_number(plane.stores, name, version)
+
+
+VersionNumber = Annotated[int, Depends(_number_in_path)]
 
 
 @router.get("/jobs/{name}/versions", dependencies=READ)

@@ -156,6 +156,8 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
         version=version,
         history_error="",
         model_warnings=[],
+        started_from=None,
+        conversion=None,
         excluded=[
             ExcludedShown(
                 node=node,

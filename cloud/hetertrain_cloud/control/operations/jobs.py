@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 
 from hetertrain.ota.lifecycle import ENDED
+from hetertrain.task.names import Names
 from hetertrain.task.private import Suitability
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, check_revision, conflict
 from hetertrain_cloud.control.db.tables import Job, Participation
+from hetertrain_cloud.control.operations import initial_model
+from hetertrain_cloud.control.operations.initial_model import Settled
 from hetertrain_cloud.control.ota.lineage import Parent, find_parent, successor_advice
 from hetertrain_cloud.control.ota.released_versions import releases_of
 from hetertrain_cloud.control.plane import ControlPlane
@@ -33,18 +37,22 @@ from hetertrain_cloud.store.privacy_record import plan_of
 from hetertrain_cloud.suitability import examine_job
 
 
-def create_job(plane: ControlPlane, actor: str, new: rules.NewJob) -> tuple[Job, list[str]]:
-    """Check and add a job. Return it, with warnings about its model.
+def create_job(plane: ControlPlane, actor: str, new: rules.NewJob) -> tuple[Job, Settled]:
+    """Check and add a job. Return it, with what was found about its model.
 
     Raises:
-        ProblemError: 409, another job has its name; 422, it could not run as specified.
+        ProblemError: 404 or 409, its initial model is not there; 409, another job has its name;
+            422, it could not run as specified.
     """
-    wanted = new.specification
-    _check(plane, wanted)
-    if new.check_model:
-        job_code.check_initial_model(plane.stores, wanted)
     with plane.database.read() as transaction:
         known = transaction.get(Job, new.name)
+    _check_options(plane, new.specification)
+    settled = initial_model.for_new_job(
+        plane.stores, new.specification, known, must_check=new.check_model
+    )
+    wanted = settled.specification
+    new = new.model_copy(update={"specification": wanted})
+    _check_task(plane, settled, known)
     declared, warnings = find_declaration(
         wanted, known, lambda: plane.stores.package(wanted.package)
     )
@@ -59,7 +67,7 @@ def create_job(plane: ControlPlane, actor: str, new: rules.NewJob) -> tuple[Job,
         job.libraries = libraries
         job.parent = dict(parent) if parent else job.parent
     plane.access_changed.set()
-    return job, warnings
+    return job, replace(settled, warnings=(*settled.warnings, *warnings))
 
 
 def change_job(
@@ -69,15 +77,18 @@ def change_job(
     wanted: rules.JobSpecification,
     if_match: str | None,
     accept: Collection[str] = (),
-) -> tuple[Job, list[str]]:
-    """Give a job other options or code. Return it, with warnings about its model.
+) -> tuple[Job, Settled]:
+    """Give a job other options or code. Return it, with what was found about its model.
 
     Raises:
         ProblemError: 404; 409 or 422, it could not go on; otherwise as ``check_revision``.
     """
-    _check(plane, wanted)
+    _check_options(plane, wanted)
     seen = plane.database.find(Job, name)
     check_revision(if_match, seen.revision)
+    settled = initial_model.for_change(plane.stores, wanted, seen)
+    wanted = settled.specification
+    _check_task(plane, settled, seen)
     job_code.check_metrics(plane.stores, seen, wanted)
     declared, warnings = find_declaration(
         wanted, seen, lambda: plane.stores.package(wanted.package)
@@ -108,21 +119,23 @@ def change_job(
         if trained is not None:
             rules.promote(change, name, trained)
     plane.access_changed.set()
-    return job, warnings
+    return job, replace(settled, warnings=(*settled.warnings, *warnings))
 
 
-def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
-    """Refuse missing files, a broken strategy, and parameters that a task does not take."""
-    for name in rules.FILE_OPTIONS:
-        file = getattr(wanted, name)
-        if file is not None and not plane.files.has(file):
-            raise ProblemError(422, "file_unknown", f"{name}: upload the file {file} first")
+def _check_options(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
+    """Refuse a broken strategy or key holder."""
     check_strategy(wanted.strategy_config())
     if wanted.privacy is not None:
         check_key_holder(plane.key_holders, wanted.privacy)
-    if wanted.task is not None and wanted.parameters:
+
+
+def _check_task(plane: ControlPlane, settled: Settled, known: Job | None) -> None:
+    """Refuse new parameters that a task does not take, and a budget that its model exceeds."""
+    wanted, before = settled.specification, known.specification if known else {}
+    is_new = any(before.get(n) != getattr(wanted, n) for n in ("task", "package", "parameters"))
+    if wanted.task is not None and wanted.parameters and is_new and not settled.is_built:
         package = plane.stores.package(wanted.package)
-        names = None if package is None else job_code.names_of(plane.stores, wanted)
+        names = Names() if package is None else job_code.names_of(plane.stores, wanted)
         check_parameters(wanted.task, package, wanted.parameters, names)
     job_code.check_budget(plane.stores, wanted)
 

@@ -22,10 +22,10 @@ from hetertrain_cloud.control.ota.released_versions import model_of, releases_of
 from hetertrain_cloud.control.ota.succession import succession_of
 from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
 from hetertrain_cloud.control.questions.job_results import JobResults
+from hetertrain_cloud.control.questions.named_versions import best_version, version_number
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.doubts import figure_doubts
 from hetertrain_cloud.control.training.groups import check_worst
-from hetertrain_cloud.control.training.headline import direction_remedy, why_no_best
 from hetertrain_cloud.control.training.jobs import promote
 from hetertrain_cloud.control.training.models import model_file
 from hetertrain_cloud.key_holders import KeyHolders
@@ -45,10 +45,15 @@ def create(
     with stores.database.read() as transaction:
         job = find(transaction, Job, wanted.job)
         model = wanted.model or model_of(releases_of(transaction, job), job)
-    wanted = wanted.model_copy(update={"model": model})
+    # From here on, a version counts as the operator's own choice, which the best one is not.
+    named = None if wanted.version == "best" else wanted.version
+    wanted = wanted.model_copy(update={"model": model, "version": named})
     _check_ready(stores, job, wanted)
     models, history = stores.models(wanted.job), JobResults(stores, job)
-    version = _best(wanted.job, history, key_holders) if wanted.version is None else wanted.version
+    if named is None:
+        version = _best(wanted.job, history, key_holders)
+    else:
+        version = version_number(stores, wanted.job, named)
     origin = _origin(history, version)
     digest = metadata_of(model_file(models, version))["digest"]
     warnings = _check_not_taken_back(
@@ -120,14 +125,9 @@ def _check_ready(stores: Stores, job: Job, wanted: rules.NewRelease) -> None:
 
 
 def _best(job: str, history: JobResults, key_holders: KeyHolders) -> int:
-    if metric := history.undirected:
-        raise conflict("direction_unknown", f"{why_no_best(job, metric)}. {direction_remedy(job)}")
-    if awaited := history.awaited(key_holders):
+    if not history.undirected and (awaited := history.awaited(key_holders)):
         raise conflict("evaluation_open", f"{job} has no best version yet, because {awaited}")
-    if (version := history.best()) is None:
-        other = f", or hetertrain version evaluate {job}" * (history.subject is not None)
-        raise conflict("nothing_measured", f"{job} has no best version: name one{other}")
-    return version
+    return best_version(job, history)
 
 
 def _check_not_taken_back(

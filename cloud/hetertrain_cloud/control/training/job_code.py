@@ -19,21 +19,16 @@ from sqlalchemy import select
 from hetertrain.arrays import load_initial
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.errors import FrameError, HetertrainError, SettingsError, StoreError, TaskError
+from hetertrain.errors import HetertrainError, SettingsError, StoreError, TaskError
 from hetertrain.ota.task_declaration import Declaration
 from hetertrain.task.names import Names, recorded_names
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.shared.placement import is_to_run
-from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.control.training.models import best, kept, model_file
-from hetertrain_cloud.control.training.parameters import (
-    installed_layout,
-    packaged_layout,
-    runs_task,
-)
+from hetertrain_cloud.control.training.parameters import installed_layout, runs_task
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.schemas.jobs import UploadedCode
 from hetertrain_cloud.store.checkpoints import metadata_of, read_fitting
@@ -85,8 +80,6 @@ def check_change(stores: Stores, job: Job, wanted: JobSpecification) -> None:
         ProblemError: 409, naming the tensor that does not fit; 422, there is no such model.
     """
     before, new = JobSpecification(**job.specification), layout_of(stores, wanted)
-    if wanted.package is not None and _must_build(before, wanted):
-        _check_package(stores, wanted, new)
     if not has_begun(stores, job) or wanted.generation > before.generation:
         return
     if (wanted.task, wanted.package) == (before.task, before.package) and not wanted.package:
@@ -122,40 +115,6 @@ def _recorded(file: Path) -> Names:
         return recorded_names(metadata_of(file))
     except OSError, SafetensorError, TaskError:
         return Names()  # Whoever loads the file says what is wrong with it.
-
-
-def check_initial_model(stores: Stores, wanted: JobSpecification) -> None:
-    """Refuse a new job whose package, with its parameters, does not build its initial model.
-
-    Raises:
-        ProblemError: 422, naming the tensor that does not fit.
-    """
-    if wanted.package is not None:
-        _check_package(stores, wanted, layout_of(stores, wanted), "create")
-
-
-def _must_build(before: JobSpecification, wanted: JobSpecification) -> bool:
-    """Tell whether only one of package and initial model is new, so that they may not agree."""
-    has_new_code = (wanted.task, wanted.package) != (before.task, before.package)
-    return has_new_code != (wanted.initial_model != before.initial_model)
-
-
-def _check_package(
-    stores: Stores, job: JobSpecification, initial: ParameterLayout, verb: str = "change"
-) -> None:
-    """Raise a ``ProblemError`` (422) unless a package builds the ``initial`` layout."""
-    if job.task is None:
-        raise ProblemError(422, "task_invalid", "a package needs the name of its task")
-    file = _file(stores, job.package)
-    try:
-        built = packaged_layout(
-            job.task, StoredPackage(file, stores.allow_older_landlock), job.parameters
-        )
-    except (FrameError, TaskError) as error:
-        raise ProblemError(422, "task_invalid", str(error)) from error
-    if why := ModelDescription(initial).mismatch(built, adapts=False):
-        text = f"package and initial_model disagree: {why}. job {verb} --task makes both"
-        raise ProblemError(422, "task_invalid", text)
 
 
 def misfit(old: ParameterLayout, new: ParameterLayout) -> str:

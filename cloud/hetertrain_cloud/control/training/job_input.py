@@ -6,12 +6,9 @@ So a specification can be sent back with other code or parameters, and the recor
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable
-from pathlib import Path
 
 from hetertrain.errors import FrameError, TaskError
-from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.task_bases import is_signal_task
 from hetertrain.ota.task_declaration import Declaration
 from hetertrain.ota.task_process import read_declaration
@@ -19,7 +16,7 @@ from hetertrain_cloud.control.db.declaration import declaration_of
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.stored_package import StoredPackage
-from hetertrain_cloud.control.training.parameters import is_installed
+from hetertrain_cloud.control.training.task_code import folders_for, is_installed
 from hetertrain_cloud.record_options import RecordOptions
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 
@@ -41,7 +38,7 @@ def find_declaration(
     if wanted.task is None:
         return None, []
     stored = package()
-    if stored is None and not is_installed(wanted.task.partition(":")[0].partition(".")[0]):
+    if stored is None and not is_installed(wanted.task):
         return None, []
     declares = is_signal_task(wanted.task, None if stored is None else stored.file)
     if declares is False or (declares is None and is_same):
@@ -61,12 +58,8 @@ def find_declaration(
 def _ask(
     task: str, package: StoredPackage | None, job: JobSpecification
 ) -> Declaration | str | None:
-    if package is None:
-        return read_declaration(None, task, job.parameters)
-    with tempfile.TemporaryDirectory(prefix="hetertrain-input-") as folder:
-        code, scratch = Path(folder) / "code", Path(folder) / "scratch"
-        package.unpack(code)
-        return read_declaration(Sandbox(code=code, reads=(), scratch=scratch), task, job.parameters)
+    with folders_for(task, package) as folders:
+        return read_declaration(folders.sandbox, task, job.parameters)
 
 
 def _warnings(record: RecordOptions | None, declared: Declaration) -> list[str]:

@@ -46,8 +46,6 @@ from hetertrain_cloud.options import PRESET_OPTIONS
 from hetertrain_cloud.schemas.fields import Body, Labels, Name, expected
 from hetertrain_cloud.schemas.job_specification import JobSpecification as JobSpecification
 
-FILE_OPTIONS = ("package", "initial_model")
-"""Options that name a file."""
 JobRefusal = Literal["noise_exceeds_weights"]
 Action = Literal["start", "pause", "stop"]
 WANTED_BY_ACTION = {"start": "running", "pause": "paused", "stop": "stopped"}
@@ -68,8 +66,8 @@ class NewJob(Body):
     specification: JobSpecification
     check_model: bool = Field(
         False,
-        description="build the package's model with the job's parameters, and refuse the job if "
-        "`initial_model` does not fit it; for files that were uploaded with other parameters",
+        description="refuse the job if the cloud cannot load its task to check `initial_model`, "
+        "for example for lack of a library; false: a dry run's file is then taken with a warning",
     )
     accept: list[JobRefusal] = Field(
         [], description="go ahead despite the refusals with these codes"

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from hetertrain.core.aggregation.bound import Start
-from hetertrain.ota.task_process import Built
+from hetertrain.ota.built_model import Built
 from hetertrain.task import build_model
 from hetertrain.task.pretrained import start_of
 from hetertrain_cloud.aggregator.initial_model import from_file, from_task

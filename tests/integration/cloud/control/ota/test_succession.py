@@ -50,8 +50,8 @@ class Jobs:
 
     def second(self, weights=None):
         specification = {"task": TASK}
-        if weights is not None:
-            specification["initial_model"] = name = digest_of(content := save(weights))
+        if weights is not None:  # They are not of that task's model.
+            specification = {"initial_model": (name := digest_of(content := save(weights)))}
             assert self.client.put(f"/api/v1/files/{name}", content=content).is_success
         body = {"name": "next", "specification": specification, "check_model": False}
         made = self.client.post("/api/v1/jobs", json=body)

@@ -13,11 +13,11 @@ from hetertrain import SignalTask
 from hetertrain.core.frames import unpack
 from hetertrain.errors import TaskError
 from hetertrain.export.windows import check_windows
+from hetertrain.ota.built_model import Built
 from hetertrain.ota.phrases import codes_of
 from hetertrain.ota.record import Record
 from hetertrain.ota.release import DECLINED, INPUT_BYTES_MAX, Manifest, pack_input
 from hetertrain.ota.task_bases import is_signal_task
-from hetertrain.ota.task_process import Built
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.tables import Job

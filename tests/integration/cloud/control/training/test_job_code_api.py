@@ -1,16 +1,18 @@
 """The control plane's side of ``job change --task``."""
 
-import hashlib
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from hetertrain.arrays import write_initial
+from hetertrain.arrays import HEADLINE_KEY, write_initial
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Assignment, JobOrder
+from hetertrain.ota.built_model import ORIGIN_KEY, origin_mark
+from hetertrain.ota.packages import digest_of
+from hetertrain.task.private import origin_of
 from hetertrain_cloud.console.screens import job_form
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.jobs import note_change, order_to_nodes, wanted_jobs
@@ -31,11 +33,15 @@ def model(size, local=()):
 
 
 def code_of(bench, name, size=2, local=()):
-    """Store the two files of a task; return the options that name them."""
+    """Store the two files of a dry run; return the options that name them."""
     tensors, layout = model(size, local)
-    write_initial(file := bench.directory / "initial", layout, {"w": tensors["w"]}, {"of": name})
+    origin = origin_mark(f"{name}:Task", origin_of(digest_of(name.encode()), {}))
+    file = bench.directory / "initial"
+    write_initial(
+        file, layout, {"w": tensors["w"]}, {ORIGIN_KEY: origin, HEADLINE_KEY: "[null, null]"}
+    )
     files = {"package": name.encode(), "initial_model": file.read_bytes()}
-    digests = {key: hashlib.sha256(content).hexdigest() for key, content in files.items()}
+    digests = {key: digest_of(content) for key, content in files.items()}
     bench.plane.files_directory.mkdir(parents=True, exist_ok=True)
     for key, content in files.items():
         (bench.plane.files_directory / digests[key]).write_bytes(content)
@@ -170,8 +176,3 @@ def test_a_new_job_takes_uploaded_code_with_its_options_and_keeps_what_was_typed
     visit(bench, job_form.NEW, create)
     first, second = (job["specification"] for job in client.get("/api/v1/jobs").json()["items"])
     assert second == first | {"max_versions": 50, "generation": 0}
-
-
-def test_a_new_job_is_refused_on_request_if_its_package_does_not_build_its_model(bench):
-    body = {"name": "fleet", "specification": code_of(bench, "old"), "check_model": True}
-    assert code(bench.client().post("/api/v1/jobs", json=body)) == "task_invalid"
