@@ -234,6 +234,43 @@ def test_the_way_from_the_gateways_leads_to_a_claim_for_one(page: Page) -> None:
     page.get_by_role("link", name="Add a gateway").first.click()
     dialog = page.get_by_role("dialog", name="Add a node")
     expect(dialog.get_by_label("For", exact=True)).to_have_value("edge")
+    expect(page).to_have_url(re.compile("/claims$"))  # So a reload does not open it again.
+
+
+def test_a_label_that_is_set_on_ticked_nodes_loses_the_spaces_around_it(
+    page: Page, fleet: Production
+) -> None:
+    fleet.enrol("pasted")
+    go(page, "nodes?contains=pasted")
+    page.get_by_role("checkbox", name="pasted").check()
+    page.get_by_role("button", name="Set a label").click()
+    dialog = page.get_by_role("dialog", name="Set a label on 1 node")
+    dialog.get_by_label("Label", exact=True).fill("yard ")
+    dialog.get_by_label("Value").fill(" north ")
+    dialog.get_by_role("button", name="Set the label").click()
+    expect(page.get_by_text("Done for 1 node")).to_be_visible()
+    assert fleet.json("node", "show", "pasted")["labels"] == {"yard": "north"}
+
+
+def test_changes_of_a_user_say_what_they_do_and_what_they_did(page: Page, looker: Looker) -> None:
+    looker.add_admin("leaver")
+    go(page, "users")
+    page.get_by_role("button", name="More: leaver").click()
+    page.get_by_role("button", name="Deactivate: leaver").click()
+    dialog = page.get_by_role("dialog", name="Deactivate leaver?")
+    expect(dialog).to_contain_text("Enrolment tokens that they have created stay usable")
+    dialog.get_by_label("Your password").fill("a guess of somebody")
+    dialog.get_by_role("button", name="Deactivate").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("That is not your own password")
+    dialog.get_by_label("Your password").fill(looker.password)
+    dialog.get_by_role("button", name="Deactivate").click()
+    expect(dialog).to_have_count(0)
+    for change in ({"is_active": True}, {"role": "viewer"}):
+        looker.ask("PATCH", "/users/leaver", change | {"own_password": looker.password})
+
+    go(page, "audit?object=leaver")
+    for text in ("user deactivated", "user reactivated", "role changed from admin to viewer"):
+        expect(page.get_by_role("cell", name=text)).to_be_visible()
 
 
 def test_a_vehicle_is_excluded_and_included_on_its_jobs_page(page: Page) -> None:

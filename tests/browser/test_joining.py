@@ -24,8 +24,11 @@ def test_a_node_joins_with_a_claim_made_here_and_both_sides_see_it(
         form = page.get_by_role("dialog", name="Add a node")
         form.get_by_label("Name").fill("car-new")
         form.get_by_label("Labels, one per line").fill("site=yard")
+        form.get_by_label("It takes no code or releases").check()
         form.get_by_role("button", name="Create the token").click()
         dialog = page.get_by_role("dialog", name="Add car-new")
+        expect(dialog).to_contain_text("--no-fleet-key")
+        dialog.get_by_text("The token alone").click()
         expect(dialog.get_by_role("img", name="The enrolment token as a QR code")).to_be_visible()
         expect(dialog.get_by_text("Waiting for car-new")).to_be_visible()
         found = re.search(r"htc\.\S+", dialog.inner_text())
@@ -61,6 +64,32 @@ def test_who_waits_for_approval_is_let_in(page: Page, fleet: Production) -> None
     seen = since.inner_text()
     until(page, lambda: since.inner_text() != seen, "the time that goes by")
     approve = page.get_by_role("button", name="Approve: waits")
-    approve.click()
+    approve.dblclick()
     expect(approve).to_have_count(0)
     fleet.run(*join)
+    expect(page.get_by_text("not pending")).to_have_count(0)
+
+
+def test_a_double_click_does_not_approve_the_node_that_moves_up(
+    page: Page, fleet: Production
+) -> None:
+    secret = fleet.run("enrolment-token", "create", "--approval", "--uses", "2").strip()
+    for node in ("known", "stranger"):
+        fleet.run(
+            *("vehicle", "enroll", "--url", fleet.url, "--token", secret, "--node", node),
+            *("--directory", str(fleet.directory / node), "--wait-seconds", "0"),
+            code=11,
+        )
+    go(page, "claims")
+    approve = page.get_by_role("button", name="Approve: known")
+    approve.click()
+    expect(approve).to_have_count(0)
+    page.get_by_role("button", name="Approve: stranger").dispatch_event("click", {"detail": 2})
+
+    page.get_by_role("button", name="Refuse: stranger").click()
+    dialog = page.get_by_role("dialog", name="Refuse stranger?")
+    expect(dialog).to_contain_text("enrolment token with the name stranger")
+    assert fleet.json("node", "show", "stranger")["state"] == "pending"
+    dialog.get_by_role("button", name="Refuse").click()
+    expect(page.get_by_text("stranger is refused")).to_be_visible()
+    fleet.enrol("stranger", "vehicle", "--node", "stranger")

@@ -4,6 +4,7 @@ stands there while the list is empty.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -110,6 +111,8 @@ class Table[T](Element, component="static/table.js"):
         self._actions, self._key = actions, key
         self._on_choose = on_choose
         self._items: dict[str, T] = {}
+        self._busy: set[str] = set()
+        """The keys of the rows whose action is under way; further clicks on them are ignored."""
         self.set_columns(columns)
         self.props.update(
             caption=caption,
@@ -164,7 +167,19 @@ class Table[T](Element, component="static/table.js"):
 
     def _act(self, event: GenericEventArguments) -> object:
         item = self._items.get(event.args["key"])
-        return item and self._actions[event.args["action"]].do(item)
+        if item is None or (key := event.args["key"]) in self._busy:
+            return None
+        result = self._actions[event.args["action"]].do(item)
+        if not inspect.isawaitable(result):
+            return None
+        self._busy.add(key)
+        return self._finish(key, result)
+
+    async def _finish(self, key: str, action: Awaitable[object]) -> None:
+        try:
+            await action
+        finally:
+            self._busy.discard(key)
 
 
 class Filters:
@@ -296,8 +311,8 @@ class List[T]:
         self._empty = Region(self._say_nothing)
         with tag("div", "", "row pager") as self._pager:
             self._said = Region[str](lambda text: tag("span", text), name="span")
-            self._back = button("Previous", self._turn_back, "button-small", "chevron_left")
-            self._on = button("Next", self._turn_on, "button-small", "chevron_right")
+            self._back = button("Previous", self._turn_back, "button-small repeats", "chevron_left")
+            self._on = button("Next", self._turn_on, "button-small repeats", "chevron_right")
 
     @property
     def asked(self) -> dict[str, str]:

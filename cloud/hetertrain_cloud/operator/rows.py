@@ -14,7 +14,7 @@ from hetertrain_cloud.operator.summaries import (
     evaluation_state,
     latest_figures,
 )
-from hetertrain_cloud.text import depot_text, field_text, figure_text, release_text
+from hetertrain_cloud.text import audit_text, depot_text, field_text, figure_text, release_text
 from hetertrain_cloud.text.job_text import coverage_text, state_word
 
 if TYPE_CHECKING:
@@ -252,7 +252,7 @@ def audit_row(entry: Entry) -> Row:
         "number": entry.number,
         "at": entry.at,
         "actor": re.sub("^claim ", "enrolment token ", entry.actor),
-        "action": label(entry.action),
+        "action": audit_text.change(entry),
         "kind": label(entry.kind),
         "object": entry.object,
     }

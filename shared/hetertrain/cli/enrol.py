@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import sys
 from pathlib import Path
 
@@ -110,7 +111,16 @@ def run_enrol(arguments: argparse.Namespace) -> int:
     sys.stderr.write(f"enrolled as {enrolled.node}; jobs: {jobs}\n")
     if enrolled.data_directory is not None:
         _connect_data(enrolled.data_directory, data, enrolled.earlier_data_directory)
-    sys.stdout.write(f"hetertrain {part} --config {enrolled.settings}\n")
+    lacks_job = part == "gateway" and enrolled.job is None
+    if lacks_job:
+        sys.stderr.write("a gateway serves one job: run this command again with --job JOB\n")
+    elif enrolled.job not in (None, *enrolled.jobs):
+        sys.stderr.write(
+            f"the job {enrolled.job} does not exist yet, or does not accept this node's labels: "
+            "until that changes, the node logs access_denied and waits\n"
+        )
+    start = f"hetertrain {part} --config {shlex.quote(str(enrolled.settings))}"
+    sys.stdout.write(f"{start}{' --job JOB' * lacks_job}\n")
     if arguments.start:
         sys.stdout.flush()
         flags = ["--log-level", arguments.log_level, *["--log-json"] * arguments.log_json]

@@ -15,6 +15,7 @@ from hetertrain.link.held_orders import HeldOrders, Numbered, returned
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
 from hetertrain.transport import mqtt
+from hetertrain.transport.link_error import RIGHTS_ADVICE
 from hetertrain.wire import topics
 from hetertrain.wire.events import FrameRefused, Outgoing
 from hetertrain.wire.node.uplink import Heard, Uplink, UplinkReady
@@ -87,7 +88,8 @@ class Upstream:
             case mqtt.Delivered(token):
                 self.apply(uplink.delivered(token, now), now)
             case mqtt.Denied(what, reason, token):
-                self._log.error(event.log_event, what=what, reason=reason)
+                advice = {} if event.is_fault else {"advice": RIGHTS_ADVICE}
+                self._log.error(event.log_event, what=what, reason=reason, **advice)
                 self.apply(uplink.denied(token, now, what), now)
 
     def move_to(self, store: Store) -> None:

@@ -15,7 +15,9 @@ CREDENTIAL_ADVICE = (
     "is the node revoked, or not enrolled there? Check broker_username and broker_password, or "
     "enroll again"
 )
-RIGHTS_ADVICE = "is the node revoked, or not enrolled for this job? Is the job's name right?"
+RIGHTS_ADVICE = (
+    "check that the node's job exists and accepts its labels, and that the node is not revoked"
+)
 REVOKED = "ALERT_CERTIFICATE_REVOKED"
 """OpenSSL's name for the alert of a broker that has our certificate on its revocation list."""
 TIMED_OUT = "timed out"

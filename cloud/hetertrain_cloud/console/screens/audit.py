@@ -23,6 +23,7 @@ from hetertrain_cloud.console.forms import Dialog
 from hetertrain_cloud.console.list_screen import Action, Column, Columns, Filter, List, Table
 from hetertrain_cloud.console.view import Screen, View, link_cell
 from hetertrain_cloud.schemas.system import Entry, Verification
+from hetertrain_cloud.text import audit_text
 
 SECONDS = 5.0
 KINDS = {
@@ -51,7 +52,7 @@ def changed_thing(entry: Entry) -> dict[str, str]:
 
 
 COLUMNS: Columns[Entry] = (
-    Column("Change", lambda entry: words.label(entry.action)),
+    Column("Change", audit_text.change),
     Column("Object", changed_thing, "link"),
     Column("By", lambda each: words.actor(each.actor)),
     Column("When", lambda each: each.at, "date"),
@@ -105,7 +106,7 @@ def show_verification(found: Verification) -> None:
 def show_entry(view: View, entry: Entry) -> None:
     """Show what an entry changed."""
     changes, num_same = difference(entry.before, entry.after)
-    title = f"{words.label(entry.action).capitalize()}: {entry.object}"
+    title = f"{audit_text.change(entry).capitalize()}: {entry.object}"
     with Dialog(view, title, is_wide=True) as dialog:
         facts(
             {

@@ -1,24 +1,17 @@
-"""Enrolment: nodes that wait for approval, the claims that nodes join with, and certificates that
-expire; and the dialog that adds a node.
-"""
+"""Enrolment: nodes that wait for approval, their tokens, and certificates that expire."""
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-import segno
-
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.request import Route
-from hetertrain_cloud.console import forms, words
-from hetertrain_cloud.console.client import ProblemAnswer
-from hetertrain_cloud.console.elements import Copy, Region, button, callout, card, link, switch, tag
-from hetertrain_cloud.console.forms import Dialog, Field
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.elements import button, card, link, switch
 from hetertrain_cloud.console.list_screen import Action, Column, Columns, List
+from hetertrain_cloud.console.screens.add_node import ROLES, add_node
 from hetertrain_cloud.console.screens.nodes import last_seen, node_cell
 from hetertrain_cloud.console.view import Screen, View, to
 from hetertrain_cloud.schemas.claims import ClaimShown
@@ -26,12 +19,8 @@ from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.schemas.pages import Page
 
 SECONDS = 5.0
-JOIN_SECONDS = 2.0
 EXPIRING_DAYS = 7
 """Nodes renew their certificates ten days before the end: those with less did not."""
-ROLES = {"vehicle": "vehicles", "edge": "gateways"}
-DURATIONS = {"1": "1 hour", "24": "1 day", "168": "7 days", "720": "30 days", "8760": "1 year"}
-MODULE_PIXELS = 4
 USABLE, ALL = "Usable", "All tokens"
 
 
@@ -123,14 +112,15 @@ class Enrolment:
             self._show_expiring()
         await view.live(self._refresh, SECONDS)
         if may and view.query.get("role") in ROLES:
-            self._add(view.query["role"])
+            view.keep_address("")  # A reload must not open the dialog again.
+            await self._add(view.query["role"])
 
     async def _refresh(self) -> None:
         for each in self._lists:
             await each.refresh()
 
-    def _add(self, role: str = "vehicle", node: str = "") -> None:
-        ClaimForm(self._view, self._refresh, role, node)
+    async def _add(self, role: str = "vehicle", node: str = "") -> None:
+        await add_node(self._view, self._refresh, role, node)
 
     def _show_pending(self) -> None:
         async def count(_: object) -> None:
@@ -182,8 +172,8 @@ class Enrolment:
         self._lists.append(claims)
 
     def _show_expiring(self) -> None:
-        def renew(node: NodeShown) -> None:
-            self._add(node.role, node.name)
+        async def renew(node: NodeShown) -> None:
+            await self._add(node.role, node.name)
 
         asked = {"state": "active", "expires_within_days": EXPIRING_DAYS}
         may = self._view.may("claims:write")
@@ -203,7 +193,10 @@ class Enrolment:
         await self._view.order(route(node.name), f"{node.name} {done}.", self._refresh)
 
     def _refuse(self, node: NodeShown) -> None:
-        text = "It gets no certificate, and needs another enrolment token to try again."
+        text = (
+            "It gets no certificate, and its name stays taken. To let it try again, create an "
+            f"enrolment token with the name {node.name}."
+        )
         then = partial(self._order, routes.revoke_node, "is refused", node)
         self._view.confirm(f"Refuse {node.name}?", text, "Refuse", then)
 
@@ -217,118 +210,6 @@ class Enrolment:
 async def build(view: View) -> None:
     """Make the screen."""
     await Enrolment(view).build()
-
-
-def command(role: str, origin: str, secret: str, node: str) -> str:
-    """Return the command that a node joins with.
-
-    The token comes by standard input: every user of a machine can read other users' command lines.
-    """
-    program = "gateway" if role == "edge" else role
-    return (
-        f"echo {shlex.quote(secret)} | hetertrain {program} enroll --token-file /dev/stdin "
-        f"--url {shlex.quote(origin)} --node {shlex.quote(node) if node else 'NAME'} "
-        f"--directory /var/lib/hetertrain-{role}"
-    )
-
-
-def picture(secret: str) -> str:
-    """Return a claim as a QR code, as the address of an image."""
-    # Scanners want dark on light, whatever the page's colours are.
-    made = segno.make(secret, error="m", micro=False)
-    return made.svg_data_uri(scale=MODULE_PIXELS, border=4, dark="#000", light="#fff")
-
-
-class ClaimForm:
-    """The dialog that adds nodes: it makes a claim, shows it once, and waits for the nodes."""
-
-    def __init__(
-        self, view: View, changed: Callable[[], Awaitable[None]], role: str, node: str
-    ) -> None:
-        """``changed`` is called when there is another claim or node."""
-        self._view, self._changed = view, changed
-        self._dialog = Dialog(view, "Add a node", is_wide=True)
-        with self._dialog, tag("div", "", "form"):
-            roles, durations = list(ROLES.items()), list(DURATIONS.items())
-            self._fields = {
-                "node": Field("Name", node, hint="Leave empty for several nodes.", example="car-7"),
-                "role": Field("For", role, kind="select", options=roles),
-                "uses": Field("Number of nodes", "1", kind="number", min=1, required=True),
-                "hours": Field("Valid for", "24", kind="select", options=durations),
-                "labels": Field(
-                    "Labels, one per line",
-                    kind="textarea",
-                    rows=3,
-                    example="region=north",
-                    hint="KEY=VALUE. Jobs choose their nodes by labels.",
-                ).classes("form-wide"),
-                "needs_approval": Field(
-                    "Each node waits for an operator's approval", False, kind="checkbox"
-                ).classes("form-wide"),
-            }
-        self._dialog.buttons("Create the token", self._send)
-
-    async def _send(self) -> None:
-        fields = self._fields
-        body = {name: field.value for name, field in fields.items()}
-        try:
-            body["labels"] = words.read_labels(str(body["labels"]))
-        except ValueError as error:
-            fields["labels"].complain(words.sentence(str(error)))
-            return
-        body["node"] = str(body["node"]).strip() or None
-        for name in ("uses", "hours"):  # What is no number is refused by the API, at its field.
-            body[name] = int(body[name]) if str(body[name]).isdigit() else body[name]
-        answer = await forms.send(self._view, fields, routes.create_claim(body=body))
-        if answer is not None:
-            self._dialog.close()
-            await self._changed()
-            self._show(answer.claim, answer.secret)
-
-    def _show(self, claim: ClaimShown, secret: str) -> None:
-        role, node = claim.role, claim.node or ""
-        with Dialog(self._view, f"Add {node or ROLES[role]}", is_wide=True) as dialog:
-            text = "Anyone with this token can join your fleet. It is shown only once."
-            callout(text, tone="warning")
-            with tag("div", "", "split"):
-                with tag("div", "", "stack"):
-                    Copy("Run this on the node", command(role, self._view.origin, secret, node))
-                    if not node:
-                        tag("p", "Replace NAME with the node's own name.", "note")
-                    Copy("Or enter the token in an installer", secret)
-                tag(
-                    "img",
-                    "",
-                    "qr-code",
-                    src=picture(secret),
-                    alt="The enrolment token as a QR code",
-                )
-            joined = Region(show_joined)
-            joined.props["role"] = "status"
-            joined.show(claim)
-
-            async def look() -> None:
-                try:
-                    now = await self._view.api.send(routes.show_claim(claim.id))
-                except ProblemAnswer:
-                    return  # It is tried again, and the page itself says what is wrong.
-                joined.show(now)
-
-            self._view.poll(JOIN_SECONDS, look)
-            with tag("div", "", "row row-end"):
-                button("Done", dialog.close, "button-primary")
-
-
-def show_joined(claim: ClaimShown) -> None:
-    """Say whether the nodes that a claim was made for have joined."""
-    node, uses, most = claim.node, claim.uses, claim.uses_max
-    asks = " and wait for approval" if claim.needs_approval else ""
-    if not uses:
-        callout(f"Waiting for {node or 'the node'} …", tone="busy", picture="hourglass_top")
-    elif most == 1:
-        callout(f"{node or 'The node'} has joined{asks.replace('wait', 'waits')}.", tone="good")
-    else:
-        callout(f"{uses:,} of {most:,} nodes have joined{asks}.", tone="good")
 
 
 SCREEN = Screen("/claims", "Enrolment", build, "claims:read", "Fleet", "Enrolment")

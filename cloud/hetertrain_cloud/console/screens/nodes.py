@@ -294,7 +294,7 @@ class Nodes:
                 key.focus()
                 return
             dialog.close()
-            await self._chosen.carry_out("label", nodes, {name: value.value or None})
+            await self._chosen.carry_out("label", nodes, {name: str(value.value).strip() or None})
 
         dialog.buttons("Set the label", done)
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
+from urllib.parse import quote
 
+from hetertrain.identity.enrolment import AUTHORITY_FILE
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import forms
-from hetertrain_cloud.console.elements import Copy, Region, button, callout, card, tag
+from hetertrain_cloud.console.elements import Copy, Region, button, callout, card, tag, with_code
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Action, Column, Columns, List
 from hetertrain_cloud.console.view import Screen, View
@@ -16,6 +19,10 @@ from hetertrain_cloud.schemas.users import TokenShown
 
 SECONDS = 10.0
 DURATIONS = {"1": "1 day", "7": "7 days", "30": "30 days", "90": "90 days", "365": "1 year"}
+CERTIFICATE_NOTE = (
+    " first, and run the command in its folder. Leave out `--cacert` if the API has a public "
+    "certificate."
+)
 
 
 def token_state(token: TokenShown, now: datetime) -> dict[str, str]:
@@ -81,21 +88,30 @@ def new_token(view: View, rights: Sequence[str], made: Callable[[], Awaitable[No
         if not chosen:
             return
         body = {"label": str(label.value).strip(), "scopes": chosen, "days": int(days.value)}
+        # Nothing may fail between the token's creation and its only showing.
+        authority = await view.api.send(routes.show_authority())
         answer = await forms.send(view, {"label": label}, routes.create_token(body=body))
         if answer is not None:
             dialog.close()
-            show_secret(view, answer.secret)
+            show_secret(view, answer.secret, authority.certificate)
             await made()
 
     dialog.buttons("Create the token", send)
 
 
-def show_secret(view: View, secret: str) -> None:
-    """Show a token."""
+def show_secret(view: View, secret: str, authority_pem: str) -> None:
+    """Show a token, and a command that tries it."""
+    # The header comes by standard input, because other users can read a command's arguments.
+    header, url = shlex.quote(f"Authorization: Bearer {secret}"), f"{view.origin}/api/v1/me"
+    command = f"echo {header} | curl --header @- --cacert {AUTHORITY_FILE} {shlex.quote(url)}"
     with Dialog(view, "Your new API token", is_wide=True) as dialog:
         callout("It is shown only once.", "Keep it where only its program can read it.", "warning")
         Copy("Token", secret)
-        Copy("To try it", f'curl -H "Authorization: Bearer $TOKEN" {view.origin}/api/v1/me')
+        Copy("To try it", command)
+        with tag("p", "", "note"):
+            file = f"data:application/x-pem-file,{quote(authority_pem)}"
+            tag("a", f"Download {AUTHORITY_FILE}", href=file, download=AUTHORITY_FILE)
+            with_code("span", CERTIFICATE_NOTE)
         with tag("div", "", "row row-end"):
             button("Done", dialog.close, "button-primary")
 

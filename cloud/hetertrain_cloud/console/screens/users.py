@@ -159,7 +159,10 @@ class Users:
         await self._change(user, title, "Activate", "", "can log in", is_active=True)
 
     async def _deactivate(self, user: UserShown) -> None:
-        text = "This logs the user out at once and revokes all their API tokens."
+        text = (
+            "This logs the user out at once and revokes all their API tokens. Enrolment tokens "
+            "that they have created stay usable until you revoke them under Fleet, Enrolment."
+        )
         title = f"Deactivate {user.name}?"
         await self._change(user, title, "Deactivate", text, "can no longer log in", is_active=False)
 

@@ -10,8 +10,12 @@ for (const event of ["pageshow", "pointerdown", "keydown"]) {
 export default {
   props: { query: String },
   watch: {
-    query(query) {
-      history.replaceState(history.state, "", location.pathname + (query ? `?${query}` : ""));
+    query: {
+      immediate: true,
+      handler(query) {
+        if (query === undefined) return;
+        history.replaceState(history.state, "", location.pathname + (query ? `?${query}` : ""));
+      },
     },
   },
   render() {

@@ -47,12 +47,20 @@ function keepTrying(socket) {
   });
 }
 
+// The second click of a double click would repeat an action, or hit the button that has taken its place.
+function ignoreRepeatedClick(event) {
+  if (event.detail < 2 || !event.target.closest("button.button:not(.repeats)")) return;
+  event.preventDefault();
+  event.stopPropagation();
+}
+
 export default {
   async mounted() {
     await Vue.nextTick(); // The root component creates the socket, and is mounted last.
     const { socket, clientId } = window;
     confirmEvents(socket);
     keepTrying(socket);
+    addEventListener("click", ignoreRepeatedClick, { capture: true });
     addEventListener("pagehide", () => socket.emit("leave", clientId));
     if (sessionStorage.getItem(LOST_KEY)) {
       sessionStorage.removeItem(LOST_KEY);

@@ -25,7 +25,7 @@ export default {
     const { h } = Vue;
     const button = { type: "button", class: "button button-small", "aria-label": `Copy: ${this.label}`, onClick: this.copy };
     // A browser would break a line after the dashes of a flag.
-    const parts = this.text.split(/(?<= )(--[a-z-]{1,24})/).map((part, index) => (index % 2 ? h("span", { class: "unbroken" }, part) : part));
+    const parts = this.text.split(/(?<= )(--[a-z-]{0,24})/).map((part, index) => (index % 2 ? h("span", { class: "unbroken" }, part) : part));
     return h("div", { class: "stack" }, [
       h("div", { class: "row" }, [
         h("strong", this.label),

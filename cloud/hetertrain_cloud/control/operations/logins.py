@@ -100,9 +100,7 @@ class Passwords:
                 )
                 raise ProblemError(403, "sso_login_needed", text)
         elif self._prove(caller.name, password) is None:
-            raise conflict(
-                "password_wrong", "own_password is not your password: nothing was changed"
-            )
+            raise conflict("password_wrong", "that is not your own password: nothing was changed")
 
     def _prove(self, name: str, password: str) -> User | None:
         """Return the active user with this password; None: it is wrong.

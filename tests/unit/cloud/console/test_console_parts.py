@@ -15,7 +15,7 @@ from nicegui.events import GenericEventArguments
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.elements import Region, button, tag
-from hetertrain_cloud.console.list_screen import Column, List, Table
+from hetertrain_cloud.console.list_screen import Action, Column, List, Table
 from hetertrain_cloud.console.screens import me
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.schemas.pages import Page
@@ -38,6 +38,25 @@ def client() -> Iterator[Client]:
 def tick(table: Table, *keys: str, is_chosen: bool = True) -> None:
     said = {"keys": list(keys), "is_chosen": is_chosen}
     table._choose(GenericEventArguments(sender=table, client=table.client, args=said))
+
+
+def test_a_rows_action_is_not_repeated_while_it_is_under_way() -> None:
+    done: list[str] = []
+
+    async def approve(name: str) -> None:
+        done.append(name)
+
+    table = Table("Nodes", [Column("Node", str)], [Action("Approve", approve)], key=str)
+    table.show(["car"])
+    click = GenericEventArguments(
+        sender=table, client=table.client, args={"action": 0, "key": "car"}
+    )
+
+    first, second = table._act(click), table._act(click)
+    assert second is None
+    asyncio.run(first)
+    asyncio.run(table._act(click))
+    assert done == ["car", "car"]
 
 
 @pytest.mark.usefixtures("client")

@@ -10,6 +10,7 @@ import pytest
 
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import words
+from hetertrain_cloud.console.join_commands import Joining
 from hetertrain_cloud.console.screens import audit, claims, gateways, overview, remedies, settings
 from hetertrain_cloud.console.screens.users import Users
 from hetertrain_cloud.console.view import View, to
@@ -141,7 +142,8 @@ def test_a_certificate_that_expires_soon_comes_with_what_to_do(
 
 
 def test_a_claim_is_no_argument_of_a_program_and_a_name_cannot_end_a_command() -> None:
-    text = claims.command("edge", "https://cloud:8443", "htc.a.b.c", "x; rm -rf /")
+    given = {"url": "https://cloud:8443", "token": "htc.a.b.c", "flags": ("--job", "fleet")}
+    (text,) = Joining(role="edge", node="x; rm -rf /", **given).in_terminal().values()
     says, _, enrols = text.partition(" | ")
 
     assert says == "echo htc.a.b.c", "which a shell does without another program"

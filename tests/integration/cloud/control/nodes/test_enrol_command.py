@@ -1,5 +1,6 @@
 """Whom `vehicle enroll` trusts, which key it uses, and what a new name leaves behind."""
 
+import io
 import json
 import shutil
 import ssl
@@ -34,10 +35,10 @@ def enrol(bench, tmp_path, monkeypatch):
     admin = bench.client()
     StandIn(admin, monkeypatch)
 
-    def run(node, *flags, folder="unit", suffix=f".{FIRST}", token=None, **claim):
+    def run(node, *flags, folder="unit", suffix=f".{FIRST}", token=None, part="vehicle", **claim):
         token = token or bench.claim(admin, node=node, **claim) + suffix
         place = ["--url=https://cloud.invalid", f"--directory={tmp_path / folder}"]
-        return main(["vehicle", "enroll", f"--node={node}", f"--token={token}", *place, *flags])
+        return main([part, "enroll", f"--node={node}", f"--token={token}", *place, *flags])
 
     return run
 
@@ -151,6 +152,24 @@ def test_an_owner_can_enrol_a_vehicle_that_takes_no_code(enrol, tmp_path, suffix
 def test_a_fleet_key_in_the_environment_suffices(enrol, monkeypatch):
     monkeypatch.setenv("HETERTRAIN_VEHICLE_FLEET_KEY", FIRST)
     assert enrol("car", suffix="") == 0
+
+
+def test_the_token_is_read_from_standard_input_without_opening_it(bench, tmp_path, monkeypatch):
+    bench.clock.at = utc_now()
+    StandIn(admin := bench.client(), monkeypatch)
+    token = bench.claim(admin, role="edge")
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(f"{token}\n".encode())))
+    place = ["--url=https://cloud.invalid", f"--directory={tmp_path / 'stop'}"]
+
+    assert main(["gateway", "enroll", "--node=stop", "--token-file", "-", *place]) == 0
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"), [((), "again with --job JOB"), (("--job=later",), "does not exist yet")]
+)
+def test_a_gateway_without_a_job_is_told_so_when_it_enrols(enrol, capsys, flags, said):
+    assert enrol("stop", *flags, part="gateway", role="edge") == 0
+    assert said in capsys.readouterr().err
 
 
 def test_a_gateways_token_does_not_leave_a_vehicle_without_its_safe_defaults(enrol, tmp_path):

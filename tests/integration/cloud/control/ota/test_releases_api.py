@@ -21,6 +21,7 @@ from hetertrain.core.results.metrics import check_metrics
 from hetertrain.errors import SettingsError, TaskError
 from hetertrain.ota.released import Released
 from hetertrain_cloud.client.parsing import parse
+from hetertrain_cloud.console.screens.releases import ONE
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota import releases
 from hetertrain_cloud.control.upkeep.release_files import export_next
@@ -33,6 +34,7 @@ from hetertrain_cloud.store.history import HEADLINE_NOTE
 from hetertrain_cloud.text import figure_text
 from tests.support.builders import note_results, note_row, note_text, note_version
 from tests.support.cloud.clients import stub_client
+from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, TASK, Bench, code, enrol, say
 from tests.support.cloud.releases import PATH, client, create, keep_versions, sign, weights_only
 from tests.support.nodes.publishers import LIST
@@ -128,6 +130,20 @@ def test_where_two_must_agree_nobody_releases_alone(bench: Bench, client: TestCl
     assert code(bench.client("operator").post(f"{PATH}/fleet-1/approve")) == "right_missing"
     shown = bench.client("releaser").post(f"{PATH}/fleet-1/approve").json()
     assert (shown["state"], shown["approved_by"]) == ("rolling_out", "a-releaser")
+
+
+@pytest.mark.usefixtures("weights_only")
+def test_a_second_person_approves_a_release_in_the_console(
+    bench: Bench, client: TestClient
+) -> None:
+    bench.plane.needs_second_approval = True
+    create(client)
+    export_next(bench.plane)
+    sign(client, "fleet-1")
+
+    for role, state in (("admin", "waiting_for_approval"), ("releaser", "rolling_out")):
+        visit(bench, ONE, lambda page: page.click("Approve"), role, name="fleet-1")
+        assert client.get(f"{PATH}/fleet-1").json()["state"] == state
 
 
 @pytest.mark.slow
