@@ -11,6 +11,7 @@ import tomllib
 from contextlib import suppress
 from pathlib import Path
 
+import httpx2
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -124,6 +125,37 @@ def release_retry(world):
     return command("release retry", "fleet-1"), lambda _: signatures(world)
 
 
+def from_file(world, verb, arguments, path):
+    """A backend saves the cloud's answer, has it signed, and sends what the command prints."""
+    sign = command(f"release {verb}", f"{arguments} --from saved.json")
+
+    def run():
+        answer = world.cloud.answer(httpx2.Request("GET", f"{URL}/api/v1/releases/{path}"))
+        Path("saved.json").write_bytes(answer.read())
+        sign()
+
+    def signed(printed):
+        world.cloud.bodies = [json.loads(printed)] if printed else []
+        return signatures(world, OF_THE_EXPORT if verb == "sign" else ())
+
+    return run, signed
+
+
+def release_sign_from_file(world):
+    release_sign(world)
+    return from_file(world, "sign", f"fuel-1 --job fleet {TERMS} --no-shadow", "fuel-1")
+
+
+def release_promote_from_file(world):
+    release_promote(world)
+    return from_file(world, "promote", "fleet-2", "fleet-2/proof")
+
+
+def release_retry_from_file(world):
+    release(world)
+    return from_file(world, "retry", "fleet-1", "fleet-1/proof")
+
+
 def release_card(world):
     Path("task.py").write_text("RATE = 1\n")
     package = publish(archive(Path("task.py").resolve()), *Keys.here().signer(None))
@@ -218,6 +250,9 @@ SCENARIOS = (
     pytest.param(release_sign, marks=pytest.mark.slow),
     pytest.param(release_promote, marks=pytest.mark.slow),
     pytest.param(release_retry, marks=pytest.mark.slow),
+    pytest.param(release_sign_from_file, marks=pytest.mark.slow),
+    pytest.param(release_promote_from_file, marks=pytest.mark.slow),
+    pytest.param(release_retry_from_file, marks=pytest.mark.slow),
     pytest.param(release_card, marks=pytest.mark.slow),
     claim_create,
     claim_create_without_fleet_key_after_the_ca_was_extended,

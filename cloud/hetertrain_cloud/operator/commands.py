@@ -93,6 +93,22 @@ def _change_job(client: Client, a: argparse.Namespace) -> None:
     show_job(a, *change_job(client, a))
 
 
+def _package_job(a: argparse.Namespace) -> int:
+    from hetertrain_cloud.operator.job_package import write_job
+
+    write_job(a)
+    return 0
+
+
+def _add_package_arguments(parser: argparse.ArgumentParser) -> None:
+    task = argument("--task", required=True, help=TASK_HELP)
+    output = argument(
+        "--output", type=Path, required=True, metavar="DIR", help="the folder to write the files to"
+    )
+    for names, options in (NAME, FILE, task, output, SET, PRIORITY, DIRECTION, BOUNDS, *CODE):
+        parser.add_argument(*names, **options)
+
+
 def _is_downloaded_model(path: Path) -> bool:
     from safetensors import SafetensorError
 
@@ -212,9 +228,10 @@ DIRECTION = argument(
     help="whether a lower or a higher headline metric is better",
 )
 SET = argument("--set", **PARAMETERS)
+TASK_HELP = "send this code to the vehicles: FILE.py, FOLDER or MODULE:CLASS"
+TASK = argument("--task", help=TASK_HELP)
 CODE = (
     argument("--scaling", **SCALING),
-    argument("--task", help="send this code to the vehicles: FILE.py, FOLDER or MODULE:CLASS"),
     argument(
         "--sample",
         type=Path,
@@ -409,8 +426,15 @@ COMMANDS = (
         PRIORITY,
         DIRECTION,
         BOUNDS,
+        TASK,
         *CODE,
         argument("--start", action="store_true", help="also start the job"),
+    ),
+    Command(
+        name="job package",
+        help="pack and sign a task into files for a backend to upload, without a cloud",
+        run=_package_job,
+        add_arguments=_add_package_arguments,
     ),
     command(
         "job change",
@@ -429,6 +453,7 @@ COMMANDS = (
         PRIORITY,
         DIRECTION,
         BOUNDS,
+        TASK,
         *CODE,
         argument(
             "--new-model",

@@ -6,8 +6,9 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -56,7 +57,7 @@ def _read_options(file: Path) -> Any:
     return options
 
 
-def _specification(a: argparse.Namespace) -> Any:
+def specification_of(a: argparse.Namespace) -> Any:
     """Return the options of a file, with what the command line says."""
     found = {} if a.file is None else _read_options(a.file)
     given = {name: _plain(text) for name, text in a.parameters.items()}
@@ -84,7 +85,7 @@ def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Convers
     """Create a job from a file of options and the command line. Return it, and what became of
     the weights that it starts from.
     """
-    specification = _specification(a)
+    specification = specification_of(a)
     starts_privately = a.start and specification.get("privacy") is not None
     if starts_privately and specification.get("record") is not None:
         raise SettingsError(
@@ -92,10 +93,8 @@ def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Convers
             "Leave out --start: vehicles record from now on. When they have driven enough, run "
             f"hetertrain job start {a.name}"
         )
-    num_values, made = _add_code(client, a, specification)
-    body = {"name": a.name, "specification": specification}
-    accepted = _accepted(a)
-    job = client.send(routes.create_job(body=body | ({"accept": accepted} if accepted else {})))
+    num_values, made = add_code(client, partial(_upload, client), a, specification)
+    job = client.send(routes.create_job(body=creation_body(a, specification)))
     remember_sample(client, a.name, getattr(a, "sample", None))
     conversion = _report_model(job, made)
     traffic = traffic_lines(job, num_values, made.download_bytes if made else 0)
@@ -107,6 +106,12 @@ def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Convers
             f"enough, run hetertrain job start {a.name}"
         )
     return client.send(routes.start_job(a.name)) if a.start else job, conversion
+
+
+def creation_body(a: argparse.Namespace, specification: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the body of the request that creates a job."""
+    body, accepted = {"name": a.name, "specification": specification}, _accepted(a)
+    return body | ({"accept": accepted} if accepted else {})
 
 
 def _report_model(job: JobShown, made: Prepared | None) -> Conversion | None:
@@ -124,14 +129,17 @@ def _accepted(a: argparse.Namespace) -> list[str]:
     return sorted(JOB_REFUSALS.keys() & getattr(a, "accept", ()))
 
 
-def _add_code(
-    client: Client,
+def add_code(
+    client: Client | None,
+    store: Callable[[Path, str], str],
     a: argparse.Namespace,
     specification: dict[str, Any],
     from_cloud: Collection[str] = (),
 ) -> tuple[int | None, Prepared | None]:
-    """Check and upload the command line's task and initial model, and name them in a
+    """Check and store the command line's task and initial model, and name them in a
     specification. Return the number of the model's values and the task, each None if not known.
+
+    ``store`` takes a file and what it is, and returns its SHA-256.
     """
     given, source = specification["parameters"], getattr(a, "scaling", None)
     given |= scaling_parameters(source, given, client)
@@ -158,14 +166,14 @@ def _add_code(
                 _check_private_metric(specification, made.metrics)
             _check_release_metrics(specification, made.metrics, is_private=is_private)
             specification["task"] = made.task
-            specification["package"] = _upload(client, made.package_file, "package")
+            specification["package"] = store(made.package_file, "package")
             specification.setdefault("evaluate_on_nodes", not is_private)
             if start is None or is_for_dry_run:
                 start = made.initial_model
         if is_named:
             specification["initial_model"] = a.initial_model
         elif start is not None:
-            specification["initial_model"] = _upload(client, start, "initial model")
+            specification["initial_model"] = store(start, "initial model")
     return num_values, made
 
 
@@ -253,7 +261,7 @@ def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Convers
     """Change the options and the code that are given, and say when each takes effect; all others
     stay. With other code, wait until the job's model has it. Return as ``create_job`` does.
     """
-    given, known = _specification(a), client.send(routes.show_job(a.name))
+    given, known = specification_of(a), client.send(routes.show_job(a.name))
     present, before = known.specification, as_sent(known.specification)
     wanted = before | given | {"parameters": before["parameters"] | given["parameters"]}
     for name in a.unset:
@@ -269,7 +277,7 @@ def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Convers
     if a.task is not None and not present.package and "evaluate_on_nodes" not in given:
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
     from_cloud = sorted(present.parameters.keys() - given["parameters"].keys())
-    _, made = _add_code(client, a, wanted, from_cloud)
+    _, made = add_code(client, partial(_upload, client), a, wanted, from_cloud)
     if wanted["evaluate_on_nodes"] and not present.evaluate_on_nodes and "outliers" not in given:
         # A job without results stores "alert" in place of the default.
         wanted["outliers"] = "ignore" if present.outliers == "ignore" else "suspend"

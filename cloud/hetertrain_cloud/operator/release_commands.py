@@ -8,18 +8,27 @@ from __future__ import annotations
 import argparse
 import sys
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hetertrain.acceptance import RELEASE_REFUSALS, accept_option
-from hetertrain.cli import KeyValues
+from hetertrain.cli import Command, KeyValues
 from hetertrain.errors import ControlError
 from hetertrain.text import printable
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator import rows
 from hetertrain_cloud.operator.answers import reading_answers
-from hetertrain_cloud.operator.calls import argument, call, command, listing, print_json
+from hetertrain_cloud.operator.calls import (
+    Argument,
+    Run,
+    argument,
+    call,
+    command,
+    listing,
+    print_json,
+)
 from hetertrain_cloud.operator.field_command import (
     FIELD_COMMAND,
     decay_note,
@@ -120,6 +129,32 @@ def _retry_release(client: Client, a: argparse.Namespace) -> None:
 @reading_answers()
 def _release(client: Client, a: argparse.Namespace) -> None:
     show_release(a, client.send(routes.show_release(a.name)))
+
+
+def _signing(name: str, text: str, run: Run, *arguments: Argument) -> Command:
+    """Return a command that signs, and that with ``--from`` needs no cloud."""
+    verb = name.removeprefix("release ")
+    path = "/releases/NAME" if verb == "sign" else "/releases/NAME/proof"
+    saved = argument(
+        "--from",
+        dest="saved",
+        type=Path,
+        metavar="FILE",
+        help=f"contact no cloud: read its answer to GET {path} from this file, and print the body "
+        "of the signed request",
+    )
+    online = command(name, text, run, *arguments, saved)
+
+    def main(a: argparse.Namespace) -> int:
+        if a.saved is None:
+            return online.run(a)
+        from hetertrain_cloud.operator.saved_releases import SIGNERS
+
+        with reading_answers():
+            print_json(SIGNERS[verb](a))
+        return 0
+
+    return replace(online, run=main)
 
 
 def _write_card(client: Client, a: argparse.Namespace) -> None:
@@ -284,7 +319,7 @@ RELEASE_COMMANDS = (
         NAME,
     ),
     FIELD_COMMAND,
-    command(
+    _signing(
         "release promote",
         "begin a shadow's rollout, without another download",
         _promote_release,
@@ -298,7 +333,7 @@ RELEASE_COMMANDS = (
         ACCEPT,
         PUBLISHER,
     ),
-    command(
+    _signing(
         "release retry",
         "offer a release again to the vehicles that have rolled it back",
         _retry_release,
@@ -315,7 +350,7 @@ RELEASE_COMMANDS = (
             "--code", action="store_true", help="also download the task's code, as a ZIP archive"
         ),
     ),
-    command(
+    _signing(
         "release sign",
         "sign an unsigned release",
         _sign_release,

@@ -83,8 +83,7 @@ def measured(
     if not release.manifest:
         return release
     if (unverified := release.origin.unverified) is None:
-        if is_waived:
-            _require_no_metrics(release)
+        check_figures(release, None, terms, accept, is_waived=is_waived)
         _note_unused(samples, "the cloud says that it has verified the files against the model")
         return release
     manifest, found = read_manifest(release.manifest.encode()), release.origin.measurement
@@ -96,14 +95,30 @@ def measured(
         if (own := _attempt(client, release, unverified, manifest, folders)) or is_own:
             release = _report(client, release, manifest, own, accept, is_waived=is_waived)
         found = own or found
-    refusals = refusals_of(unverified.files, found, is_shadow=terms.shadow)
-    if standing := [each for each in refusals if each.code not in accept]:
-        raise ControlError(standing[0].code, refusal_text(standing))
-    if is_waived or found is None:
+    check_figures(release, found, terms, accept, is_waived=is_waived)
+    return release
+
+
+def check_figures(
+    release: ReleaseStory,
+    found: Measurement | None,
+    terms: Terms,
+    accept: Collection[str],
+    *,
+    is_waived: bool,
+) -> None:
+    """Refuse files that the measurement ``found`` does not allow, and metrics without a basis.
+
+    The other arguments and the errors are those of ``measured``.
+    """
+    if (unverified := release.origin.unverified) is not None:
+        refusals = refusals_of(unverified.files, found, is_shadow=terms.shadow)
+        if standing := [each for each in refusals if each.code not in accept]:
+            raise ControlError(standing[0].code, refusal_text(standing))
+    if is_waived or (unverified is not None and found is None):
         _require_no_metrics(release)
     if found is not None:
         sys.stderr.write(f"{printable(str(found))}\n")
-    return release
 
 
 def _require_no_metrics(release: ReleaseStory) -> None:

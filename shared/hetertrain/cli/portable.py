@@ -11,7 +11,7 @@ _OPERATOR_GROUPS = {
     "broker": "definitions",
     "enrolment-token": "create list revoke",
     "gateway": "list",
-    "job": "change create delete exclude include list move pause show start status stop",
+    "job": "change create delete exclude include list move package pause show start status stop",
     "node": "approve decommission forget label list log revoke show software",
     "publisher": "announce create fingerprint list revoke",
     "query": "cancel close delete list show",

@@ -29,7 +29,7 @@ class StandIn:
 
         def connect(*, verify, **options):
             self.trusted.update(verify.get_ca_certs(binary_form=True))
-            return client(**options | {"proxy": None}, transport=httpx2.MockTransport(self._answer))
+            return client(**options | {"proxy": None}, transport=httpx2.MockTransport(self.answer))
 
         monkeypatch.setattr(httpx2, "Client", connect)
         monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *_: None)
@@ -40,7 +40,7 @@ class StandIn:
         if answers is None:
             self.answers = {}
 
-    def _answer(self, request):
+    def answer(self, request):
         # A cloud that renames a release also answers under the new name.
         route = f"{request.method} {re.sub('releases/[^/]+', 'releases/*', request.url.path)}"
         if request.read() and "json" in request.headers.get("Content-Type", ""):

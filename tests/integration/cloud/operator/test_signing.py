@@ -91,7 +91,7 @@ def test_a_revoked_publishers_signature_vouches_for_nothing(run, alter, keys, tm
 def test_a_wrong_clock_blocks_no_later_release(bench, run, alter, monkeypatch):
     now = bench.clock.now().timestamp()
     clock = argparse.Namespace(**vars(time) | {"time": lambda: now})
-    monkeypatch.setattr("hetertrain_cloud.operator.publishing.time", clock)
+    monkeypatch.setattr("hetertrain_cloud.operator.release_signatures.time", clock)
     bench.clock.move(days=9)
     assert "in the future" in run("release create fleet").err
     run("release rollback fleet-1 clock")
