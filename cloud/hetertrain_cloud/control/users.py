@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from typing import Literal
 
 from argon2 import PasswordHasher
 from argon2.exceptions import VerificationError
@@ -40,6 +41,7 @@ ROLES: dict[str, frozenset[str]] = {
     "admin": _OPERATE | _RELEASE | {"users:read", "users:write"},
 }
 """The rights of each role."""
+RIGHTS = frozenset[str]().union(*ROLES.values())
 SESSION_HOURS = 8
 CONFIRMATION_LIFETIME = timedelta(minutes=15)
 """A single sign-on user's credentials work for this long after the provider's last confirmation."""
@@ -68,20 +70,41 @@ class Principal:
     """Whether the session's user entered credentials at the provider within ``RECENT_LOGIN``."""
     withheld: frozenset[str] = frozenset()
     """The rights of the user's role that the request's token lacks."""
+    role: str = ""
 
-    def require(self, right: str) -> None:
-        """Insist on a right.
+    def require(self, *rights: str) -> None:
+        """Insist on some rights.
 
         Raises:
-            ProblemError: 403, naming the right.
+            RightMissingError: it names those that the role lacks, or else those that the token
+                lacks, because another token would not help in the first case.
         """
-        if right not in self.rights:
-            remedy = "ask an admin for a role that has it"
-            if right in self.withheld:
-                remedy = "the role has it, but this token does not. Run hetertrain login again, "
-                remedy += "or create a token with that scope"
-            text = f"{self.name} needs the right {right}: {remedy}"
-            raise ProblemError(403, "right_missing", text)
+        lacking = sorted(set(rights) - self.rights)
+        if beyond := [right for right in lacking if right not in self.withheld]:
+            roles = " or ".join(name for name, has in ROLES.items() if has >= set(rights))
+            raise RightMissingError(
+                "role",
+                f"{self.name} needs {_named(beyond)}, which the role {self.role} lacks: ask an "
+                f"admin for the role {roles}",
+            )
+        if lacking:
+            raise RightMissingError(
+                "token",
+                f"this token's scopes lack {_named(lacking)}, which {self.name}'s role {self.role} "
+                "has. Run hetertrain login again, or create a token with more scopes",
+            )
+
+
+class RightMissingError(ProblemError):
+    """The user's role, or the token's scopes, lack a right."""
+
+    def __init__(self, lacking_in: Literal["role", "token"], detail: str) -> None:
+        super().__init__(403, "right_missing", detail)
+        self.lacking_in = lacking_in
+
+
+def _named(rights: Sequence[str]) -> str:
+    return f"the right{'s' * (len(rights) > 1)} {', '.join(rights)}"
 
 
 def digest_of(secret: str) -> str:
@@ -270,6 +293,7 @@ def by_session(transaction: Transaction, secret: str, now: datetime) -> Principa
         session=session.digest,
         issuer=user.issuer,
         has_recent_login=is_recent(session.authenticated_at, now),
+        role=user.role,
     )
 
 
@@ -298,7 +322,12 @@ class NewToken(Body):
     """A new API token of one's own."""
 
     label: Line = Field(examples=["nightly job"])
-    scopes: list[Word] = Field(min_length=1, max_length=32, examples=[["nodes:read", "jobs:write"]])
+    scopes: list[Word] = Field(
+        min_length=1,
+        max_length=32,
+        description=f"its rights, of: {', '.join(sorted(RIGHTS))}",
+        examples=[["nodes:read", "jobs:write"]],
+    )
     days: int = Field(90, ge=1, le=366, description="validity period")
 
 
@@ -307,14 +336,17 @@ def create_token(change: Change, owner: Principal, wanted: NewToken) -> tuple[To
     with another one expires with it, and is revoked with it.
 
     Raises:
-        ProblemError: 403, its owner lacks one of the rights; 401, what it is made with has ended.
+        ProblemError: 403, its owner lacks one of the rights; 422, there is no such right; 401,
+            what it is made with has ended.
     """
     # What ends all that a user has waits for this lock, so it also ends what is made now.
     change.transaction.get(User, owner.name, with_for_update=True)
     if not is_still_in(change.transaction, owner, change.now):
         raise ProblemError(401, "credential_invalid", "your session or token has ended: log in")
-    for scope in sorted(wanted.scopes):
-        owner.require(scope)
+    if unknown := sorted(set(wanted.scopes) - RIGHTS):
+        text = f"scopes: there is no right {unknown[0]}. The rights are {', '.join(sorted(RIGHTS))}"
+        raise ProblemError(422, "request_invalid", text)
+    owner.require(*wanted.scopes)
     expires_at = change.now + timedelta(days=wanted.days)
     secret = secrets.token_urlsafe(32)
     token = Token(
@@ -358,7 +390,13 @@ def by_token(transaction: Transaction, text: str, now: datetime) -> Principal | 
         scopes.add("releases:rollback")
     rights, withheld = ROLES[user.role] & scopes, ROLES[user.role] - scopes
     return Principal(
-        user.name, rights, token.id, token.expires_at, issuer=user.issuer, withheld=withheld
+        user.name,
+        rights,
+        token.id,
+        token.expires_at,
+        issuer=user.issuer,
+        withheld=withheld,
+        role=user.role,
     )
 
 

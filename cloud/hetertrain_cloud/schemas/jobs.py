@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any, Literal
 
-from pydantic import Field
+from pydantic import ConfigDict, Field
 
 from hetertrain.core.results.evaluation import NAMED_MAX
 from hetertrain.signals.declaration import SignalInput
@@ -67,6 +67,8 @@ class WaitingFor(Body):
 
 class Measurement(Body):
     """A version's metrics."""
+
+    model_config = ConfigDict(title="VersionMetrics")
 
     version: int
     at: datetime = Field(description="when the version was made")

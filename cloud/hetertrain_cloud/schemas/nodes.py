@@ -26,7 +26,7 @@ class LiveState(Body):
     )
     unknown: list[str] = Field([], description="always empty")
     job: str
-    cell: str
+    cell: str = Field(description="the gateway that it is connected to, or `cloud`")
     tier: str
     doing: str
     waiting_for: str

@@ -68,7 +68,7 @@ class Promotion(Body):
 class Retry(Body):
     """Who has last offered a release again to the vehicles that had rolled it back."""
 
-    number: int = Field(description="each greater one gives a vehicle one more trial")
+    number: int = Field(description="each greater one gives a vehicle one more canary period")
     by: str
     at: str
     frame: str = Field("", exclude=True)  # Only vehicles need it.
@@ -161,9 +161,9 @@ class ReleaseShown(Body):
     stage: int = Field(description="the current stage; 0: the first")
     num_vehicles: int = Field(description="in the current stage")
     vehicles: dict[str, int] = Field(
-        description="by reported state: downloading, ready, waiting for a rule, a signal or the "
-        "application, in_use, damaged, replaced, taken_back, refused, undisclosed, shadow, "
-        "no_shadow; offered: nothing yet",
+        description="how many vehicles report each state: downloading, ready, waiting for a rule, "
+        "a signal or the application, in_use, damaged, replaced, taken_back, refused, undisclosed, "
+        "shadow, no_shadow; offered: nothing yet",
         examples=[{"in_use": 3, "waiting": 2}],
     )
     good: int = Field(description="vehicles that keep it: they passed it, or are unchecked")
@@ -174,9 +174,9 @@ class ReleaseShown(Body):
     unfit: int = Field(
         0, description="active vehicles whose applications cannot run it, even if it is complete"
     )
-    watch: str
-    reports_min: int
-    vehicles_min: int
+    watch: str = Field(description="the rule of its canary period; empty: it has none")
+    reports_min: int = Field(description="the `reports` of its creation")
+    vehicles_min: int = Field(description="the `vehicles` of its creation: a stage's minimum")
     created_by: str
     created_at: datetime
     approved_by: str | None
@@ -308,7 +308,7 @@ class RecentShown(Body):
 class VehicleShown(Body):
     """A release's state on one vehicle."""
 
-    name: str
+    name: str = Field(description="the vehicle's name, which other responses call `node`")
     state: str
     why: str
     is_good: bool | None = Field(

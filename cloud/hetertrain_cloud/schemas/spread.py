@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from pydantic import Field
+from pydantic import ConfigDict, Field
 
 from hetertrain_cloud.schemas.fields import Body
 
@@ -14,6 +14,8 @@ NAMED_MAX = 12
 
 class Bin(Body):
     """The vehicles whose value is at least ``start``, and below ``end``."""
+
+    model_config = ConfigDict(title="VehicleBin")
 
     start: float | None = Field(description="null: the bin has no lower bound")
     end: float | None = Field(description="null: the bin has no upper bound")

@@ -125,7 +125,9 @@ class Group(Body):
 class ResultShown(Body):
     """One node's evaluation of a version, or a private evaluation by many."""
 
-    node: str = Field(description="of a private evaluation: whom it was for, as text")
+    node: str = Field(
+        description="the vehicle's name; of a private evaluation: whom it was for, as text"
+    )
     metrics: dict[str, float | None] = Field(description="null: not finite")
     examples: int = Field(description="its weight")
     problem: str = Field(description="why it lacks a value; empty: it does not")

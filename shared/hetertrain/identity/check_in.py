@@ -25,7 +25,7 @@ State = Literal["starting", "serving", "draining", "drained"]
 
 
 class GatewayFigures(BaseModel):
-    """One of a cell's gateways."""
+    """One of a shard's gateways."""
 
     job: Name = Field(description="`none`: it serves the vehicles that have no job")
     is_up: bool = False
@@ -35,7 +35,7 @@ class GatewayFigures(BaseModel):
 
 
 class CheckIn(BaseModel):
-    """How a cell is."""
+    """How a shard is."""
 
     name: Name
     at: Count
@@ -64,7 +64,7 @@ class CloudTime(BaseModel):
 
 
 class CellJob(BaseModel):
-    """A job, as a cell needs to know it."""
+    """A job, as a shard needs to know it."""
 
     name: Name
     is_running: bool
@@ -72,7 +72,7 @@ class CellJob(BaseModel):
 
 
 class Instructions(BaseModel):
-    """What a cell is to do."""
+    """What a shard is to do."""
 
     is_to_drain: bool
     jobs: list[CellJob] = Field(description="all jobs, the running ones first")

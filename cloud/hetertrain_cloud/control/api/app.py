@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import cache, partial
 
 from fastapi import FastAPI, Request, Response
 from fastapi.exceptions import RequestValidationError
-from fastapi.openapi.utils import get_openapi
 from starlette.exceptions import HTTPException
 from starlette.routing import Match, Route
 
@@ -33,7 +32,8 @@ from hetertrain_cloud.control.api import (
     users,
     versions,
 )
-from hetertrain_cloud.control.api.convention import REFUSALS, Invalid, Problem, problem_response
+from hetertrain_cloud.control.api.convention import REFUSALS, Invalid, problem_response
+from hetertrain_cloud.control.api.description import describe
 from hetertrain_cloud.control.api.guard import (
     HEADERS,  # noqa: F401
     SAFE_METHODS,  # noqa: F401
@@ -67,12 +67,6 @@ PARTS = (
     questions,
     system,
 )
-DESCRIPTION = (
-    "Manage the fleet's nodes, jobs and releases, and read their results.\n\nEverything under "
-    "`/api/v1` needs a credential except enrolment, renewal, login and the authority's\n"
-    "certificate; each call names the rights that it needs. Refusals are "
-    "`application/problem+json` with\na stable `code`."
-)
 
 
 def build_app(plane: ControlPlane) -> FastAPI:
@@ -80,11 +74,11 @@ def build_app(plane: ControlPlane) -> FastAPI:
     app = FastAPI(
         title="Heter-Train control plane",
         version=__version__,
-        description=DESCRIPTION,
         # The framework's own pages load scripts from elsewhere, which a closed network blocks.
         docs_url=None,
         redoc_url=None,
         responses=REFUSALS,
+        generate_unique_id_function=lambda route: route.name,
     )
     app.state.plane = plane
     app.state.limiter = Limiter()
@@ -100,7 +94,7 @@ def build_app(plane: ControlPlane) -> FastAPI:
     app.add_exception_handler(OSError, _full_disk)
     for race in RACES:
         app.add_exception_handler(race, _raced)
-    _describe(app)
+    app.openapi = cache(partial(describe, app))  # type: ignore[method-assign]  # the framework's way
     return app
 
 
@@ -152,19 +146,3 @@ def _full_disk(request: Request, error: Exception) -> Response:
 def _raced(_request: Request, _error: Exception) -> Response:
     text = "a concurrent request did the same: read the resource, and retry if necessary"
     return problem_response(ProblemError(409, "changed_meanwhile", text))
-
-
-def _describe(app: FastAPI) -> None:
-    """Add the form of problems to the API's description, which refers to it."""
-
-    def describe() -> dict[str, Any]:
-        if app.openapi_schema is None:
-            schema = get_openapi(
-                title=app.title, version=app.version, description=app.description, routes=app.routes
-            )
-            problem = Problem.model_json_schema(ref_template="#/components/schemas/{model}")
-            schema["components"]["schemas"] |= problem.pop("$defs") | {"Problem": problem}
-            app.openapi_schema = schema
-        return app.openapi_schema
-
-    app.openapi = describe  # type: ignore[method-assign]  # how the framework is told

@@ -26,7 +26,7 @@ from hetertrain_cloud.schemas.fields import Body, Name
 
 RENEWALS_PER_MINUTE = 600
 WAIT_SECONDS_MAX, GATEWAYS_MAX = 55, 256
-router = APIRouter(prefix="/api/v1", tags=["fleet"])
+router = APIRouter(prefix="/api/v1", tags=["brokers"])
 
 
 class BrokerRightsRequest(BrokerCredential):

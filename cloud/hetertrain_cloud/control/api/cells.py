@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query
+from fastapi import APIRouter, Depends, Path, Query
 from pydantic import Field, StringConstraints
 
 from hetertrain.identity.check_in import CHECK_IN_SECONDS, CloudTime, Instructions
@@ -21,12 +21,13 @@ from hetertrain_cloud.schemas.pages import Page
 
 CHECK_INS_PER_MINUTE = int(2 * CELLS_MAX * 60 / CHECK_IN_SECONDS)
 """Behind one proxy, all cells have the same address."""
-router = APIRouter(prefix="/api/v1", tags=["fleet"])
+router = APIRouter(prefix="/api/v1", tags=["shards"])
 READ, WRITE = [needs("nodes:read")], [needs("nodes:write")]
+ShardName = Annotated[Name, Path(description="the name of the shard or depot")]
 
 
 class SignedCheckIn(Body):
-    """How a cell is, by its own word."""
+    """A shard's signed report of its state."""
 
     check_in: Annotated[str, StringConstraints(max_length=32_768)] = Field(description="JSON")
     signature: Annotated[str, StringConstraints(max_length=256)] = Field(
@@ -57,13 +58,13 @@ def list_cells(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Pa
 
 
 @router.get("/cells/{name}", dependencies=READ)
-def show_cell(name: Name, plane: Plane) -> CellShown:
+def show_cell(name: ShardName, plane: Plane) -> CellShown:
     """Show a shard."""
     return operations.describer(plane)(plane.database.find(Cell, name))
 
 
 @router.post("/cells/{name}/drain", dependencies=WRITE)
-def drain_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
+def drain_cell(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
     """Drain a shard until it is resumed: move its vehicles, and forward its backlog."""
     with plane.change(caller.name) as change:
         cell = cells.order_drain(change, name, is_to_drain=True)
@@ -71,7 +72,7 @@ def drain_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
 
 
 @router.post("/cells/{name}/resume", dependencies=WRITE)
-def resume_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
+def resume_cell(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
     """Return a drained shard to service."""
     with plane.change(caller.name) as change:
         cell = cells.order_drain(change, name, is_to_drain=False)
@@ -80,7 +81,7 @@ def resume_cell(name: Name, caller: Caller, plane: Plane) -> CellShown:
 
 @router.delete("/cells/{name}", status_code=204, dependencies=WRITE)
 def remove_cell(
-    name: Name,
+    name: ShardName,
     caller: Caller,
     plane: Plane,
     force: Annotated[bool, Query(description="remove it even if it is not drained")] = False,

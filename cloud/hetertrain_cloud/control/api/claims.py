@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query, Request, Response
+from fastapi import APIRouter, Depends, Path, Query, Request, Response
 from pydantic import Field, StringConstraints
 
 from hetertrain.identity.fleet_key import FINGERPRINT_NEEDED
@@ -30,7 +30,8 @@ _enrolling = ThreadPoolExecutor(ENROLLING_MAX, "enrolment")
 """Each waits for the broker to learn its rules, one after the other. In the threads of all other
 requests, a fleet that enrols at once would keep the API busy until its last vehicle is in.
 """
-router = APIRouter(prefix="/api/v1", tags=["fleet"])
+router = APIRouter(prefix="/api/v1", tags=["enrolment"])
+ClaimId = Annotated[Name, Path(description="the enrolment token's `id`")]
 CertificateRequest = Annotated[
     str,
     StringConstraints(max_length=REQUEST_CHARACTERS_MAX),
@@ -103,13 +104,13 @@ def create_claim(body: NewClaim, caller: Caller, plane: Plane) -> ClaimMade:
 
 
 @router.get("/claims/{identifier}", dependencies=[needs("claims:read")])
-def show_claim(identifier: Name, plane: Plane) -> ClaimShown:
+def show_claim(identifier: ClaimId, plane: Plane) -> ClaimShown:
     """Show an enrolment token."""
     return ClaimShown.of(plane.database.find(Claim, identifier))
 
 
 @router.delete("/claims/{identifier}", status_code=204, dependencies=[needs("claims:write")])
-def revoke_claim(identifier: Name, caller: Caller, plane: Plane) -> None:
+def revoke_claim(identifier: ClaimId, caller: Caller, plane: Plane) -> None:
     """Revoke an enrolment token. Nodes that have enrolled with it stay enrolled."""
     with plane.change(caller.name) as change:
         enrolment.revoke_claim(change, identifier)

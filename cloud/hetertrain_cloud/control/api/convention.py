@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Sequence
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, Literal, cast
 from urllib.parse import urlsplit
 
 from fastapi import Depends, Header, Query, Request, Response, Security
@@ -22,7 +22,13 @@ from hetertrain.core.messages import NAME_PATTERN
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.sso.relying_party import RelyingParty
-from hetertrain_cloud.control.users import Principal, by_session, by_token, csrf_token_of
+from hetertrain_cloud.control.users import (
+    Principal,
+    RightMissingError,
+    by_session,
+    by_token,
+    csrf_token_of,
+)
 
 SESSION_COOKIE = "hetertrain_session"
 PAGE_MAX = 200
@@ -49,6 +55,11 @@ class Problem(BaseModel):
     errors: list[Invalid] = Field(
         [], description="the errors by field, if the request is malformed"
     )
+    lacking_in: Literal["role", "token"] | None = Field(
+        None,
+        description="only with `right_missing`: whether the user's role lacks a right, or only "
+        "the token's scopes do",
+    )
 
 
 _REFUSED = {
@@ -57,6 +68,8 @@ _REFUSED = {
 }
 REFUSALS: dict[int | str, dict[str, Any]] = {"4XX": _REFUSED, "5XX": _REFUSED}
 """How every part of the API refuses."""
+BINARY = {"schema": {"type": "string", "format": "binary"}}
+"""How the API's description declares a body that is a file."""
 
 
 def plane_of(request: Request) -> ControlPlane:
@@ -107,8 +120,7 @@ Caller = Annotated[Principal, Depends(caller_of)]
 
 
 def _check_rights(caller: Caller, needed: SecurityScopes) -> None:
-    for right in needed.scopes:
-        caller.require(right)
+    caller.require(*needed.scopes)
 
 
 def needs(*rights: str) -> Any:
@@ -142,7 +154,12 @@ def set_etag(response: Response, revision: int) -> None:
 
 
 IfMatch = Annotated[
-    str | None, Header(description="ETag of the revision that is to be changed", max_length=64)
+    str | None,
+    Header(
+        description="the ETag that you have read, with its quotes, or * for any revision. The "
+        "answer is 412 if it has changed since, and 428 without this header",
+        max_length=64,
+    ),
 ]
 
 
@@ -160,8 +177,10 @@ def problem_response(error: ProblemError, errors: Sequence[Invalid] = ()) -> JSO
         code=error.problem,
         detail=error.detail,
         errors=list(errors),
+        lacking_in=error.lacking_in if isinstance(error, RightMissingError) else None,
     )
-    return JSONResponse(body.model_dump(), error.status, headers, media_type=PROBLEM_TYPE)
+    content = body.model_dump(exclude_none=True)
+    return JSONResponse(content, error.status, headers, media_type=PROBLEM_TYPE)
 
 
 def party_of(plane: ControlPlane) -> RelyingParty:

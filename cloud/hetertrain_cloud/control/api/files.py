@@ -8,7 +8,7 @@ from typing import Annotated
 from fastapi import APIRouter, Path, Request
 from fastapi.concurrency import run_in_threadpool
 
-from hetertrain_cloud.control.api.convention import Plane, needs
+from hetertrain_cloud.control.api.convention import BINARY, Plane, needs
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.schemas.fields import like
 
@@ -20,9 +20,16 @@ Digest = Annotated[
 ]
 
 
-@router.put("/files/{digest}", status_code=204, dependencies=[needs("jobs:write")])
+@router.put(
+    "/files/{digest}",
+    status_code=204,
+    dependencies=[needs("jobs:write")],
+    openapi_extra={"requestBody": {"content": {"application/octet-stream": BINARY}}},
+)
 async def upload_file(digest: Digest, request: Request, plane: Plane) -> None:
-    """Upload a file, which a job must refer to within a day. Uploading it again changes nothing."""
+    """Upload a package or an initial model. A job must refer to it within a day. Uploading it again
+    changes nothing.
+    """
     files, hasher = plane.files, hashlib.sha256()
     with files.draft(digest) as draft:
         with draft.open("wb") as file:

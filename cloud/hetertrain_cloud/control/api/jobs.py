@@ -9,6 +9,7 @@ from fastapi import APIRouter, Depends, Path, Query, Response
 from fastapi.responses import FileResponse
 
 from hetertrain_cloud.control.api.convention import (
+    BINARY,
     Caller,
     IfMatch,
     Limit,
@@ -129,7 +130,10 @@ def _source_in_path(
     response_class=FileResponse,
     dependencies=READ,
     responses={
-        200: {"description": "the model, safetensors", "content": {"application/octet-stream": {}}}
+        200: {
+            "description": "the model, safetensors",
+            "content": {"application/octet-stream": BINARY},
+        }
     },
 )
 def download_initial_model(found: Annotated[Source, Depends(_source_in_path)]) -> FileResponse:

@@ -13,7 +13,7 @@ from hetertrain_cloud.schemas.nodes import (
 )
 from hetertrain_cloud.schemas.pages import Page
 
-router = APIRouter(prefix="/api/v1", tags=["fleet"])
+router = APIRouter(prefix="/api/v1", tags=["nodes"])
 
 
 @router.get("/nodes/{name}/recordings", dependencies=[needs("nodes:read", "jobs:read")])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from fastapi import APIRouter
+from typing import Annotated
+
+from fastapi import APIRouter, Path
 
 from hetertrain.privacy.estimates import (
     ColumnFigures,
@@ -31,8 +33,9 @@ from hetertrain_cloud.schemas.questions import (
     QuestionShown,
 )
 
-router = APIRouter(prefix="/api/v1", tags=["statistics"])
+router = APIRouter(prefix="/api/v1", tags=["queries"])
 READ, WRITE = [needs("jobs:read")], [needs("jobs:write")]
+QueryName = Annotated[Name, Path(description="the query's name")]
 
 
 def _asked(question: Question) -> dict[str, object]:
@@ -126,13 +129,13 @@ def list_questions(
 
 
 @router.get("/questions/{name}", dependencies=READ)
-def show_question(name: Name, plane: Plane) -> QuestionShown:
+def show_question(name: QueryName, plane: Plane) -> QuestionShown:
     """Show a query's progress or result."""
     return _shown(plane.database.find(Question, name))
 
 
 @router.post("/questions/{name}/close", dependencies=WRITE)
-def close_question(name: Name, caller: Caller, plane: Plane) -> QuestionShown:
+def close_question(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown:
     """Close a query, and compute its result from the answers so far."""
     with plane.change(caller.name) as change:
         question = rules.close(change, name)
@@ -140,7 +143,7 @@ def close_question(name: Name, caller: Caller, plane: Plane) -> QuestionShown:
 
 
 @router.post("/questions/{name}/cancel", dependencies=WRITE)
-def cancel_question(name: Name, caller: Caller, plane: Plane) -> QuestionShown:
+def cancel_question(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown:
     """Cancel a query without a result; vehicles that have answered get no ε back."""
     with plane.change(caller.name) as change:
         question = rules.cancel(change, name)
@@ -148,7 +151,7 @@ def cancel_question(name: Name, caller: Caller, plane: Plane) -> QuestionShown:
 
 
 @router.delete("/questions/{name}", status_code=204, dependencies=WRITE)
-def delete_question(name: Name, caller: Caller, plane: Plane) -> None:
+def delete_question(name: QueryName, caller: Caller, plane: Plane) -> None:
     """Delete a query that has ended, and its result."""
     with plane.change(caller.name) as change:
         rules.remove(change, name)

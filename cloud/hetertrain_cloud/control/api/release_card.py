@@ -12,7 +12,7 @@ from fastapi.responses import FileResponse, StreamingResponse
 from hetertrain.core.frames import read_head
 from hetertrain.ota.messages import TaskPackage
 from hetertrain.ota.release import Manifest
-from hetertrain_cloud.control.api.convention import Plane
+from hetertrain_cloud.control.api.convention import BINARY, Plane
 from hetertrain_cloud.control.api.files import Digest
 from hetertrain_cloud.control.api.releases import READ, WRITE, ReleaseName
 from hetertrain_cloud.control.db.problems import not_found
@@ -26,7 +26,9 @@ router = APIRouter(prefix="/api/v1", tags=["releases"])
 
 @router.get("/releases/{name}/proof", dependencies=READ)
 def show_proof(name: ReleaseName, plane: Plane) -> Proof:
-    """Return what `release card` verifies."""
+    """Show a release's signature and what it covers. `hetertrain release card` verifies it, and
+    `release promote --from` and `release retry --from` sign its manifest again.
+    """
     return release_view.proof(plane.database, name)
 
 
@@ -34,7 +36,7 @@ def show_proof(name: ReleaseName, plane: Plane) -> Proof:
     "/releases/{name}/code",
     response_class=StreamingResponse,
     dependencies=WRITE,
-    responses={200: {"description": "a ZIP archive", "content": {"application/zip": {}}}},
+    responses={200: {"description": "a ZIP archive", "content": {"application/zip": BINARY}}},
 )
 def download_code(name: ReleaseName, plane: Plane) -> StreamingResponse:
     """Download the code that trained a release. The archive's SHA-256 is `origin.code`."""
@@ -50,7 +52,7 @@ def download_code(name: ReleaseName, plane: Plane) -> StreamingResponse:
     "/releases/{name}/files/{digest}",
     response_class=FileResponse,
     dependencies=WRITE,
-    responses={200: {"description": "the file", "content": {"application/octet-stream": {}}}},
+    responses={200: {"description": "the file", "content": {"application/octet-stream": BINARY}}},
 )
 def download_release_file(name: ReleaseName, digest: Digest, plane: Plane) -> FileResponse:
     """Download a file of a release's manifest, or its signed package, by the SHA-256."""

@@ -49,15 +49,15 @@ IsOlder = Annotated[bool, Depends(_is_older_command)]
 
 
 class WhyBack(Body):
-    """Why a release is taken back."""
+    """Why a release is rolled back."""
 
-    reason: LongLine
+    reason: LongLine = Field(description="for the audit trail")
 
 
 class NewPublishers(Body):
     """A list of publishers that the fleet key has signed."""
 
-    publishers: Base64Bytes = Field(strict=False, description="the list's frame")
+    publishers: Base64Bytes = Field(strict=False, description="`publishers.frame` in Base64")
 
 
 @router.get("/releases", dependencies=READ)
@@ -125,7 +125,9 @@ def measure_release(
 def sign_release(
     name: ReleaseName, body: NewSignature, caller: Caller, plane: Plane, is_older: IsOlder
 ) -> ReleaseStory:
-    """Add the publisher's signature. The release then begins, or waits for approval."""
+    """Add a publisher's signature to a release. It then begins, or waits for approval.
+    `hetertrain release sign --from` prints this request's body without contacting the cloud.
+    """
     with plane.change(caller.name) as change:
         if is_older:
             signing.drop_interface(change.find(Release, name))
@@ -138,7 +140,9 @@ def sign_release(
 def promote_release(
     name: ReleaseName, body: NewPromotion, caller: Caller, plane: Plane
 ) -> ReleaseStory:
-    """Begin a shadow's rollout, with the files that its vehicles have already."""
+    """Promote a shadow: begin its rollout, with the files that its vehicles have already.
+    `hetertrain release promote --from` prints this request's body.
+    """
     with plane.change(caller.name) as change:
         release = signing.promote(change, name, body, needs_approval=plane.needs_second_approval)
     return _story(plane, release)
@@ -146,7 +150,9 @@ def promote_release(
 
 @router.post("/releases/{name}/retry", dependencies=WRITE)
 def retry_release(name: ReleaseName, body: NewRetry, caller: Caller, plane: Plane) -> ReleaseStory:
-    """Offer a release again to the vehicles that have rolled it back by themselves."""
+    """Offer a release again to the vehicles that have rolled it back by themselves.
+    `hetertrain release retry --from` prints this request's body.
+    """
     with plane.change(caller.name) as change:
         release = signing.retry(change, name, body)
     return _story(plane, release)

@@ -56,6 +56,7 @@ OwnPassword = Annotated[
         "users. A single sign-on user sends an empty text, in a session with `has_recent_login`"
     ),
 ]
+TokenId = Annotated[Name, Path(description="the API token's `id`")]
 router = APIRouter(prefix="/api/v1", tags=["users"])
 
 
@@ -246,7 +247,7 @@ def create_token(body: NewToken, caller: Caller, plane: Plane) -> TokenMade:
 
 
 @router.delete("/tokens/{identifier}", status_code=204)
-def revoke_token(identifier: Name, caller: Caller, plane: Plane) -> None:
+def revoke_token(identifier: TokenId, caller: Caller, plane: Plane) -> None:
     """Revoke an API token."""
     with plane.change(caller.name) as change:
         users.revoke_token(change, caller, identifier)

@@ -10,6 +10,7 @@ from fastapi.responses import FileResponse
 
 from hetertrain.core.messages import MetricName
 from hetertrain_cloud.control.api.convention import (
+    BINARY,
     Caller,
     Limit,
     NameCursor,
@@ -42,7 +43,7 @@ from hetertrain_cloud.schemas.versions import (
 )
 from hetertrain_cloud.store.checkpoints import checkpoint_path
 
-router = APIRouter(prefix="/api/v1", tags=["jobs"])
+router = APIRouter(prefix="/api/v1", tags=["versions"])
 READ, WRITE = [needs("versions:read")], [needs("versions:write")]
 METRICS_MAX = 5000
 
@@ -194,11 +195,11 @@ def ready_model(name: JobName, version: VersionNumber, plane: Plane) -> FileResp
     responses={
         200: {
             "description": "the model, safetensors; honours Range and If-Range",
-            "content": {"application/octet-stream": {}},
+            "content": {"application/octet-stream": BINARY},
         },
         206: {
             "description": "the requested byte range",
-            "content": {"application/octet-stream": {}},
+            "content": {"application/octet-stream": BINARY},
         },
     },
 )
@@ -219,5 +220,7 @@ def promote_version(
 
 @router.post("/jobs/{name}/versions/{version}/rollback", dependencies=WRITE)
 def roll_back(name: JobName, version: VersionNumber, caller: Caller, plane: Plane) -> JobShown:
-    """Continue from an older version: its model becomes the job's next version, in a new run."""
+    """Roll a job back to an older version: its model becomes the job's next version, in a new
+    run.
+    """
     return job_shown(plane, versions.roll_back(plane.stores, caller.name, name, version))

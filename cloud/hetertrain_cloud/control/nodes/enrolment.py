@@ -63,7 +63,7 @@ ENROLLED, EXPELLED = ("pending", "active"), ("revoked", "decommissioned")
 
 
 class NewClaim(Body):
-    """A new claim."""
+    """An enrolment token that is to be created."""
 
     role: Role
     node: Name | None = Field(

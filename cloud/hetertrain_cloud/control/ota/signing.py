@@ -27,9 +27,9 @@ class NewSignature(Body):
 
     publisher: Name
     publishers: Base64Bytes = Field(
-        strict=False, description="the frame of the list that names the publisher"
+        strict=False, description="the signed list that names the publisher, in Base64"
     )
-    signature: Base64Bytes = Field(strict=False)
+    signature: Base64Bytes = Field(strict=False, description="in Base64")
     accept: AcceptedCodes = Field([])
 
 
@@ -51,9 +51,9 @@ class NewRetry(Body):
     )
     publisher: Name
     publishers: Base64Bytes = Field(
-        strict=False, description="the frame of the list that names the publisher"
+        strict=False, description="the signed list that names the publisher, in Base64"
     )
-    signature: Base64Bytes = Field(strict=False)
+    signature: Base64Bytes = Field(strict=False, description="in Base64")
 
 
 def drop_interface(release: Release) -> None:

@@ -107,7 +107,7 @@ def test_every_route_refuses_what_cannot_be_stored_and_names_the_field(bench):
         (method, re.sub(r"\{\w+\}", "1", path))
         for path, methods in bench.app.openapi()["paths"].items()
         for method, route in methods.items()
-        if "requestBody" in route
+        if "application/json" in route.get("requestBody", {}).get("content", ())
     ]
     assert len(routes) > 20
     for method, path in routes:
