@@ -53,7 +53,7 @@ class Terminal:
         }
 
     def _open(self, line, output):
-        line = line.replace("8443", self.port)
+        line = re.sub(r"\b8443\b", self.port, line)
         program, *words = shlex.split(line)
         # Without a terminal, the password is read from stdin. The rest stays in our session:
         # Linux shares the CPU by session, so a vehicle with its own would starve other tests.

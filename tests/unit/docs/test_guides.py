@@ -11,6 +11,7 @@ from tests.support.paths import ROOT
 from tests.support.processes.page import Page
 
 GUIDES = sorted((ROOT / "docs/how-to").glob("*.md"))
+PLACEHOLDERS = {"VERSION": "1", "$VERSION": "1", "$RULE": "none"}
 
 
 def sessions(guide):
@@ -25,7 +26,7 @@ def test_each_command_of_a_guide_exists_with_its_flags(guide):
     lines = [line for block in sessions(guide) for line in block]
     for line in (each for each in lines if each.startswith("$ hetertrain ")):
         words = takewhile(lambda word: word[:1] not in (">", "&", "|"), shlex.split(line, True)[2:])
-        words = ["1" if word == "VERSION" else word for word in words]
+        words = [PLACEHOLDERS.get(word, word) for word in words]
         if words != ["--version"]:
             assert cli._parse(words, commands).command, line
 

@@ -64,7 +64,7 @@ def test_the_demo_installs_no_developers_tools_and_nothing_twice(tmp_path: Path)
     assert setup() == setup("dev") == []
 
 
-INSTALLERS = ["mosquitto", "postgres", "chromium", "swtpm", "haproxy"]
+INSTALLERS = ["mosquitto", "postgres", "chromium", "swtpm", "haproxy", "curl-and-jq"]
 QUICK = ["-m", "not slow and not soak"]
 
 
