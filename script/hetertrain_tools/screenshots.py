@@ -161,7 +161,7 @@ class Studio(Camera):
             self.keep(directory / f"{name}.png")
         self.open("/new-job")
         self.page.get_by_label("Name of the job").fill("battery-b")
-        self.page.get_by_label("Code to train").select_option("battery")
+        self.page.get_by_label("Job to copy").select_option("battery")
         self.page.locator("details[open]").first.wait_for()
         self.keep(directory / "new-job.png")
 

@@ -87,7 +87,6 @@ show_history = Route("GET", "/fleet/history", lambda: schemas.fleet.History)
 list_gateways = Route("GET", "/gateways", lambda: Page[schemas.fleet.GatewayShown])
 
 show_job_schema = Route("GET", "/job-schema", lambda: schemas.jobs.JobForm)
-list_uploaded_code = Route("GET", "/uploaded-code", lambda: list[schemas.jobs.UploadedCode])
 list_jobs = Route("GET", "/jobs", lambda: schemas.jobs.JobPage)
 create_job = Route("POST", "/jobs", lambda: schemas.jobs.JobShown, TASK_SECONDS)
 download_initial_model = Route("GET", "/initial-models/{source}", _no_json)

@@ -17,7 +17,7 @@ from hetertrain_cloud.console.elements import Region, empty
 from hetertrain_cloud.schemas.fleet import SampleShown
 from hetertrain_cloud.schemas.jobs import Measurement
 from hetertrain_cloud.schemas.spread import Bin
-from hetertrain_cloud.schemas.versions import ParameterChange
+from hetertrain_cloud.schemas.versions import Milestone
 from hetertrain_cloud.text import figure_text
 
 UNMEASURED = ("No measurement yet", "The first evaluated version appears here.")
@@ -30,7 +30,7 @@ OFF_SCALE = "off the scale"
 TIME, VERSION, BYTES = "elapsed_seconds", "version", "uplink_bytes"
 ACROSS = {TIME: "time", VERSION: "version", BYTES: "data received"}
 """What metrics are drawn over: its key, and what it is called."""
-POSITION: dict[str, Callable[[Measurement | ParameterChange], float | None]] = {
+POSITION: dict[str, Callable[[Measurement | Milestone], float | None]] = {
     TIME: lambda row: row.elapsed_seconds,
     VERSION: lambda row: row.version,
     BYTES: lambda row: row.uplink_bytes,
@@ -93,19 +93,21 @@ class Chart(Element, component="static/chart.js", esm=_ESM):
 
 
 class Plot(Element):
-    """A chart, and what stands in its place while there is nothing to draw."""
+    """A chart, and what stands in its place until ``draw`` and while that has nothing."""
 
     def __init__(self, nothing: Sequence[str], classes: str = "") -> None:
         super().__init__("div")
         with self:
             self._chart = Chart(classes)
-            self._nothing = Region[bool](lambda is_empty: is_empty and empty(*nothing))
-        self.draw("", {})
+            self._nothing = Region[Sequence[str]](lambda texts: texts and empty(*texts))
+        self._why_empty = nothing
+        self._nothing.show(("Loading …",))
+        self._chart.set_visibility(False)
 
     def draw(self, label: str, options: dict[str, Any]) -> None:
         """Draw these options; none: nothing."""
         self._chart.set_visibility(bool(options))
-        self._nothing.show(not options)
+        self._nothing.show(() if options else self._why_empty)
         if options:
             self._chart.draw(label, options)
 

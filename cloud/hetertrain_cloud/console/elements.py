@@ -18,8 +18,9 @@ from nicegui.elements.mixins.text_element import TextElement
 
 from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console.connection import keep_listeners
+from hetertrain_cloud.text.description import State
+from hetertrain_cloud.text.description import Tone as Tone
 
-Tone = Literal["good", "busy", "warning", "bad", "quiet"]
 Fill = Tone | Literal["empty"]
 """The colour of a part of a bar; an empty part shows the bar's track."""
 Handler = Callable[..., Any]
@@ -31,6 +32,7 @@ _PICTURES: dict[Tone, str] = {
     "warning": "warning",
     "bad": "error",
     "quiet": "info",
+    "away": "info",
 }
 WIDE_NOTE_CHARACTERS = 80
 CODE = re.compile(r"`([^`]+)`")
@@ -146,6 +148,11 @@ def _once(handler: Handler, clicked: Element) -> Handler:
 def pill(text: str, tone: Tone = "quiet") -> Element:
     """Return a state in a word."""
     return tag("span", text, f"pill pill-{tone}")
+
+
+def state_pill(state: State) -> Element:
+    """Return a resource's state, without its note."""
+    return pill(state.text, state.tone)
 
 
 def moment(at: datetime | None, *, ago: bool = True) -> None:

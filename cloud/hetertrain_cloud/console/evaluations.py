@@ -9,9 +9,8 @@ from hetertrain_cloud.console.charts import UNMEASURED
 from hetertrain_cloud.console.elements import Stat, Tone, callout, with_code
 from hetertrain_cloud.schemas.evaluations import ComparedShown, EvaluationShown, HeadlineShown
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
-from hetertrain_cloud.text import depot_text, evaluation_text, figure_text
+from hetertrain_cloud.text import depot_text, evaluation_text, figure_text, job_text
 from hetertrain_cloud.text.comparison_text import gain_of, verdict_text
-from hetertrain_cloud.text.job_text import coverage_text
 
 Metrics = Mapping[str, float] | None
 Notice = tuple[str, str, Tone]
@@ -96,8 +95,13 @@ def headline_stats(job: JobShown) -> list[Stat]:
 
 def coverage_stat(job: JobShown) -> Stat:
     """Return the sentence of a job's coverage, with its first words as the figure."""
-    figure, word, rest = coverage_text(job.coverage).partition("eligible")
-    return "Coverage", figure.strip(), word + rest
+    figure, word, rest = job_text.coverage(job).partition("eligible")
+    is_of_best = job.coverage and job.coverage.basis != "training" and job.best is not None
+    return (
+        f"Coverage, version\xa0{job.best:,}" if is_of_best else "Coverage",
+        figure.strip(),
+        word + rest,
+    )
 
 
 def _rank(metric: str, model: ComparedShown) -> str:

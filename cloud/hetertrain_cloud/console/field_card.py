@@ -15,7 +15,6 @@ from hetertrain_cloud.schemas.field import FieldSampleShown, FieldStatus, GroupF
 from hetertrain_cloud.schemas.releases import ReleaseInUse, ReleaseShown, ReleaseStory
 from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.figure_text import number
-from hetertrain_cloud.text.release_text import state_text
 
 ALL = "All vehicles"
 LINES_MAX = len(charts.COLOURS)
@@ -119,7 +118,7 @@ def absence(release: ReleaseShown, *, has_history: bool) -> tuple[str, str] | No
     if release.state == Phase.SHADOW:
         return title, "Applications do not use a shadow's outputs until it is promoted."
     if field.state == "ended" or release.state in ENDED:
-        return "No longer monitored", f"The release was {state_text(release)}."
+        return "No longer monitored", f"The release was {release_text.phase(release)}."
     return title, words.sentence(field_text.summary(field))
 
 

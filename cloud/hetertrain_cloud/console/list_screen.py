@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -31,6 +31,7 @@ from hetertrain_cloud.console.elements import (
 from hetertrain_cloud.console.forms import Field
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.schemas.pages import CountedPage, Page
+from hetertrain_cloud.text.description import State
 
 Options = Sequence[tuple[str, str]]
 """Values, each with its text."""
@@ -43,7 +44,7 @@ class Column[T]:
 
     label: str
     of: Callable[[T], object]
-    """Returns an item's value: JSON, or a time."""
+    """Returns an item's value: JSON, a time, or a ``State``."""
     kind: str = "text"
     """How the browser writes it: text, code, number, bytes, seconds, date, ago (a time, or now),
     link (text, href, note), figure (text, tone, note), pill (text, tone, note), labels (texts),
@@ -57,6 +58,8 @@ class Column[T]:
     def cell(self, item: T) -> object:
         """Return an item's value as the browser takes it."""
         value = self.of(item)
+        if isinstance(value, State):
+            return asdict(value)
         return time_as_sent(value) if isinstance(value, datetime) else value
 
 

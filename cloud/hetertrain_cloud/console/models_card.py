@@ -16,7 +16,7 @@ Cell = dict[str, str]
 
 def release_cell(release: ReleaseInUse) -> Cell:
     """Link to a release, and name its model and its state."""
-    state = field_card.stage_text(release) or release_text.state_text(release)
+    state = field_card.stage_text(release) or release_text.phase(release)
     note = f"model {release.model}, {state}"
     return link_cell("releases", release.name) | {"note": note}
 
@@ -33,11 +33,15 @@ def held_out_cell(release: ReleaseInUse) -> Cell:
     """Return a release's held-out value, and whose data it is of."""
     if (found := release.held_out) is None:
         return {"text": "none", "tone": "warning", "note": "released without metrics"}
+    value, watched = figure_text.number(found.value), release.field.metric
+    if watched not in ("", found.metric):
+        note = f"it has {found.metric} {value}, which cannot be compared with {watched}"
+        return {"text": f"no {watched}", "note": note}
     notes = [found.basis or figure_text.NOT_RECORDED]
     if found.poor_coverage:
         notes = [f"covers only {found.poor_coverage}"]
     notes += ["higher is better"] * (found.direction == "max")
-    cell = {"text": f"{found.metric} {figure_text.number(found.value)}"}
+    cell = {"text": f"{found.metric} {value}"}
     if found.is_before_export:
         cell["tone"] = "warning"
         notes.insert(0, f"{release_text.BEFORE_EXPORT}; a file is {release_text.UNVERIFIED}")

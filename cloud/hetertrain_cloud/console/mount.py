@@ -7,7 +7,7 @@ from nicegui import app as pages
 from nicegui import ui
 from starlette.middleware.gzip import DEFAULT_EXCLUDED_CONTENT_TYPES, GZipMiddleware
 
-from hetertrain_cloud.console import connection, screens, sso
+from hetertrain_cloud.console import connection, notices, screens, sso
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.gate import MOUNT, STATIC, Gate, session_of
 from hetertrain_cloud.console.view import register
@@ -42,6 +42,8 @@ def mount_console(app: FastAPI) -> None:
         register(screen, client_of, screens.ALL)
     # No bar at the top whenever the browser asks for a file: screens say themselves how they are.
     pages.config.quasar_config["loadingBar"]["skipHijack"] = True
+    pages.add_exception_handler(404, notices.not_found)
+    pages.add_exception_handler(Exception, notices.failed)
     pages.add_static_files("/static", STATIC, max_cache_age=0)
     ui.run_with(
         app,

@@ -1,5 +1,5 @@
 """The chart that says whether a model is good: a metric, its baseline, and marks for the best
-version, the releases and the changes of parameters.
+version, the releases, the changes of parameters and the rollbacks.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from hetertrain_cloud.console import charts, words
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.elements import Region, tag
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
-from hetertrain_cloud.schemas.versions import MILESTONES_MAX, Milestones, ParameterChange
+from hetertrain_cloud.schemas.versions import MILESTONES_MAX, Milestone, Milestones, ParameterChange
 from hetertrain_cloud.text.figure_text import best_result, means, number
 from hetertrain_cloud.text.parameter_text import Values, parameter_values, value_text
 
@@ -77,8 +77,11 @@ async def read_milestones(api: ApiClient, job: str, known: Milestones) -> Milest
     """Bring a job's milestones up to date. The cloud searches only the versions that are new."""
     found = await api.send(routes.show_milestones(job, after=known.until))
     changes = [*known.changes, *found.changes][-MILESTONES_MAX:]
-    num = known.num_changes + found.num_changes
-    return found.model_copy(update={"changes": changes, "num_changes": num})
+    rollbacks = [*known.rollbacks, *found.rollbacks][-MILESTONES_MAX:]
+    return found.model_copy(
+        update={"changes": changes, "num_changes": known.num_changes + found.num_changes}
+        | {"rollbacks": rollbacks, "num_rollbacks": known.num_rollbacks + found.num_rollbacks}
+    )
 
 
 def quality_chart(
@@ -142,7 +145,7 @@ def quality_chart(
         legend.append((kind, text))
         if version in places:
             chart["series"].append(_mark(kind, places[version]))
-    legend += _add_changes(chart, across, milestones)
+    legend += _add_rollbacks(chart, across, milestones) + _add_changes(chart, across, milestones)
     chart["grid"] = chart["grid"] | {"top": 38, "right": 30}  # Room for the marks' labels.
     return chart, legend
 
@@ -193,16 +196,62 @@ def _marks(
         yield "release", -1, f"Not marked: {words.many(more, 'earlier release')}"
 
 
+def _places(chart: dict[str, Any], across: str, marked: Sequence[Milestone]) -> list[float]:
+    """Return where milestones stand, and extend the axis to those that have no point yet."""
+    size = dict(charts.UNITS[across])[chart["xAxis"]["name"]]
+    places = [(charts.POSITION[across](each) or 0.0) / size for each in marked]
+    if max(places) >= _width(chart) and chart["xAxis"]["max"]:
+        chart["xAxis"]["max"] = max(places)
+    return places
+
+
+def _width(chart: dict[str, Any]) -> float:
+    end = chart["xAxis"]["max"]
+    return float(max(x for x, _ in chart["series"][0]["data"]) if end in (None, "dataMax") else end)
+
+
+def _mark_lines(chart: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the list of a chart's vertical lines."""
+    colour = charts.COLOURS[3]
+    usual = {
+        "silent": True,
+        "symbol": "none",
+        "precision": -1,
+        "lineStyle": {"color": colour, "type": "dotted", "width": 1.5},
+        "label": {"color": colour, "fontWeight": "bold", "formatter": "{b}"},
+        "data": [],
+    }
+    found: list[dict[str, Any]] = chart["series"][0].setdefault("markLine", usual)["data"]
+    return found
+
+
+def _add_rollbacks(chart: dict[str, Any], across: str, milestones: Milestones) -> Legend:
+    """Draw a line at each rollback, and return their legend, newest first."""
+    if not (rollbacks := milestones.rollbacks):
+        return []
+    # The label runs along the line, because a change of parameters often stands at the same place.
+    look = {
+        "name": "rollback",
+        "lineStyle": {"color": "var(--bad)", "type": "solid"},
+        "label": {"color": "var(--bad)", "position": "insideEndTop"},
+    }
+    _mark_lines(chart).extend(look | {"xAxis": x} for x in _places(chart, across, rollbacks))
+    texts = [
+        f"Rollback: version {each.version:,} continues from version {each.rolled_back_to:,}"
+        for each in reversed(rollbacks)
+    ]
+    if more := milestones.num_rollbacks - len(rollbacks):
+        texts.append(f"Not marked: {words.many(more, 'earlier rollback')}")
+    return [("rollback", text) for text in texts]
+
+
 def _add_changes(chart: dict[str, Any], across: str, milestones: Milestones) -> Legend:
     """Draw a numbered line at each change of parameters, and return their legend, newest first."""
     if not (changes := milestones.changes):
         return []
-    size = dict(charts.UNITS[across])[chart["xAxis"]["name"]]
     first = milestones.num_changes - len(changes) + 1
-    places = [(charts.POSITION[across](each) or 0.0) / size for each in changes]
-    width = max(*places, *(x for x, _ in chart["series"][0]["data"]))
-    if width in places and chart["xAxis"]["max"]:  # It has no evaluated version yet.
-        chart["xAxis"]["max"] = width
+    places = _places(chart, across, changes)
+    width = max(*places, _width(chart))
     # Lines that stand close together share one label.
     groups: list[list[int]] = []
     for index, x in enumerate(places):
@@ -211,15 +260,7 @@ def _add_changes(chart: dict[str, Any], across: str, milestones: Milestones) -> 
         else:
             groups.append([index])
     names = {g[0]: f"{first + g[0]}" + f"–{first + g[-1]}" * (len(g) > 1) for g in groups}
-    colour = charts.COLOURS[3]
-    chart["series"][0]["markLine"] = {
-        "silent": True,
-        "symbol": "none",
-        "precision": -1,
-        "lineStyle": {"color": colour, "type": "dotted", "width": 1.5},
-        "label": {"color": colour, "fontWeight": "bold", "formatter": "{b}"},
-        "data": [{"xAxis": x, "name": names.get(i, " ")} for i, x in enumerate(places)],
-    }
+    _mark_lines(chart).extend({"xAxis": x, "name": names.get(i, " ")} for i, x in enumerate(places))
     legend = [
         ("change", f"Change {first + index}, from version {each.version:,}: {_change_text(each)}")
         for index, each in enumerate(changes)

@@ -24,21 +24,8 @@ from hetertrain_cloud.console.elements import (
 )
 from hetertrain_cloud.schemas.releases import Reach, ReleaseStory, StageEnded
 from hetertrain_cloud.text import release_text
-from hetertrain_cloud.text.release_text import is_replaced
+from hetertrain_cloud.text.release_text import VEHICLE_TONES, is_replaced
 
-VEHICLE_TONES: dict[str, Tone] = {
-    Standing.DOWNLOADING: "busy",
-    Standing.READY: "busy",
-    Standing.WAITING: "warning",
-    Standing.SHADOW: "busy",
-    Standing.NO_SHADOW: "quiet",
-    Standing.IN_USE: "good",
-    Standing.UNDISCLOSED: "quiet",
-    Standing.DAMAGED: "bad",
-    Standing.REPLACED: "quiet",
-    Standing.TAKEN_BACK: "bad",
-    Standing.REFUSED: "bad",
-}
 UNHEARD = "offered, no answer yet"
 LAST_REPORTS = (
     "These counts are from the vehicles' last reports. A vehicle that is offline, or behind an "

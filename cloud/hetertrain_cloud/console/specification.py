@@ -280,10 +280,28 @@ def without_defaults(specification: Specification, options: Mapping[str, Option]
         or _entry(options[name].kind, specification[name], options[name].default)
         != options[name].default
     }
+    if kept.get("outliers") == "alert" and not kept.get("evaluate_on_nodes"):
+        del kept["outliers"]  # Without evaluation on nodes, the API reports the default as this.
     for table in [name for name in kept if name in options and options[name].kind == "table"]:
         keys = {name.removeprefix(f"{table}."): options[name] for name in options if "." in name}
         kept[table] = without_defaults(kept[table], keys)
     return kept
+
+
+def merged(before: Specification, own: Specification, other: Specification) -> Specification:
+    """Apply the changes from ``before`` to ``own`` to ``other``, in tables key by key."""
+    found = dict(other)
+    for name in before | own:
+        old, new = before.get(name), own.get(name)
+        if new == old:
+            continue
+        if isinstance(new, dict):
+            found[name] = merged(old or {}, new, other.get(name) or {})
+        elif name in own:
+            found[name] = new
+        else:
+            found.pop(name, None)
+    return found
 
 
 def in_order(names: Iterable[str]) -> list[str]:

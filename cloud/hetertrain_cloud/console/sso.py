@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import html
 import re
-from string import Template
 from urllib.parse import urlencode
 
 from fastapi import APIRouter, Request, Response
-from starlette.responses import HTMLResponse, RedirectResponse
+from starlette.responses import RedirectResponse
 
 from hetertrain.logging import get_logger
 from hetertrain.text import printable
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.gate import LOGIN, MOUNT, STATIC
+from hetertrain_cloud.console.gate import LOGIN, MOUNT
+from hetertrain_cloud.console.notices import notice
 from hetertrain_cloud.control.api.convention import Plane, party_of, set_session_cookie
 from hetertrain_cloud.control.api.limits import caller_network, limited
 from hetertrain_cloud.control.db.problems import ProblemError
@@ -156,6 +156,6 @@ def _refusal(request: Request, problem: ProblemError) -> Response:
 
 
 def _page(title: str, markup: str, status: int = 200) -> Response:
-    template = Template((STATIC / "sso.html").read_text(encoding="utf-8"))
-    page = template.substitute(title=title, content=markup)
-    return HTMLResponse(page, status, {"Content-Security-Policy": _POLICY})
+    page = notice(title, markup, status)
+    page.headers["Content-Security-Policy"] = _POLICY
+    return page

@@ -1,4 +1,4 @@
-"""How the console says things: sizes, rates and durations with their units, states with a tone."""
+"""How the console says things: sizes, rates and durations with their units, and sentences."""
 
 from __future__ import annotations
 
@@ -12,27 +12,7 @@ from hetertrain.labels import label as label
 from hetertrain.text import duration as duration
 from hetertrain.text import many as many
 from hetertrain.text import size as size
-from hetertrain_cloud.console.elements import Tone
 
-NODE_TONES: dict[str, Tone] = {
-    "active": "good",
-    "pending": "warning",
-    "revoked": "bad",
-    "decommissioned": "quiet",
-}
-_DOING_TONES: dict[str, Tone] = {
-    "training": "good",
-    "collecting": "good",
-    "flushing": "good",
-    "standby": "quiet",
-    "not_eligible": "warning",
-    "resting": "quiet",
-    "no_job": "warning",
-    "link_closed": "warning",
-    "train_failed": "bad",
-    "needs_upgrade": "bad",
-    "offline": "quiet",
-}
 _OPENING = re.compile(
     r"(?:it|there|this|that|you"
     r"|(?:the|an?|no|not|none|nothing|nobody|its|your|these|another|all|each|every|most|only|too"
@@ -41,11 +21,6 @@ _OPENING = re.compile(
     r"(?! (?:is|was|has) )) "
 )
 """Our own first words. Before a verb, as in "a is running", such a word is somebody's name."""
-
-
-def doing_tone(doing: str) -> Tone:
-    """Return how good it is what a node does."""
-    return _DOING_TONES.get(doing, "busy")
 
 
 def rate(bits_per_second: float | None) -> str:

@@ -24,6 +24,7 @@ from hetertrain_cloud.operator.login import URL_VARIABLE, connect
 from hetertrain_cloud.operator.token_output import OUTPUT, check_output, hand_over
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.schemas.pages import CountedPage, Page
+from hetertrain_cloud.text.description import State
 
 LIST_PAGE, LIST_DEFAULT = 200, 1000
 ENTRIES_SHOWN = 20
@@ -221,6 +222,8 @@ def _text(value: object) -> str:
             return "-"
         case bool():
             return "yes" if value else "no"
+        case State():
+            return _text(value.text)
         case float():
             return f"{value:.4g}"
         case dict():

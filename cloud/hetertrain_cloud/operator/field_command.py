@@ -28,7 +28,7 @@ def _show_field(client: Client, a: argparse.Namespace) -> None:
         print_json(as_sent(field) | {"history": [as_sent(each) for each in history]})
         return
     summary = field_text.summary(field) if release.state in OFFERED else ""
-    unwatched = f"it is not monitored, because its state is {release_text.state_text(release)}"
+    unwatched = f"it is not monitored, because its state is {release_text.phase(release)}"
     lines = [f"{a.name}: {summary or unwatched}."]
     lines += [f"{note[0].upper()}{note[1:]}." for note in release_text.production_notes(release)]
     if field.outliers:

@@ -200,9 +200,8 @@ def _show_preview(preview: QuestionPreview, stream: TextIO) -> None:
         _say(stream, f"  {column.name}: {errors}")
     _say(stream, words.ASSUMPTION)
     if any(column.swamped for column in preview.expected):
-        advice = "raise --epsilon, or ask more vehicles about fewer columns"
         what = "all but the counts" if preview.is_swamped else "some statistics"
-        _say(stream, f"warning: noise will dominate {what}: {advice}")
+        _say(stream, f"warning: noise will dominate {what}: {words.against_noise(preview)}")
     if caveat := words.few_vehicles(preview):
         _say(stream, caveat)
 
@@ -224,6 +223,8 @@ def _show_result(question: QuestionShown) -> None:
         print_table(table)
         if column.mean.value is not None:
             _say(sys.stdout, *_histogram(column.histogram))
+        if note := words.shares_note(column):
+            _say(sys.stdout, note)
         _say(sys.stdout, *words.warnings(question, column))
     _say(sys.stdout, "", words.caveats(question))
 

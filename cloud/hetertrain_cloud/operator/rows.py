@@ -9,13 +9,20 @@ from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
 from hetertrain.labels import label
 from hetertrain_cloud.operator.calls import Row
 from hetertrain_cloud.operator.summaries import (
-    activity,
-    counts,
     evaluation_state,
     latest_figures,
 )
-from hetertrain_cloud.text import audit_text, depot_text, field_text, figure_text, release_text
-from hetertrain_cloud.text.job_text import coverage_text, state_word
+from hetertrain_cloud.text import (
+    audit_text,
+    depot_text,
+    field_text,
+    figure_text,
+    job_text,
+    node_text,
+    question_text,
+    release_text,
+)
+from hetertrain_cloud.text.description import counts
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.claims import ClaimShown
@@ -38,8 +45,8 @@ def node_row(node: NodeShown) -> Row:
         "labels": node.labels,
         "software": node.software,
         "online": node.live and node.live.is_online,
-        "status": node.live and activity(node.live.doing),
-        "version": node.live.version if node.live and node.live.version >= 0 else None,
+        "status": node_text.state(node),
+        "version": node_text.version(node),
         "declined jobs?": node.live and node.live.refused_jobs,
     }
 
@@ -58,17 +65,17 @@ def upgrade_note(node: NodeShown) -> str:
 
 def gateway_row(gateway: GatewayShown) -> Row:
     """Return a row of ``gateway list``."""
+    state = node_text.gateway_state(gateway)
     return {
         "name": gateway.name,
         "online": gateway.is_online,
         "job": gateway.job,
-        "status": gateway.doing and activity(gateway.doing),
+        "status": state,
         "nodes": counts(gateway.members) or None,
         "own broker": gateway.has_own_broker,
-        "version": gateway.version,
-        "local versions": gateway.local,
-        "backlog updates": gateway.backlog_updates if gateway.is_online else "unknown",
-        "waiting for": gateway.waiting_for,
+        "version": node_text.gateway_version(gateway),
+        "backlog": node_text.gateway_backlog(gateway),
+        "detail?": state.note,
     }
 
 
@@ -83,9 +90,7 @@ def cell_row(cell: CellShown) -> Row:
         "depot": cell.is_depot,
         "drain requested": cell.is_to_drain,
         "vehicles": cell.sessions,
-        "backlog updates": depot_text.unknown_backlog(depot)
-        if (depot := cell.depot) and depot.backlog_updates is None
-        else cell.backlog_updates,
+        "backlog": depot_text.backlog(cell),
         "last seen": cell.seen_at,
     }
 
@@ -114,12 +119,12 @@ def job_row(job: JobShown) -> Row:
     """Return a row of ``job list``."""
     return {
         "name": job.name,
-        "state": state_word(job),
-        "version": "unknown" if job.history_error and job.version is None else job.version,
+        "state": job_text.state(job),
+        "version": job_text.version(job),
         "versions per hour": job.versions_per_hour,
-        "vehicles online": job.vehicles_online,
+        "vehicles online": job_text.vehicles_online(job),
         "metrics": latest_figures(job) or None,
-        "coverage?": coverage_text(job.coverage) if job.version and not job.history_error else None,
+        "coverage?": job_text.coverage(job) if job.version and not job.history_error else None,
         "status": job.waiting_for.text,
     }
 
@@ -189,7 +194,7 @@ def release_row(release: ReleaseShown) -> Row:
     return {
         "name": release.name,
         "version": release.version,
-        "state": label(release.state) + f", {release.unfit:,} unfit" * bool(release.unfit),
+        "state": release_text.state(release),
         "stage": release_text.stage(release),
         "vehicles": counts(release.vehicles) or None,
         "passed": release_text.num_passed(release),
@@ -205,8 +210,8 @@ def vehicle_row(vehicle: VehicleShown) -> Row:
     """Return a row of ``release vehicles``."""
     return {
         "name": vehicle.name,
-        "state": label(vehicle.state) + ", unfit" * vehicle.is_unfit,
-        "result": release_text.verdict(vehicle) or None,
+        "state": release_text.vehicle_state(vehicle),
+        "result": release_text.verdict(vehicle),
         "disagreement?": release_text.vehicle_disagreement(vehicle) or None,
         "ratio?": release_text.vehicle_ratio(vehicle) or None,
         "production error?": vehicle.recent and field_text.value_text(vehicle.recent.value),
@@ -221,10 +226,10 @@ def question_row(question: QuestionListed) -> Row:
     asked = question.evaluation
     return {
         "name": question.name,
-        "state": question.state,
+        "state": question_text.state(question),
         "subject": f"version {asked.version} of {asked.job}" if asked else question.file,
         "columns": [column.name for column in question.columns],
-        "epsilon": "no noise" if asked and not question.epsilon else question.epsilon,
+        "epsilon": question_text.epsilon(question),
         "key holder": question.key_holder,
         "answered": question.answered,
         "refused": question.refused,

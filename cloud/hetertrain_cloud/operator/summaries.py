@@ -13,13 +13,21 @@ from pydantic import BaseModel
 from hetertrain.labels import label
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.text import many, printable
-from hetertrain_cloud.client.parsing import as_sent, time_as_sent
+from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator.answers import required
 from hetertrain_cloud.operator.calls import print_json, show
-from hetertrain_cloud.text import depot_text, field_text, figure_text, release_text
+from hetertrain_cloud.text import (
+    depot_text,
+    field_text,
+    figure_text,
+    job_text,
+    node_text,
+    release_text,
+)
 from hetertrain_cloud.text.comparison_text import released_models
+from hetertrain_cloud.text.description import Line, counts, listed, pairs
 from hetertrain_cloud.text.input_text import input_facts
-from hetertrain_cloud.text.job_text import coverage_text, has_poor_coverage, state_word
+from hetertrain_cloud.text.job_text import coverage_text, has_poor_coverage
 from hetertrain_cloud.text.recording_text import recording_rows, span_facts
 from hetertrain_cloud.text.split_text import split_lines, why_yielding
 
@@ -35,8 +43,6 @@ if TYPE_CHECKING:
         VersionWithContributions,
     )
 
-Line = tuple[str, str]
-"""A heading and its text; an empty text is not printed."""
 _HEADINGS = {
     "cell": "connected to",
     "claim": "enrolment token",
@@ -57,26 +63,17 @@ def show_job(a: argparse.Namespace, job: JobShown, conversion: BaseModel | None 
     if a.json:
         print_json(as_sent(job) | ({"conversion": conversion.model_dump()} if conversion else {}))
     else:
-        _print(a, f"Job {job.name}: {_state(job)}", _job_lines(job), _job_step(job))
-
-
-def _state(job: JobShown) -> str:
-    state, wanted = job.state, job.wanted
-    if wanted == "running":
-        return "starting" if state in ("stopped", "paused") else state
-    if state in ("running", "starting", "silent", "paused") and state != wanted:
-        return "pausing" if wanted == "paused" else "stopping"
-    return state_word(job)
+        _print(a, f"Job {job.name}: {job_text.state(job).text}", _job_lines(job), _job_step(job))
 
 
 def _job_lines(job: JobShown) -> Iterator[Line]:
-    state, waits = _state(job), job.waiting_for
+    state, waits = job_text.state(job).text, job.waiting_for
     if state != "starting" or waits.code not in ("aggregator_starting", f"job_{job.state}"):
         yield "Waiting for" if waits.code in ("updates", "flush") else "Status", waits.text
     yield "Vehicles", f"{job.vehicles_online:,} online, {job.vehicles_eligible:,} eligible"
     yield "Activity", counts(job.vehicles_by_doing)
     yield "Gateways", f"{job.gateways_online:,} online" * bool(job.gateways_online)
-    yield from (("" if place else "Split", text) for place, text in enumerate(split_lines(job)))
+    yield from listed("Split", split_lines(job))
     yield from (("Depot", text) for text in depot_text.job_lines(job.depots))
     yield from _libraries(job)
     yield from input_facts(job.input).items()
@@ -96,18 +93,18 @@ def _job_lines(job: JobShown) -> Iterator[Line]:
     yield "Kept", ", ".join(f"version {each}" for each in job.promoted)
     yield "Replaced by", job.replaced_by or ""
     yield from _exclusions(job)
-    yield "Parameters", _pairs(job.specification.parameters)
+    yield "Parameters", pairs(job.specification.parameters)
     yield "Model", job.batch_norm.text if job.batch_norm else ""
     yield from _job_figures(job)
     if (job.version or job.dropouts) and not job.history_error:
-        yield "Coverage", coverage_text(job.coverage)
+        yield "Coverage", job_text.coverage(job)
     for cause in job.dropouts:
         yield cause.kind.capitalize(), cause.text
     yield from _worsening(job, state)
     for outlier in job.outliers:
         yield "Outlier", _outlier_text(outlier)
     yield "Outlier", figure_text.further_outliers(job)
-    yield "Refused", _pairs(job.live.refused) if job.live else ""
+    yield "Refused", pairs(job.live.refused) if job.live else ""
     yield "Supervisor", job.supervisor or ""
     yield "Restarts", str(job.restarts or "")
     for versions, text in figure_text.job_problems(job).items():
@@ -117,8 +114,7 @@ def _job_lines(job: JobShown) -> Iterator[Line]:
 
 
 def _version(job: JobShown) -> Iterator[Line]:
-    missing = "unknown" if job.history_error else "none yet"
-    yield "Version", missing if job.version is None else str(job.version)
+    yield "Version", job_text.version(job)
     if job.history_error and job.waiting_for.code != "history_unreadable":
         yield "History", f"unreadable: {job.history_error}"
 
@@ -173,8 +169,7 @@ def _job_figures(job: JobShown) -> Iterator[Line]:
     if newest:
         yield "Latest", f"version {newest.version}: {latest_figures(job) or 'no metrics'}"
         yield "", figure_text.latest_note(job)
-    for place, text in enumerate(released_models(job)):
-        yield "" if place else "Released", text
+    yield from listed("Released", released_models(job))
     if on_nodes and on_nodes != job.newest_evaluation:
         text = figure_text.figures(None, on_nodes, headline) or "no metrics"
         yield "On nodes", f"version {on_nodes.version}: {text}"
@@ -184,7 +179,7 @@ def _job_figures(job: JobShown) -> Iterator[Line]:
 
 
 def _job_step(job: JobShown) -> str:
-    name, code, state = job.name, job.waiting_for.code, _state(job)
+    name, code, state = job.name, job.waiting_for.code, job_text.state(job).text
     if (
         state in ("failed", "silent")
         or code in ("broker_unreachable", "store")
@@ -258,12 +253,6 @@ def show_version(a: argparse.Namespace, version: VersionWithContributions) -> No
     show(a, _in_words(fields) | {"metrics": metrics, "evaluation": evaluation_state(version)})
 
 
-def activity(doing: str) -> str:
-    """Write what a node does. A gateway that also trains adds a sentence to its code."""
-    code, separator, own_work = doing.partition("; ")
-    return label(code) + separator + own_work
-
-
 def show_node(a: argparse.Namespace, node: NodeShown) -> None:
     """Print the fields of a node, with plain words for the API's identifiers."""
     fields = _in_words(as_sent(node))
@@ -277,7 +266,7 @@ def show_node(a: argparse.Namespace, node: NodeShown) -> None:
 
 
 def _in_words(fields: Mapping[str, Any]) -> dict[str, Any]:
-    codes = {key: activity(fields[key]) for key in ("role", "doing") if fields.get(key)}
+    codes = {key: node_text.activity(fields[key]) for key in ("role", "doing") if fields.get(key)}
     return {_heading(key): codes.get(key, value) for key, value in fields.items()}
 
 
@@ -303,7 +292,7 @@ def show_release(a: argparse.Namespace, release: ReleaseStory, *, has_warned: bo
     steps: dict[str, str] = {
         Phase.EXPORTING: f"release show {name}",
         Phase.WAITING_FOR_APPROVAL: f"release approve {name}",
-        Phase.FAILED: f"job status {release.job}",
+        Phase.FAILED: "job list" if release.is_job_deleted else f"job status {release.job}",
     }
     if state == Phase.UNSIGNED:
         from hetertrain_cloud.operator.release_terms import Terms  # Too slow for other commands.
@@ -311,14 +300,9 @@ def show_release(a: argparse.Namespace, release: ReleaseStory, *, has_warned: bo
         steps[state] = Terms.shown(release).command
     if state == Phase.SHADOW and release_text.is_convincing(required(release.shadow)):
         steps[state] = f"release promote {name}"
-    title = f"Release {name}: {label(state)}"
-    if release.unchecked and not release_text.num_passed(release):
-        title += ", unchecked" * (state in OFFERED)
-    title += ", replaced" * release_text.is_replaced(release)
-    if release.unfit:
-        title += f", but {release_text.unfit(release)}"
     if release.field.state == "decayed":
-        title, steps[state] = f"{title}, degraded", f"release monitor {name}"
+        steps[state] = f"release monitor {name}"
+    title = f"Release {name}: {release_text.state(release).text}"
     lines = _release_lines(release, () if has_warned else release.warnings)
     _print(a, title, lines, steps.get(state, f"release vehicles {name}"))
 
@@ -327,6 +311,7 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
     origin, field = release.origin, release.field
     evaluation, headline = origin.evaluation, origin.headline
     yield "Reason", release.reason
+    yield "Unfit", release_text.unfit(release)
     yield "Result", release.aftermath
     yield "Confirmed", release_text.confirmation(release)
     if release.state in OFFERED:
@@ -337,18 +322,13 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
         yield "Outliers", field_text.outliers(field)
         yield "Still in use", field.kept
     yield from _comparison_lines(release.shadow, "shadow")
-    if promotion := origin.promotion:
-        yield "Promoted", f"{promotion.at} by {promotion.by}"
     yield from _comparison_lines(release.canary, "canary", release_text.canary_notes(release))
     yield "Stalled" if release.is_stalled else "Waiting", release.waiting_for
     for warning in warnings:
         yield "Warning", warning
     for refusal in origin.accepted:
         yield "Accepted", release_text.accepted(refusal)
-    yield "Model", f"{release.job}, version {release.version}"
-    yield "Model name", release.model * (release.model != release.job)
-    yield "Began from", origin.parent or ""
-    yield from (input_facts(release.input) | release_text.interface_facts(release)).items()
+    yield from release_text.model_facts(release)
     if headline:
         yield "Headline", f"{headline.name}, {figure_text.direction(headline)}"
     yield "Metrics", figure_text.release_figures(origin) or "none"
@@ -358,11 +338,8 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
     yield "ε spent", figure_text.epsilon(origin.privacy)
     yield "Key holder", figure_text.key_holder(origin.privacy)
     yield "Problems", figure_text.problems(evaluation)
-    yield "Parameters", _pairs(origin.parameters)
-    yield "Package", origin.package or ""
-    for place, download in enumerate(origin.downloads):
-        yield "" if place else "Download", figure_text.download(download)
-    yield "Audience", _pairs(release.labels) or "all vehicles"
+    yield from release_text.file_facts(release)
+    yield "Audience", pairs(release.labels) or "all vehicles"
     yield "Rule", release_text.rule(release)
     if release.fallback not in release.warnings:
         yield "Rollback", release.fallback
@@ -372,10 +349,9 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
         yield "Stage ended", f"{ended}: {release_text.verdicts(stage)}"
     states = counts(release.vehicles) or "none yet"
     yield "Vehicles", f"{states}; {release_text.verdicts(release)}"
-    yield from release_text.retry_facts(release)
-    yield "Created", f"{time_as_sent(release.created_at)} by {release.created_by}"
-    yield "Signed by", release.publisher or ""
-    yield "Approved by", release.approved_by or ""
+    if release_text.can_retry(release):
+        yield "Retry", f"hetertrain release retry {release.name} offers it again where it failed"
+    yield from release_text.people_facts(release)
 
 
 def _comparison_lines(
@@ -387,15 +363,6 @@ def _comparison_lines(
         yield from (("", line) for line in (*rest, *notes))
         for pair, group in status.groups.items():
             yield "", f"{pair}: {'; '.join(release_text.comparison(status, group))}"
-
-
-def counts(by_state: Mapping[str, int]) -> str:
-    """Write how many nodes are in each state."""
-    return ", ".join(f"{num:,} {label(state)}" for state, num in by_state.items())
-
-
-def _pairs(values: Mapping[str, object]) -> str:
-    return ", ".join(f"{name}={value}" for name, value in values.items())
 
 
 def _print(a: argparse.Namespace, title: str, lines: Iterable[Line], step: str) -> None:

@@ -23,7 +23,8 @@ EXPIRING = timedelta(days=7)
 
 class Fleet(Body):
     """The nodes that match, counted. All fields but ``by_state`` count active nodes, so that
-    ``/nodes?state=active&tier=t1`` lists just those that ``by_tier`` counts.
+    ``/nodes?state=active&tier=t1`` lists just those that ``by_tier`` counts. A shard or a depot is
+    one node, whatever its jobs.
     """
 
     by_state: dict[str, int] = Field(description="the state of nodes' enrolment")
@@ -121,6 +122,9 @@ class GatewayShown(Body):
         description="it has its own broker, so its members are seen through the gateway"
     )
     is_in_depot: bool = Field(False, description="a depot runs it, so it may be offline for days")
+    is_dormant: bool = Field(
+        False, description="its depot is connected, and starts it when its job needs it"
+    )
     members: dict[str, int] = Field(
         description="its active nodes by activity, as `/nodes?state=active&cell=NAME` lists them",
         examples=[{"training": 5, "offline": 1}],

@@ -146,6 +146,7 @@ class ReleaseShown(Body):
 
     name: str = Field(examples=["driving-3"])
     job: str = Field(description="the job that trained it")
+    is_job_deleted: bool = Field(False, description="a later job may have the same name")
     model: str = Field("", description="its name in vehicles, under which it has its number")
     number: int
     version: int

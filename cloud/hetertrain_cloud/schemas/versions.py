@@ -85,12 +85,23 @@ class ReleasedVersion(Body):
     measurement: Measurement | None = Field(description="null: the version was not evaluated")
 
 
-class ParameterChange(Body):
-    """The first version that was trained with other parameters."""
+class Milestone(Body):
+    """A version, with its place on each axis of a chart."""
 
     version: int
     elapsed_seconds: float = Field(description="since the first node")
     uplink_bytes: int = Field(description="updates received by then, since the job began")
+
+
+class Rollback(Milestone):
+    """A version that continues from an older one."""
+
+    rolled_back_to: int
+
+
+class ParameterChange(Milestone):
+    """The first version that was trained with other parameters."""
+
     before: dict[str, bool | int | float | str] = Field(
         description="the changed parameters' old values; one that is missing had its default",
         examples=[{"learning_rate": 0.001}],
@@ -101,7 +112,7 @@ class ParameterChange(Body):
 
 
 class Milestones(Body):
-    """A job's releases and changes of parameters, for the marks of a chart."""
+    """A job's releases, changes of parameters and rollbacks, for the marks of a chart."""
 
     releases: list[ReleasedVersion] = Field(
         description=f"the newest {MILESTONES_MAX}, oldest first; empty without `releases:read`"
@@ -109,7 +120,9 @@ class Milestones(Body):
     num_releases: int = Field(description="including those that are left out")
     changes: list[ParameterChange] = Field(description=f"the newest {MILESTONES_MAX}, oldest first")
     num_changes: int = Field(description="including those that are left out")
-    until: int = Field(description="the last version that was searched for changes; -1: none")
+    rollbacks: list[Rollback] = Field([], description=f"the newest {MILESTONES_MAX}, oldest first")
+    num_rollbacks: int = Field(0, description="including those that are left out")
+    until: int = Field(description="the last version that was searched for both; -1: none")
 
 
 class Group(Body):

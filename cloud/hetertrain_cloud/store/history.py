@@ -324,6 +324,14 @@ ORDER BY this.version
 """
         return self._read(query, after=after, until=until)
 
+    def rollbacks(self, after: int, until: int) -> list[dict[str, Any]]:
+        """Return the versions in a range that continue from an older one, oldest first."""
+        query = """
+SELECT version, elapsed_seconds, traffic, rolled_back_to FROM $versions
+WHERE version > :after AND version <= :until AND rolled_back_to IS NOT NULL ORDER BY version
+"""
+        return self._read(query, after=after, until=until)
+
     def evaluations(
         self, versions: Iterable[int], source: Source | None = None
     ) -> dict[int, Record]:

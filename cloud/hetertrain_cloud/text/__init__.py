@@ -1,1 +1,5 @@
-"""The API's answers as text, shared by the console and the command line."""
+"""The API's answers as text, shared by the console and the command line.
+
+Each resource has one module here, which describes its state and its facts. Commands and screens
+only choose among these and lay them out, so they cannot disagree.
+"""

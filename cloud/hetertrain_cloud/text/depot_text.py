@@ -1,4 +1,4 @@
-"""Puts a depot's record into words, for commands, the console and alerts alike."""
+"""Describes shards and depots, for commands, the console and alerts alike."""
 
 from __future__ import annotations
 
@@ -7,20 +7,48 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from hetertrain.text import first_of, many
+from hetertrain_cloud.text import node_text
+from hetertrain_cloud.text.description import State, Tone
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.depots import DepotOfJob, DepotShown, UnconfirmedOrder
     from hetertrain_cloud.schemas.fleet import CellShown
 
 NAMED_MAX = 5
+_TONES: dict[str, Tone] = {
+    "serving": "good",
+    "draining": "warning",
+    "offline": "away",
+    "lost": "bad",
+    "faulty": "bad",
+}
 
 
-def state(cell: CellShown) -> str:
-    """Return one word for a shard or a depot. Only a sound, connected depot is ``serving``."""
-    if cell.depot is not None and cell.depot.problem:
-        return "faulty"
+def state(cell: CellShown) -> State:
+    """Say how a shard or a depot is. Only a sound, connected depot is ``serving``."""
+    depot = cell.depot
     is_offline = cell.is_depot and not cell.is_up and cell.state not in ("drained", "lost")
-    return "offline" if is_offline else cell.state
+    text = "faulty" if depot and depot.problem else "offline" if is_offline else cell.state
+    down = [each.job for each in cell.gateways if not each.is_up]
+    unconfirmed = not_confirmed(pressing(depot)) if depot else []
+    notes = (
+        "depot" if cell.is_depot else "",
+        "drained by an operator" if cell.is_to_drain else "",
+        "shut down" if cell.state == "drained" and not cell.is_up else "",
+        f"no gateway for {', '.join(down)}" if down and cell.is_up and not cell.is_depot else "",
+        depot.problem if depot else "",
+        first_of(unconfirmed, NAMED_MAX, "; "),
+    )
+    is_behind = unconfirmed and text in ("serving", "offline")
+    tone = "warning" if is_behind else _TONES.get(text, "quiet")
+    return State(text, tone, "; ".join(filter(None, notes)))
+
+
+def backlog(cell: CellShown) -> str:
+    """Say what a shard or a depot still has to deliver."""
+    if cell.depot and cell.depot.backlog_updates is None:
+        return unknown_backlog(cell.depot)
+    return node_text.backlog(cell.backlog_updates, cell.backlog_bytes)
 
 
 def _time(at: datetime) -> str:

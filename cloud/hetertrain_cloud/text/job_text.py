@@ -1,17 +1,61 @@
-"""A job's state and coverage, as the CLI and the console show them."""
+"""Describes a job: its state, its version, its vehicles and its coverage."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+
+from hetertrain.text import many
+from hetertrain_cloud.text.description import State, Tone
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.coverage import Coverage
     from hetertrain_cloud.schemas.jobs import JobShown
 
 
-def state_word(job: JobShown) -> str:
-    """Return a job's state for people. The API calls a job that never ran ``stopped`` too."""
-    return "not started" if job.is_new else job.state
+_TONES: dict[str, Tone] = {
+    "running": "good",
+    "starting": "busy",
+    "pausing": "busy",
+    "stopping": "busy",
+    "completed": "good",
+    "failed": "bad",
+    "silent": "bad",
+}
+
+
+def state(job: JobShown) -> State:
+    """Return a job's state, which from an order on says where the job is heading.
+
+    The API calls a job that never ran ``stopped`` too.
+    """
+    text: str = job.state
+    if job.wanted == "running":
+        text = "starting" if text in ("stopped", "paused") else text
+    elif text in ("running", "starting", "silent", "paused") and text != job.wanted:
+        text = "pausing" if job.wanted == "paused" else "stopping"
+    elif job.is_new:
+        text = "not started"
+    return State(text, _TONES.get(text, "quiet"))
+
+
+def version(job: JobShown) -> str:
+    """Write a job's newest version."""
+    missing = "unknown" if job.history_error else "none yet"
+    return missing if job.version is None else f"{job.version:,}"
+
+
+def vehicles_online(job: JobShown) -> str:
+    """Say how many of a job's eligible vehicles work on it now."""
+    return f"{job.vehicles_online:,} of {job.vehicles_eligible:,}"
+
+
+def coverage(job: JobShown) -> str:
+    """Write a job's coverage, and explain it if it counts another fleet than the present one."""
+    text = coverage_text(job.coverage)
+    if job.coverage is None or job.coverage.eligible == job.vehicles_eligible:
+        return text
+    now = many(job.vehicles_eligible, "is", "are")
+    return f"{text}; counted earlier, and {now} eligible now"
 
 
 def coverage_text(coverage: Coverage | None) -> str:

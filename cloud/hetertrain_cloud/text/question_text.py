@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from hetertrain.privacy.plan import BATCH_MIN
 from hetertrain.text import delta_text
+from hetertrain_cloud.text.description import State, Tone
 
 if TYPE_CHECKING:
     from hetertrain.privacy.estimates import ColumnFigures, ExpectedError, Figure
@@ -16,11 +17,24 @@ if TYPE_CHECKING:
 
 FIGURES = {"vehicles": "vehicles", "rows": "rows", "mean": "mean", "std": "standard deviation"}
 UNFINISHED = ("planning", "open", "closing")
+EPSILON_MAX = 100
+SHARES_NOTE = "Each share has its own noise, and none is below zero, so they add up to {:.0f} %."
+_TONES: dict[str, Tone] = {"done": "good", "failed": "bad", "cancelled": "quiet"}
 SWAMPED = "noise exceeds signal"
 ASSUMPTION = (
     "These are 95 % errors if all have the column, its mean is at a quarter of the range, and its "
     "standard deviation is a sixth of it."
 )
+
+
+def state(question: QuestionListed) -> State:
+    """Return a query's state, with its problem."""
+    return State(question.state, _TONES.get(question.state, "busy"), question.problem)
+
+
+def epsilon(question: QuestionListed) -> str:
+    """Write what a query costs each vehicle."""
+    return f"{question.epsilon:.4g}" if question.epsilon else "no noise"
 
 
 def rounded(value: float, error: float) -> str:
@@ -79,6 +93,22 @@ def warnings(question: QuestionPreview, column: ColumnFigures) -> list[str]:
     if (column.rows.value or 0) > 0.8 * question.rows_cap * (column.vehicles.value or 0):
         found.append("Most vehicles seem to reach the cap on rows, so the fleet has more rows.")
     return found
+
+
+def shares_note(column: ColumnFigures) -> str:
+    """Explain why a histogram's shares do not add up to 100 %; empty if they do."""
+    total = 100 * sum(each.share.value or 0 for each in column.histogram)
+    return "" if column.mean.value is None or round(total) == 100 else SHARES_NOTE.format(total)
+
+
+def against_noise(question: QuestionPreview) -> str:
+    """Say what would make a query's figures less noisy."""
+    remedies = ["ask more vehicles"]
+    if len(question.columns) > 1:
+        remedies.append("ask for fewer columns")
+    if question.epsilon < EPSILON_MAX:
+        remedies.append("raise ε")
+    return ", or ".join(remedies)
 
 
 def caveats(question: QuestionPreview) -> str:

@@ -1,4 +1,4 @@
-"""A release's verdicts and its comparisons in words, for commands and the console."""
+"""Describes a release: its state, its facts, its verdicts and its comparisons."""
 
 from __future__ import annotations
 
@@ -12,8 +12,13 @@ from hetertrain.ota.fleet_comparison import describe_interval
 from hetertrain.ota.interface import FILE
 from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.release import WatchRule
+from hetertrain.ota.standing import Standing
 from hetertrain.text import first_of, many
+from hetertrain_cloud.client.parsing import time_as_sent
+from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text.description import Line, State, Tone, listed, pairs
 from hetertrain_cloud.text.figure_text import number
+from hetertrain_cloud.text.input_text import input_facts
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.acceptance import Accepted
@@ -50,6 +55,29 @@ NO_RULE = "none, so nothing watches this release"
 PERIODS = {"shadow": "As a shadow", "canary": "As a canary"}
 UNVERIFIED = "not verified"
 BEFORE_EXPORT = "measured before the export"
+TONES: dict[str, Tone] = {
+    Phase.EXPORTING: "busy",
+    Phase.UNSIGNED: "warning",
+    Phase.WAITING_FOR_APPROVAL: "warning",
+    Phase.SHADOW: "busy",
+    Phase.ROLLING_OUT: "busy",
+    Phase.COMPLETE: "good",
+    Phase.TAKEN_BACK: "bad",
+    Phase.FAILED: "bad",
+}
+VEHICLE_TONES: dict[str, Tone] = {
+    Standing.DOWNLOADING: "busy",
+    Standing.READY: "busy",
+    Standing.WAITING: "warning",
+    Standing.SHADOW: "busy",
+    Standing.NO_SHADOW: "quiet",
+    Standing.IN_USE: "good",
+    Standing.UNDISCLOSED: "quiet",
+    Standing.DAMAGED: "bad",
+    Standing.REPLACED: "quiet",
+    Standing.TAKEN_BACK: "bad",
+    Standing.REFUSED: "bad",
+}
 _CHANGES = {
     "similar": "it meets the rule, which requires {}",
     "different": "over a fifth of the vehicles break the rule, which requires {}",
@@ -63,9 +91,61 @@ def is_replaced(release: ReleaseShown | ReleaseInUse) -> bool:
     return release.state == Phase.COMPLETE and release.field.state == "ended"
 
 
-def state_text(release: ReleaseShown | ReleaseInUse) -> str:
-    """Write a release's state. The API calls a replaced release complete."""
+def phase(release: ReleaseShown | ReleaseInUse) -> str:
+    """Write a release's phase. The API calls a replaced release complete."""
     return "replaced" if is_replaced(release) else label(release.state)
+
+
+def state(release: ReleaseShown) -> State:
+    """Return a release's phase, with whatever makes it less good than that sounds."""
+    note = f"a file is {UNVERIFIED}" * bool(release.export_caveat)
+    if is_replaced(release):
+        return State(phase(release), "quiet", note)
+    faults = [f"{release.unfit:,} unfit"] * bool(release.unfit)
+    faults += ["degraded"] * (release.field.state == "decayed")
+    tone = "warning" if faults else TONES.get(release.state, "quiet")
+    if release.state in OFFERED and release.unchecked and not num_passed(release):
+        faults.append("unchecked")
+        if tone == "good":
+            tone = "warning" if release.watch else "quiet"
+    return State(", ".join((phase(release), *faults)), tone, note)
+
+
+def vehicle_state(vehicle: VehicleShown) -> State:
+    """Return a release's state in a vehicle. It is not good while the vehicle has no result."""
+    if vehicle.is_unfit:
+        return State(f"{label(vehicle.state)}, unfit", "warning")
+    is_open = vehicle.state == Standing.IN_USE and vehicle.is_good is None
+    return State(
+        label(vehicle.state), "busy" if is_open else VEHICLE_TONES.get(vehicle.state, "quiet")
+    )
+
+
+def model_facts(release: ReleaseStory) -> Iterator[Line]:
+    """Yield which model a release is, and what that reads and returns."""
+    deleted = "; the job is deleted" * release.is_job_deleted
+    yield "Model", f"{release.job}, version {release.version}{deleted}"
+    yield "Model name", release.model * (release.model != release.job)
+    yield "Began from", release.origin.parent or ""
+    yield from (input_facts(release.input) | _interface_facts(release)).items()
+
+
+def file_facts(release: ReleaseStory) -> Iterator[Line]:
+    """Yield what a release's files were made with, and what vehicles download."""
+    origin = release.origin
+    yield "Parameters", pairs(origin.parameters)
+    yield "Package", origin.package or ""
+    yield from listed("Download", map(figure_text.download, origin.downloads))
+
+
+def people_facts(release: ReleaseStory) -> Iterator[Line]:
+    """Yield who answers for a release."""
+    origin = release.origin
+    yield "Created", f"{time_as_sent(release.created_at)} by {release.created_by}"
+    yield "Signed by", release.publisher or ""
+    for heading, done in (("Promoted", origin.promotion), ("Retried", origin.retry)):
+        yield heading, f"{done.at} by {done.by}" if done else ""
+    yield "Approved by", release.approved_by or ""
 
 
 def num_passed(counts: ReleaseShown | StageEnded) -> int:
@@ -85,29 +165,19 @@ def unfit(release: ReleaseShown) -> str:
     return f"{who} cannot run it" if release.unfit else ""
 
 
-def retry_facts(release: ReleaseStory) -> Iterator[tuple[str, str]]:
-    """Yield the lines of ``release show`` about offering a release again."""
-    if retry := release.origin.retry:
-        yield "Retried", f"{retry.at} by {retry.by}"
-    if can_retry(release):
-        yield "Retry", f"hetertrain release retry {release.name} offers it again where it failed"
-
-
 def can_retry(release: ReleaseShown) -> bool:
     """Tell whether vehicles have rolled back a release that is still on offer."""
     return bool(release.worse) and release.state in OFFERED and release.field.state != "ended"
 
 
-def interface_facts(release: ReleaseStory) -> dict[str, str]:
+def _interface_facts(release: ReleaseStory) -> dict[str, str]:
     """Return a release's named signals and classes by heading, beyond those of its ``input``."""
 
-    def listed(key: str) -> str:
+    def named(key: str) -> str:
         names = (release.interface or {}).get(key, [])
         return f"see its file {FILE}" if isinstance(names, str) else first_of(names, NAMES_SHOWN)
 
-    return {"Classes": listed("classes")} | (
-        {} if release.input else {"Signals": listed("signals")}
-    )
+    return {"Classes": named("classes")} | ({} if release.input else {"Signals": named("signals")})
 
 
 def stage_share(share: float) -> str:
@@ -121,11 +191,13 @@ def stage(release: ReleaseShown) -> str:
     return f"{release.stage + 1} of {len(shares)} ({', '.join(shares)})"
 
 
-def verdict(vehicle: VehicleShown) -> str:
-    """Write one vehicle's verdict; empty if it has none yet."""
-    if vehicle.is_good and vehicle.is_unchecked:
-        return "unchecked"
-    return "" if vehicle.is_good is None else "passed" if vehicle.is_good else "failed"
+def verdict(vehicle: VehicleShown) -> State | None:
+    """Return one vehicle's verdict; None if it has none yet."""
+    if vehicle.is_good is None:
+        return None
+    if not vehicle.is_good:
+        return State("failed", "bad")
+    return State("unchecked", "warning") if vehicle.is_unchecked else State("passed", "good")
 
 
 def rule(release: ReleaseStory) -> str:

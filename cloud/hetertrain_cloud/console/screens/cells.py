@@ -4,51 +4,21 @@ from __future__ import annotations
 
 from functools import partial
 
-from hetertrain.text import first_of
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.request import Route
-from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import card
 from hetertrain_cloud.console.list_screen import Action, Column, Columns, List
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import View
-from hetertrain_cloud.schemas.fleet import CellShown, GatewayShown
+from hetertrain_cloud.schemas.fleet import CellShown
 from hetertrain_cloud.text import depot_text
-
-TONES = {"serving": "good", "draining": "warning", "lost": "bad", "faulty": "bad"}
-
-
-def status(cell: CellShown) -> dict[str, str]:
-    """Say how a cell is."""
-    down = [each.job for each in cell.gateways if not each.is_up]
-    depot, text = cell.depot, depot_text.state(cell)
-    unconfirmed = depot_text.not_confirmed(depot_text.pressing(depot)) if depot else []
-    notes = (
-        "depot" if cell.is_depot else "",
-        "drained by an operator" if cell.is_to_drain else "",
-        "shut down" if cell.state == "drained" and not cell.is_up else "",
-        f"no gateway for {', '.join(down)}" if down and cell.is_up and not cell.is_depot else "",
-        depot.problem if depot else "",
-        first_of(unconfirmed, depot_text.NAMED_MAX, "; "),
-    )
-    tone = "warning" if unconfirmed and text in ("serving", "offline") else TONES.get(text, "quiet")
-    return {"text": text, "tone": tone, "note": "; ".join(filter(None, notes))}
-
-
-def backlog(cell: CellShown | GatewayShown) -> str:
-    """Say what a cell still has to deliver."""
-    if isinstance(cell, CellShown) and cell.depot and cell.depot.backlog_updates is None:
-        return depot_text.unknown_backlog(cell.depot)
-    num, num_bytes = cell.backlog_updates, cell.backlog_bytes or 0
-    return f"{words.many(num, 'update')}, {words.size(num_bytes)}" if num else "empty"
-
 
 COLUMNS: Columns[CellShown] = (
     Column("Shard", lambda cell: node_cell(cell.name), "link"),
-    Column("Status", status, "pill"),
+    Column("Status", depot_text.state, "pill"),
     Column("Address", lambda cell: f"{cell.host}:{cell.port}", "code", phone=False),
     Column("Sessions", lambda each: each.sessions, "number"),
-    Column("Backlog", backlog),
+    Column("Backlog", depot_text.backlog),
     Column("Last seen", lambda cell: "now" if cell.is_up else cell.seen_at, "ago"),
 )
 

@@ -1,8 +1,9 @@
-"""Compare: the curves of several jobs, their best versions, and their parameters."""
+"""Compare: the best versions of several jobs, their curves, and their parameters."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import groupby
 from operator import itemgetter
 
 from hetertrain.url_paths import url_path
@@ -33,6 +34,7 @@ from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text.description import State
 from hetertrain_cloud.text.job_text import has_poor_coverage
 
 JOBS = 200
@@ -40,6 +42,7 @@ JOBS_MAX = len(COLOURS)
 """There is a colour for each."""
 COLUMNS: Columns[Mapping[str, object]] = (
     Column("Job", itemgetter("job"), "link"),
+    Column("Result", itemgetter("result"), "pill"),
     Column("Headline metric", itemgetter("title")),
     Column("Best", itemgetter("best"), "link"),
     Column("Coverage", itemgetter("coverage"), "link", phone=False),
@@ -59,7 +62,15 @@ def best_rows(
     """
     ranked = [(j, j.headline) for j in jobs if j.headline and j.headline.name in j.best_metrics]
     ranked.sort(key=lambda pair: _rank(*pair))
-    return [_best_row(job, headline, reached.get(job.name)) for job, headline in ranked]
+    rows = []
+    for _, group in groupby(ranked, key=lambda pair: _rank(*pair)[:2]):
+        rivals = list(group)
+        first = [job.name for job, of in rivals if _rank(job, of) == _rank(*rivals[0])]
+        winner = State("tied" if first[1:] else "winner", "good") if rivals[1:] else None
+        for job, headline in rivals:
+            result = {"result": winner if job.name in first else None}
+            rows.append(_best_row(job, headline, reached.get(job.name)) | result)
+    return rows
 
 
 def _rank(job: JobShown, headline: HeadlineShown) -> tuple[str, str, bool, float]:
@@ -130,10 +141,10 @@ class Compare:
             tag("p", text, "muted")
         self._missing = Region(self._show_missing)
         self._notices = Region(evaluations.show_notices, "stack")
-        self._grid = Region(self._make_charts, "grid")
-        self._cut = tag("p", "A triangle marks values beyond the edge of its chart.", "note")
         with card("Best versions", "card-flush"):
             self._table = Table("The best of each job", COLUMNS, key=itemgetter("key"))
+        self._grid = Region(self._make_charts, "grid")
+        self._cut = tag("p", "A triangle marks values beyond the edge of its chart.", "note")
         self._parameters = ParametersCard(view.api)
         await view.live(self._refresh, CURVE_SECONDS)
 

@@ -20,7 +20,16 @@ from hetertrain_cloud.console.charts import (
     bars,
     by_metric,
 )
-from hetertrain_cloud.console.elements import Region, card, empty, facts, link, stats, tag
+from hetertrain_cloud.console.elements import (
+    Region,
+    card,
+    empty,
+    facts,
+    link,
+    state_pill,
+    stats,
+    tag,
+)
 from hetertrain_cloud.console.forms import Field
 from hetertrain_cloud.console.list_screen import Column, Columns, Table, buttons
 from hetertrain_cloud.console.screens.alerts import Findings, job_findings, show_findings
@@ -31,7 +40,6 @@ from hetertrain_cloud.console.screens.jobs import (
     job_tabs,
     rollback_of,
     show_status,
-    state_pill,
     status,
     synchronisation,
     traffic,
@@ -44,8 +52,7 @@ from hetertrain_cloud.console.spread_card import SpreadCard
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.schemas.evaluations import EvaluationShown
 from hetertrain_cloud.schemas.jobs import JobShown, PartShown
-from hetertrain_cloud.text import figure_text
-from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text import figure_text, job_text
 from hetertrain_cloud.text.recording_text import recording_rows, span_facts
 from hetertrain_cloud.text.split_text import split_rows
 
@@ -214,7 +221,7 @@ async def build(view: View) -> None:
     async def refresh() -> None:
         job = await view.api.send(routes.show_job(name))
         live = job.live
-        state.show(state_word(job))
+        state.show(job_text.state(job))
         orders.show(job, key=(job.state, job.wanted, job.can_continue, job.releases_in_use))
         waits.show(status(job))
         restarts.show(job.restarts)
@@ -257,6 +264,8 @@ async def build(view: View) -> None:
     actions = job_actions(view, refresh)
     with view.head(name):
         state = Region(state_pill, name="span")
+        if view.may("jobs:write"):
+            link("Copy", to("/new-job", copy=name), "button")
         orders = Region[JobShown](lambda job: buttons(actions, job, name), "row")
     job_tabs(view, name)
     waits = Region(show_status)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from nicegui.element import Element
@@ -22,7 +22,7 @@ from hetertrain_cloud.console.elements import (
     tag,
     with_code,
 )
-from hetertrain_cloud.console.forms import Dialog, Field, focus_faulty
+from hetertrain_cloud.console.forms import Dialog, Field, focus_faulty, unlisted
 from hetertrain_cloud.console.screens.jobs import is_training
 from hetertrain_cloud.console.specification import (
     BASICS,
@@ -34,6 +34,7 @@ from hetertrain_cloud.console.specification import (
     entries_of,
     form_of,
     line_of,
+    merged,
     names_in,
     read_entries,
     read_toml,
@@ -44,8 +45,8 @@ from hetertrain_cloud.console.specification import (
 )
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.option_kinds import Applies, Section
-from hetertrain_cloud.schemas.job_specification import JobSpecification
-from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.schemas.jobs import JobShown
+from hetertrain_cloud.text import job_text
 
 KINDS = {
     "choice": "select",
@@ -55,6 +56,8 @@ KINDS = {
     "pairs": "textarea",
 }
 STATE_PHRASES = {"completed": "has completed", "failed": "has failed", "silent": "does not respond"}
+JOBS = 200
+"""So many are offered to be copied. Any other has the action on its page."""
 FORM, TOML = "Form", "TOML"
 CODE = ("task", "package", "initial_model")
 """The options that name a job's code, and only work together."""
@@ -103,8 +106,8 @@ class SpecificationForm:
         self._is_new = is_new
         self._source = specification
         """What the fields were last filled from."""
-        self.template: Specification = {}
-        """The options of the job whose code was chosen."""
+        self.template = specification
+        """The options that the user's changes are made to."""
         self._fields: dict[str, Field] = {}
         entries = entries_of(specification, form.options)
         self._folds: dict[Section, Element] = {}
@@ -145,18 +148,27 @@ class SpecificationForm:
 
         Return False if the form has errors, which it then shows.
         """
+        options = {name: job[name] for name in job if name not in NOT_COPIED}
+        return self.rebase(without_defaults(options, self._form.options), replaced=CODE)
+
+    def rebase(self, template: Specification, replaced: Collection[str] = ()) -> bool:
+        """Put the user's changes on top of other options, of which those in ``replaced`` win.
+
+        Return False if the form has errors, which it then shows.
+        """
         written, errors = self.read()
         self.complain(errors)
         if errors:
             return False
         options = self._form.options
-        now, before = entries_of(written, options), entries_of(self.template, options)
-        changed = {name.partition(".")[0] for name in now if now[name] != before[name]} - {*CODE}
-        own = {name: value for name, value in written.items() if name in changed}
-        self.template = without_defaults({n: job[n] for n in job if n not in NOT_COPIED}, options)
-        if isinstance(own.get("parameters"), dict):
-            own["parameters"] = self.template.get("parameters", {}) | own["parameters"]
-        self._fill(self.template | own)
+        before = with_types(
+            read_entries(entries_of(self.template, options), options)[0], self.template
+        )
+        own, before = (
+            {n: each[n] for n in each if n not in replaced} for each in (written, before)
+        )
+        self.template = template
+        self._fill(merged(before, own, template))
         return True
 
     def _fill(self, specification: Specification) -> None:
@@ -257,44 +269,57 @@ def section(title: str, text: str) -> Any:
         return tag("div", "", "stack")
 
 
-def code_field(
-    uploaded: Mapping[str, JobSpecification], use: Callable[[Specification], bool]
+def copy_field(
+    jobs: Mapping[str, JobShown], total: int, chosen: str, use: Callable[[Specification], bool]
 ) -> None:
-    """Offer the code that was uploaded for other jobs; ``use`` takes the chosen job's options."""
-    chosen = ""
+    """Offer some of ``total`` jobs to be copied; ``use`` takes the chosen job's options."""
 
     def choose(job: str) -> None:
         nonlocal chosen
-        if use(as_sent(uploaded[job]) if job in uploaded else {}):
+        if use(as_sent(jobs[job].specification) if job in jobs else {}):
             chosen = job
         else:
             field.set(chosen)
             field.complain("Fix the highlighted fields first.")
 
-    options = [(job, f"Uploaded for {job} ({each.task})") for job, each in uploaded.items()]
-    hint = "Uploaded code comes with its job's initial model, parameters and other options."
-    with section("Code", "To sign and upload new code, run `hetertrain job create --task`."):
+    options = [
+        (name, f"{name} ({job.specification.task or 'no task'})") for name, job in jobs.items()
+    ]
+    hint = "A copy has that job's code, initial model and options, but none of its versions."
+    with section("Copy", "To sign and upload new code, run `hetertrain job create --task`."):
         field = Field(
-            "Code to train",
+            "Job to copy",
+            chosen,
             kind="select",
-            options=[("", "A task installed on the vehicles"), *options],
-            hint=hint if uploaded else "No code has been uploaded yet.",
+            options=[("", "None"), *options, *unlisted(total - len(jobs))],
+            hint=hint if jobs else "There is no job yet.",
             on_value=choose,
         )
+
+
+async def read_jobs(view: View, wanted: str) -> tuple[dict[str, JobShown], int]:
+    """Return the first jobs by name, always with a ``wanted`` one, and how many jobs there are."""
+    page = await view.api.send(routes.list_jobs(sort="state", limit=JOBS))
+    jobs = {job.name: job for job in page.items}
+    if wanted and wanted not in jobs:
+        jobs[wanted] = await view.api.send(routes.show_job(wanted))
+    return jobs, page.total
 
 
 async def build_new(view: View) -> None:
     """Make the screen of a new job."""
     form = await form_of(view.api)
-    code = await view.api.send(routes.list_uploaded_code())
-    uploaded = {each.job: each.specification for each in code}
+    copied = view.query.get("copy", "")
+    jobs, total = await read_jobs(view, copied)
     crumbs(("Jobs", "/jobs"), here="new")
     view.head("New job")
     with section("Name", "You can't change the name later."), tag("div", "", "form"):
         hint = "Letters, digits, dots, dashes and underscores."
         name = Field("Name of the job", required=True, hint=hint, example="driving")
-    code_field(uploaded, lambda job: written.use(job))  # noqa: PLW0108  # made below the field
+    copy_field(jobs, total, copied, lambda job: written.use(job))  # noqa: PLW0108  # below
     written = SpecificationForm(form, {})
+    if copied:
+        written.use(as_sent(jobs[copied].specification))
 
     async def create(*, is_started: bool) -> None:
         specification, errors = written.read()
@@ -353,7 +378,7 @@ async def build_edit(view: View) -> None:
         text = "Changes take effect as soon as you save them; each option says how."
     elif not job.can_continue:
         text = "Its privacy plan has ended, so it cannot train again."
-    callout(f"This job {STATE_PHRASES.get(job.state) or f'is {state_word(job)}'}.", text)
+    callout(f"This job {STATE_PHRASES.get(job.state) or f'is {job_text.state(job).text}'}.", text)
     kept = without_defaults(as_sent(job.specification), form.options)
     written = SpecificationForm(form, kept, is_running=is_running, is_new=False)
 
@@ -362,6 +387,12 @@ async def build_edit(view: View) -> None:
         specification, errors = written.read()
         if errors:
             refuse(view, written, errors)
+            return
+        # A start or a stop also makes a new revision, but only other options are a conflict.
+        seen, job = job, await view.api.send(routes.show_job(name))
+        if job.specification != seen.specification:
+            written.rebase(without_defaults(as_sent(job.specification), form.options))
+            view.say(meanwhile(seen, job), is_bad=True)
             return
         try:
             request = routes.change_job(name, body=specification)
@@ -374,7 +405,8 @@ async def build_edit(view: View) -> None:
             view.go(path)
 
         if warnings := saved.model_warnings:
-            job = saved  # The form stays open if the dialog is cancelled, and needs the revision.
+            job = saved  # The form stays open if the dialog is cancelled.
+            written.template = specification
             text = " ".join(map(words.sentence, warnings))
             view.confirm(f"{name} is saved, but check its task", text, "Go to the job", go_on)
         else:
@@ -383,6 +415,16 @@ async def build_edit(view: View) -> None:
     with tag("div", "", "row"):
         button("Save", save, "button-primary")
         link("Cancel", to(path), "button")
+
+
+def meanwhile(seen: JobShown, now: JobShown) -> str:
+    """Say which options somebody else has changed since the user saw a job."""
+    old, new = as_sent(seen.specification), as_sent(now.specification)
+    changed = ", ".join(name for name in new if new[name] != old.get(name))
+    return (
+        f"Somebody else has changed {changed}. The form now has your changes on top of theirs: "
+        "check it, and save again."
+    )
 
 
 def refuse(
@@ -398,7 +440,7 @@ def refuse(
     if problem is None or problem.errors:
         view.say("Fix the highlighted fields.", is_bad=True)
     elif problem.code == "changed_meanwhile":
-        view.say("Somebody else has changed this job. Reload the page first.", is_bad=True)
+        view.say("Somebody else has just changed this job. Save again.", is_bad=True)
     elif problem.code == "model_unsuitable":  # Too long to read in passing.
         with Dialog(view, "This model cannot train privately") as dialog:
             tag("p", words.sentence(problem.detail))

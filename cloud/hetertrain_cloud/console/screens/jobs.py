@@ -8,22 +8,12 @@ from functools import partial
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import evaluations, words
-from hetertrain_cloud.console.elements import Stat, Tone, callout, card, link, pill, tag
+from hetertrain_cloud.console.elements import Stat, callout, card, link, tag
 from hetertrain_cloud.console.list_screen import Action, Column, Columns, List
 from hetertrain_cloud.console.view import Screen, View, link_cell, tabs, to
 from hetertrain_cloud.schemas.jobs import JobLive, JobShown
-from hetertrain_cloud.text import figure_text, release_text
-from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text import figure_text, job_text, release_text
 
-TONES: dict[str, Tone] = {
-    "running": "good",
-    "starting": "busy",
-    "paused": "quiet",
-    "stopped": "quiet",
-    "completed": "good",
-    "failed": "bad",
-    "silent": "bad",
-}
 AT_WORK = ("updates", "flush")
 """What a job waits for while it merges, by the API's codes."""
 AT_REST = ("job_paused", "job_stopped")
@@ -34,11 +24,6 @@ NOTHING = (
     to("/new-job"),
     "Create a job",
 )
-
-
-def state_pill(state: str) -> None:
-    """Show a job's state in a word."""
-    pill(state, TONES.get(state, "quiet"))
 
 
 def is_training(job: JobShown) -> bool:
@@ -159,8 +144,7 @@ def vehicles_stat(job: JobShown) -> Stat:
 
 def figures(job: JobShown) -> list[Stat]:
     """Return the figures that matter most."""
-    missing = "unknown" if job.history_error else "none yet"
-    found = [("Version", missing if job.version is None else f"{job.version:,}", "")]
+    found = [("Version", job_text.version(job), "")]
     if job.history_error:
         return [*found, vehicles_stat(job)]
     found += evaluations.headline_stats(job)
@@ -210,15 +194,11 @@ def job_tabs(view: View, name: str) -> None:
 
 COLUMNS: Columns[JobShown] = (
     Column("Job", lambda job: link_cell("jobs", job.name), "link"),
-    Column(
-        "State",
-        lambda job: {"text": state_word(job), "tone": TONES.get(job.state, "quiet")},
-        "pill",
-    ),
+    Column("State", job_text.state, "pill"),
     Column("Status", lambda job: status(job)[0]),
     Column("Version", lambda each: each.version, "number"),
     Column("Latest metrics", latest_cell, "link"),
-    Column("Vehicles online", lambda job: f"{job.vehicles_online:,} of {job.vehicles_eligible:,}"),
+    Column("Vehicles online", job_text.vehicles_online),
 )
 
 

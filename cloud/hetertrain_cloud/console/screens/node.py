@@ -28,12 +28,12 @@ from hetertrain_cloud.console.elements import (
     link,
     moment,
     pill,
+    state_pill,
     tag,
     with_code,
 )
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Action, Column, Columns, List, buttons
-from hetertrain_cloud.console.rollout_card import VEHICLE_TONES
 from hetertrain_cloud.console.screens.node_work import NodeWork
 from hetertrain_cloud.console.screens.nodes import cell_cell, last_seen
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
@@ -48,7 +48,9 @@ from hetertrain_cloud.schemas.nodes import (
     NodeShown,
 )
 from hetertrain_cloud.schemas.pages import Page
-from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text import figure_text, node_text
+from hetertrain_cloud.text.description import State
+from hetertrain_cloud.text.release_text import VEHICLE_TONES
 
 HISTORY_SECONDS = 6.0
 WORK_SECONDS = 15.0
@@ -113,7 +115,7 @@ def status_tone(check: Check | None, *, is_training: bool) -> Tone:
     if check is not None and check.state == "waiting":
         return "quiet" if check.code == "job" else "busy"
     if is_training:
-        return "good"
+        return "warning" if check is not None and check.state == "failing" else "good"
     if check is not None and (check.code, check.state) == ("online", "unknown"):
         return "quiet"
     return "warning" if check is not None and check.code == "eligible" else "bad"
@@ -150,12 +152,12 @@ def show_warning(warning: str) -> None:
         callout("The node may still have access", words.sentence(warning), "warning")
 
 
-def show_state(shown: tuple[str, bool]) -> None:
+def show_state(shown: tuple[State, bool]) -> None:
     """Show whether the node is online, and its enrolment where that is not as usual."""
-    state, is_online = shown
-    pill("online" if is_online else "offline", "good" if is_online else "quiet")
-    if state != "active":
-        pill(state, words.NODE_TONES[state])
+    enrolment, is_online = shown
+    pill("online" if is_online else "offline", "good" if is_online else "away")
+    if enrolment.text != "active":
+        state_pill(enrolment)
 
 
 def way_to(cell: Mapping[str, str]) -> None:
@@ -182,8 +184,6 @@ def groups(node: NodeShown) -> dict[str, dict[str, Any]]:
     live = node.live
     found: dict[str, dict[str, Any]] = {}
     if live is not None:
-        updates, size = live.backlog_updates, words.size(live.backlog_bytes)
-        backlog = f"{words.many(updates, 'update')}, {size}" if updates else "empty"
         failed = words.many(live.train_failures or 0, "time")
         step, speed = words.duration(live.step_seconds or 0), live.goodput_bits_per_second
         to_job = partial(link, live.job, to(url_path("jobs", live.job)))
@@ -209,7 +209,7 @@ def groups(node: NodeShown) -> dict[str, dict[str, Any]]:
             "Bandwidth class": words.tier(live.tier),
             "Measured speed": speed is not None and words.rate(speed),
             "Updates sent": f"{live.updates:,}",
-            "Backlog": backlog,
+            "Backlog": node_text.backlog(live.backlog_updates, live.backlog_bytes),
             "Sent": words.size(live.bytes_up),
             "Received": words.size(live.bytes_down),
             "Received, by purpose": ", ".join(
@@ -335,7 +335,7 @@ class OneNode:
         with tag("div", "", "split"):
             with tag("div", "", "stack"):
                 self._warning = Region(show_warning, "stack")
-                with card("Training status"):
+                with card("Status" if is_gateway else "Training status"):
                     self._why = Region(show_explanation, "stack")
                 self._refused = Region(show_refusals, "stack")
                 work = NodeWork(view, self._name, is_gateway=is_gateway)
@@ -380,7 +380,7 @@ class OneNode:
         self._node = node = await self._view.api.send(routes.show_node(self._name))
         live = node.live
         is_online = bool(live and live.is_online)
-        self._state.show((node.state, is_online))
+        self._state.show((node_text.enrolment(node), is_online))
         self._buttons.show(node, key=(node.state, node.role))
         self._warning.show(node.warning)
         why = await self._view.api.send(routes.explain_node(self._name))

@@ -25,6 +25,7 @@ from hetertrain_cloud.console.view import Screen, View, link_cell, to
 from hetertrain_cloud.schemas.fleet import Fleet, Position
 from hetertrain_cloud.schemas.jobs import JobPage
 from hetertrain_cloud.schemas.nodes import NodeShown
+from hetertrain_cloud.text import node_text
 
 JOBS = 200
 COUNT_SECONDS = 5.0
@@ -45,7 +46,9 @@ FILTERS = (
 
 def work_shares(by_doing: Mapping[str, int]) -> None:
     """Show what nodes do, by how many."""
-    parts = [(words.label(doing), num, words.doing_tone(doing)) for doing, num in by_doing.items()]
+    parts = [
+        (words.label(doing), num, node_text.doing_tone(doing)) for doing, num in by_doing.items()
+    ]
     shares(parts, "Nodes by status")
 
 
@@ -59,28 +62,10 @@ def cell_cell(name: str) -> dict[str, str]:
     return {"text": "cloud"} if name == CLOUD_CELL else node_cell(name)
 
 
-def status(node: NodeShown) -> dict[str, Any]:
-    """Say what a node does, or why it does not take part."""
-    doing, live = node.doing, node.live
-    if node.state != "active":
-        return {"text": node.state, "tone": words.NODE_TONES[node.state]}
-    tone = words.doing_tone(doing)
-    why = (live and live.waiting_for) if doing != "offline" and tone != "good" else ""
-    if doing == "no_job" and live and (declined := live.refused_jobs):
-        why = "; ".join(f"declined {job}: {reason}" for job, reason in declined.items())
-    return {"text": words.label(doing), "tone": tone, "note": why}
-
-
 def last_seen(node: NodeShown) -> datetime | str | None:
     """Say when a node was heard last."""
     is_online = node.live and node.live.is_online
     return "now" if is_online else node.seen_at
-
-
-def version_of(node: NodeShown) -> int | None:
-    """Return the version that a node holds; None: it has none yet (-1), or was never heard."""
-    live = node.live
-    return live.version if live and live.version >= 0 else None
 
 
 def release_cell(node: NodeShown) -> dict[str, str] | None:
@@ -96,13 +81,13 @@ def release_cell(node: NodeShown) -> dict[str, str] | None:
 
 COLUMNS: Columns[NodeShown] = (
     Column("Node", lambda node: node_cell(node.name), "link", sort="name"),
-    Column("Status", status, "pill"),
+    Column("Status", node_text.state, "pill"),
     Column("Release", release_cell, "link"),
     Column("Bandwidth class", lambda node: node.live and node.live.tier),
     Column("Connected to", lambda node: node.live and cell_cell(node.live.cell), "link"),
     Column("Labels", lambda node: words.label_texts(node.labels), "labels", phone=False),
     Column("Software", lambda node: node.software, phone=False),
-    Column("Training version", version_of, "number", sort="version", phone=False),
+    Column("Training version", node_text.version, "number", sort="version", phone=False),
     Column(
         "Updates",
         lambda node: node.live and node.live.updates,
@@ -153,7 +138,7 @@ def places(found: Sequence[Position]) -> dict[str, tuple[str, list[dict[str, Any
     """Divide places by what nodes do, each with its colour."""
     groups: dict[str, tuple[str, list[dict[str, Any]]]] = {}
     for each in found:
-        colour = f"var(--fill-{words.doing_tone(each.doing)})"
+        colour = f"var(--fill-{node_text.doing_tone(each.doing)})"
         _, nodes = groups.setdefault(words.label(each.doing), (colour, []))
         place = [each.longitude, each.latitude]
         nodes.append({"name": each.node, "value": place, "href": to(url_path("nodes", each.node))})

@@ -15,7 +15,16 @@ from hetertrain_cloud.console.charts import (
     by_metric,
     online_over,
 )
-from hetertrain_cloud.console.elements import Region, card, empty, icon, link, stats, tag
+from hetertrain_cloud.console.elements import (
+    Region,
+    card,
+    empty,
+    icon,
+    link,
+    state_pill,
+    stats,
+    tag,
+)
 from hetertrain_cloud.console.models_card import ModelsCard
 from hetertrain_cloud.console.screens.alerts import (
     Findings,
@@ -27,7 +36,6 @@ from hetertrain_cloud.console.screens.jobs import (
     NOTHING,
     figures,
     show_status,
-    state_pill,
     status,
 )
 from hetertrain_cloud.console.screens.nodes import NOTHING as NO_NODE
@@ -38,8 +46,7 @@ from hetertrain_cloud.console.view import Screen, View, to
 from hetertrain_cloud.schemas.fleet import Fleet
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.system import AlertShown
-from hetertrain_cloud.text import figure_text
-from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text import figure_text, job_text
 
 JOBS = 20
 """More are on the screen of jobs."""
@@ -94,7 +101,7 @@ class JobCard:
         found = [each for each in job_findings(job) if (each.code, job.name) not in alerted]
         self._notices.show((found, evaluations.job_notices(job)))
         self.links.show(job)
-        self._state.show(state_word(job))
+        self._state.show(job_text.state(job))
         self._status.show(status(job))
         self._figures.show(figures(job))
         self._nodes.show(job.vehicles_by_doing)
@@ -111,7 +118,7 @@ class JobCard:
         rows = await quality.read_curve(self._view.api, job, CURVE_POINTS)
         if name := next(iter(figure_text.ordered(by_metric(rows, TIME), job.headline)), ""):
             self._metric.show(evaluations.metric_title(name, job.headline))
-            self._plot.draw(f"{name} of {job.name}", *quality.quality_chart(rows, name, TIME, job))
+        self._plot.draw(f"{name} of {job.name}", *quality.quality_chart(rows, name, TIME, job))
 
 
 def show_fleet(counts: Fleet) -> None:

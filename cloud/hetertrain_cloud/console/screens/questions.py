@@ -22,8 +22,8 @@ from hetertrain_cloud.console.elements import (
     card,
     facts,
     link,
-    pill,
     shares,
+    state_pill,
     stats,
     tag,
 )
@@ -39,7 +39,6 @@ from hetertrain_cloud.schemas.questions import (
 from hetertrain_cloud.text import evaluation_text, question_text
 from hetertrain_cloud.text.question_text import UNFINISHED
 
-TONES: dict[str, Tone] = {"done": "good", "failed": "bad", "cancelled": "quiet"}
 NUMBERS = {"epsilon": float, "hours": float, "bins": int, "rows_cap": int, "enough": int}
 NUMBERS |= {"vehicles_min": int, "seconds": float}
 ABOUT = {
@@ -61,16 +60,11 @@ def _name(question: QuestionListed) -> dict[str, str]:
     return {"text": question.name, "href": where, "note": note}
 
 
-def _state(question: QuestionListed) -> dict[str, str]:
-    state = question.state
-    return {"text": state, "tone": TONES.get(state, "busy"), "note": question.problem}
-
-
 COLUMNS: Columns[QuestionListed] = (
     Column("Query", _name, "link"),
-    Column("State", _state, "pill"),
+    Column("State", question_text.state, "pill"),
     Column("Replies", question_text.progress),
-    Column("ε", lambda question: f"{question.epsilon:.4g}" if question.epsilon else "no noise"),
+    Column("ε", question_text.epsilon),
     Column("Key holder", lambda each: each.key_holder, phone=False),
     Column("Created", lambda each: each.created_at, "ago"),
 )
@@ -223,16 +217,16 @@ def _read(fields: dict[str, Field]) -> dict[str, Any] | None:
 
 
 def _expected(question: QuestionPreview) -> None:
+    advice = words.sentence(question_text.against_noise(question), is_ours=True)
     if asked := question.evaluation:
         if question.is_swamped:
-            callout("Noise will swamp the result.", "Use more vehicles, or raise ε.", "warning")
+            callout("Noise will swamp the result.", advice, "warning")
         tag("p", evaluation_text.terms(asked))
         error = evaluation_text.expected(asked.expected)
         facts({f"Error with {question.enough:,} answers": error})
         tag("p", evaluation_text.ASSUMPTION, "note")
         return
     if any(column.swamped for column in question.expected):
-        advice = "Raise ε, or query more vehicles or fewer columns."
         what = "all but the counts" if question.is_swamped else "some statistics"
         callout(f"Noise will swamp {what}.", advice, "warning")
     if caveat := question_text.few_vehicles(question):
@@ -290,7 +284,7 @@ def _question(question: QuestionShown) -> None:
     state = question.state
     if question.problem:
         title = "There is no result." if state == "failed" else "The key holder is not responding."
-        callout(title, words.sentence(question.problem), TONES.get(state, "warning"))
+        callout(title, words.sentence(question.problem), "bad" if state == "failed" else "warning")
     for column in question.result or ():
         _column(question, column)
     asked = question.evaluation
@@ -302,7 +296,7 @@ def _question(question: QuestionShown) -> None:
         _replies(question)
         facts(
             {
-                "State": lambda: pill(state, TONES.get(state, "busy")),
+                "State": lambda: state_pill(question_text.state(question)),
                 "File": question.file,
                 "Evaluates": asked and partial(_subject_link, asked),
                 "Vehicles": question_text.audience(question),
@@ -366,6 +360,8 @@ def _column(question: QuestionShown, column: ColumnFigures) -> None:
         stats(figures)
         if column.mean.value is not None:
             _histogram(column.histogram)
+        if note := question_text.shares_note(column):
+            tag("p", note, "note")
 
 
 def _histogram(bins: Sequence[Bin]) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import cast
 
 from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
 from hetertrain.ota.release import DISAGREEMENT
@@ -15,25 +14,24 @@ from hetertrain.ota.standing import Standing
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import parse
-from hetertrain_cloud.console import evaluations, field_card, words
+from hetertrain_cloud.console import evaluations, field_card, forms, words
 from hetertrain_cloud.console.alert_box import Details, Remedy, alert_box
 from hetertrain_cloud.console.elements import (
     Menu,
     Region,
-    Tone,
     button,
     callout,
     card,
     facts,
     link,
-    moment,
     pill,
+    state_pill,
     tag,
 )
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.group_table import show_groups
 from hetertrain_cloud.console.list_screen import Column, Columns, List, Table
-from hetertrain_cloud.console.rollout_card import VEHICLE_TONES, RolloutCard
+from hetertrain_cloud.console.rollout_card import RolloutCard
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.versions import privacy_facts, share_cell
 from hetertrain_cloud.console.shadow_card import show_comparisons
@@ -48,46 +46,15 @@ from hetertrain_cloud.schemas.releases import (
 )
 from hetertrain_cloud.schemas.versions import Group
 from hetertrain_cloud.text import field_text, figure_text, release_text
-from hetertrain_cloud.text.input_text import input_facts
+from hetertrain_cloud.text.description import by_heading
 from hetertrain_cloud.text.job_text import coverage_text
 
 SECONDS = 5.0
-TONES: dict[str, Tone] = {
-    Phase.EXPORTING: "busy",
-    Phase.UNSIGNED: "warning",
-    Phase.WAITING_FOR_APPROVAL: "warning",
-    Phase.SHADOW: "busy",
-    Phase.ROLLING_OUT: "busy",
-    Phase.COMPLETE: "good",
-    Phase.TAKEN_BACK: "bad",
-    Phase.FAILED: "bad",
-}
-
-
-def state_cell(release: ReleaseShown) -> dict[str, str]:
-    """Return a release's state in a word."""
-    state = release.state
-    if release_text.is_replaced(release):
-        return {"text": release_text.state_text(release), "tone": "quiet"}
-    if state == Phase.COMPLETE and release.field.state == "decayed":
-        return {"text": "degraded", "tone": "warning"}
-    if release.unfit:
-        return {"text": f"{words.label(state)}, {release.unfit:,} unfit", "tone": "warning"}
-    if state == Phase.COMPLETE and release.unchecked and not release_text.num_passed(release):
-        return {"text": "complete, unchecked", "tone": "warning" if release.watch else "quiet"}
-    return {"text": words.label(state), "tone": TONES.get(state, "quiet")}
-
-
-def noted_state_cell(release: ReleaseShown) -> dict[str, str]:
-    """Return a release's state, with a note if one of its files is not verified."""
-    note = {"note": f"a file is {release_text.UNVERIFIED}"} if release.export_caveat else {}
-    return state_cell(release) | note
 
 
 def show_state(release: ReleaseShown) -> None:
     """Show a release's state in a word, and whether one of its files is not verified."""
-    cell = state_cell(release)
-    pill(cell["text"], cast(Tone, cell["tone"]))
+    state_pill(release_text.state(release))
     if release.export_caveat:
         pill(release_text.UNVERIFIED, "warning")
 
@@ -110,6 +77,13 @@ def production_cell(release: ReleaseShown) -> dict[str, str] | None:
     return {"text": "no figure yet"} if release.state in OFFERED else None
 
 
+def job_cell(release: ReleaseShown) -> dict[str, str]:
+    """Link to the job that has trained a release, if that still exists."""
+    if release.is_job_deleted:
+        return {"text": release.job, "note": "deleted"}
+    return link_cell("jobs", release.job)
+
+
 def offer_cell(release: ReleaseShown) -> dict[str, str] | None:
     """Say which vehicles a release is offered to now."""
     if release.state not in (Phase.SHADOW, *OFFERED) or release_text.is_replaced(release):
@@ -121,27 +95,11 @@ def offer_cell(release: ReleaseShown) -> dict[str, str] | None:
     return {"text": words.many(release.num_vehicles, "vehicle"), "note": note}
 
 
-def vehicle_cell(vehicle: VehicleShown) -> dict[str, str]:
-    """Return a release's state in a vehicle. It is not good while the vehicle has no result."""
-    if vehicle.is_unfit:
-        return {"text": f"{words.label(vehicle.state)}, unfit", "tone": "warning"}
-    is_open = vehicle.state == Standing.IN_USE and vehicle.is_good is None
-    tone = "busy" if is_open else VEHICLE_TONES.get(vehicle.state, "quiet")
-    return {"text": words.label(vehicle.state), "tone": tone}
-
-
-def verdict_cell(vehicle: VehicleShown) -> dict[str, str] | None:
-    """Return a vehicle's verdict, if it has one."""
-    text = release_text.verdict(vehicle)
-    return {"text": text, "tone": VERDICT_TONES[text]} if text else None
-
-
-VERDICT_TONES = {"passed": "good", "unchecked": "warning", "failed": "bad"}
 COLUMNS: Columns[ReleaseShown] = (
     Column("Release", lambda each: link_cell("releases", each.name), "link"),
-    Column("State", noted_state_cell, "pill"),
+    Column("State", release_text.state, "pill"),
     Column("In production", production_cell, "figure"),
-    Column("Job", lambda each: link_cell("jobs", each.job), "link"),
+    Column("Job", job_cell, "link"),
     Column("Version", lambda each: each.version, "number"),
     Column("Offered to", offer_cell, "link"),
     Column("Passed", release_text.num_passed, "number"),
@@ -152,8 +110,8 @@ COLUMNS: Columns[ReleaseShown] = (
 VEHICLES: Columns[VehicleShown] = (
     Column("Vehicle", lambda each: node_cell(each.name), "link"),
     Column("Recent value", recent_text),
-    Column("State", vehicle_cell, "pill"),
-    Column("Result", verdict_cell, "pill"),
+    Column("State", release_text.vehicle_state, "pill"),
+    Column("Result", release_text.verdict, "pill"),
     Column("Ratio", release_text.vehicle_ratio),
     Column("Reason", lambda each: each.why),
     Column("Reports", lambda each: each.reports, "number"),
@@ -245,7 +203,8 @@ async def take_back(view: View, changed: Callable[[], Awaitable[object]], name: 
         reason = Field("Reason", required=True)
 
     async def do() -> None:
-        if await view.succeeds(routes.take_back_release(name, body={"reason": str(reason.value)})):
+        request = routes.take_back_release(name, body={"reason": str(reason.value)})
+        if await forms.send(view, {"reason": reason}, request) is not None:
             dialog.close()
             await changed()
 
@@ -379,30 +338,23 @@ def show_held_out(origin: Origin) -> None:
 
 def show_facts(release: ReleaseStory) -> None:
     """Show what a release is, and who answers for it."""
-    job, version = release.job, release.version
-    origin, address = release.origin, to(url_path("jobs", job, "versions", version))
-    parent, package = origin.parent, origin.package
-    facts(
-        {
-            "Trained by": lambda: link(f"{job}, version {version:,}", address),
-            "Model name": release.model,
-            "Initial weights": parent and (lambda: link(parent, to(url_path("releases", parent)))),
-            **input_facts(release.input),
-            **release_text.interface_facts(release),
-            "Download": "; ".join(map(figure_text.download, origin.downloads)),
-            "Rule": release.watch or release_text.NO_RULE,
-            "Created": lambda: moment(release.created_at, ago=False),
-            "Created by": release.created_by,
-            "Signed by": release.publisher or "nobody yet",
-            "Promoted by": origin.promotion.by if origin.promotion else "",
-            "Retried by": origin.retry.by if origin.retry else "",
-            "Approved by": release.approved_by or "",
-            **privacy_facts(origin.privacy),
-            "Parameters": ", ".join(words.label_texts(origin.parameters)),
-            "Package": package and (lambda: tag("code", package)),
-            "Digest as evaluated": lambda: tag("code", origin.digest),
-        }
-    )
+    origin, model = release.origin, by_heading(release_text.model_facts(release))
+    shown: dict[str, object] = {
+        **model,
+        **by_heading(release_text.file_facts(release)),
+        "Rule": release_text.rule(release),
+        **by_heading(release_text.people_facts(release)),
+        **privacy_facts(origin.privacy),
+        "Digest as evaluated": partial(tag, "code", origin.digest),
+    }
+    if not release.is_job_deleted:
+        address = to(url_path("jobs", release.job, "versions", release.version))
+        shown["Model"] = partial(link, model["Model"], address)
+    if origin.parent:
+        shown["Began from"] = partial(link, origin.parent, to(url_path("releases", origin.parent)))
+    if origin.package:
+        shown["Package"] = partial(tag, "code", origin.package)
+    facts(shown)
 
 
 def groups_of(stored: Mapping[str, Mapping[str, object]]) -> list[Group]:
@@ -428,7 +380,7 @@ async def build_one(view: View) -> None:
 
     async def refresh() -> None:
         now = await view.api.send(routes.show_release(name))
-        head.show(now, key=(now.state, noted_state_cell(now)))
+        head.show(now, key=(now.state, release_text.state(now)))
         news.show(now, key=_news_key(now))
         notes = [*release_text.canary_notes(now)]
         compared.show(now, key=(now.shadow, now.canary, now.origin.promotion, notes))
@@ -436,7 +388,7 @@ async def build_one(view: View) -> None:
         accepted = (f"accepted {release_text.accepted(each)}" for each in now.origin.accepted)
         warnings.show([*accepted, *now.warnings])
         held_out.show(now.origin, key=now.revision)  # The export and a measurement change it.
-        terms = now.origin, now.labels, now.watch, now.input, now.model
+        terms = now.origin, now.labels, now.watch, now.input, now.model, now.is_job_deleted
         about.show(now, key=(terms, now.publisher, now.approved_by))
         await field.refresh(now)
         await vehicles.refresh()

@@ -40,6 +40,7 @@ PAGES = {
     "release_waiting": ("Review the release", "releases:read"),
     "nodes_pending": ("Review the nodes", "claims:read"),
     "nodes_unseen": ("Check the vehicles", "nodes:read"),
+    "gateway_offline": ("Check the gateway", "nodes:read"),
     "gateways_unseen": ("Check the gateways", "nodes:read"),
     "depot_needs_attention": ("Check the depot", "nodes:read"),
     "claim_expiring": ("Review the enrolment tokens", "claims:read"),

@@ -19,6 +19,7 @@ from hetertrain_cloud.console.elements import (
     link,
     moment,
     pill,
+    state_pill,
     stats,
     switch,
     tag,
@@ -32,7 +33,7 @@ from hetertrain_cloud.console.list_screen import (
     List,
     buttons,
 )
-from hetertrain_cloud.console.screens.jobs import job_tabs, rollback_of, state_pill
+from hetertrain_cloud.console.screens.jobs import job_tabs, rollback_of
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.questions import new_evaluation
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
@@ -46,8 +47,8 @@ from hetertrain_cloud.schemas.versions import (
     VersionShown,
     VersionWithContributions,
 )
-from hetertrain_cloud.text import figure_text
-from hetertrain_cloud.text.job_text import coverage_text, state_word
+from hetertrain_cloud.text import figure_text, job_text
+from hetertrain_cloud.text.job_text import coverage_text
 
 SECONDS = 5.0
 KEPT, ALL = "Kept", "All versions"
@@ -211,7 +212,7 @@ async def build(view: View) -> None:
         nonlocal job
         job = await view.api.send(routes.show_job(name))
         actions.newest, actions.can_continue = job.version, job.can_continue
-        state.show(state_word(job))
+        state.show(job_text.state(job))
         rollback.show(rollback_of(job))
         await versions.refresh()
 
@@ -388,10 +389,10 @@ def origin(job: str, version: VersionWithContributions) -> dict[str, Any]:
 
 async def build_one(view: View) -> None:
     """Make the screen of one version."""
-    name, number = view.path["name"], int(view.path["version"])
+    name = view.path["name"]
     job, versions = url_path("jobs", name), url_path("jobs", name, "versions")
-    version = await view.api.send(routes.show_version(name, number))
-    contributions = by_weight(version.contributions)
+    version = await view.api.send(routes.show_version(name, view.path["version"]))
+    number, contributions = version.version, by_weight(version.contributions)
     crumbs(("Jobs", "/jobs"), (name, job), ("versions", versions), here=f"{number:,}")
 
     def show_actions(shown: tuple[VersionShown, bool]) -> None:
@@ -439,9 +440,9 @@ async def build_one(view: View) -> None:
             facts(origin(name, version))
         with card("Share by staleness"):
             plot = Plot(("Not known", "Nothing was merged, or its weights were not recorded."))
-            if by_lag := share_by_lag(contributions):
-                shown = bars(by_lag, "versions behind", "percent of the version")
-                plot.draw("share of the version by staleness", shown)
+            by_lag = share_by_lag(contributions)
+            shown = bars(by_lag, "versions behind", "percent of the version") if by_lag else {}
+            plot.draw("share of the version by staleness", shown)
 
     async def read(cursor: str, **_: object) -> Page[Contribution]:
         start = int(cursor or 0)

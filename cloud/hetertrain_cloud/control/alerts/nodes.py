@@ -25,6 +25,8 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.fleet import EXPIRING
 
 UNSEEN, GATEWAY_UNSEEN = timedelta(seconds=RECIPE.schedule.fleet_seconds), timedelta(hours=24)
+RESTART = timedelta(minutes=1)
+"""A gateway may be gone for this long before its vehicles count as cut off."""
 PARKED = timedelta(days=3)
 """A whole fleet may be parked for this long, as over a long weekend."""
 
@@ -55,10 +57,19 @@ def _nodes(
     is_expiring = (Node.state == "active") & (Node.expires_at < now + EXPIRING)
     is_outdated = (Node.state == "active") & Node.software.in_(OUTDATED)
     is_gateway = Node.role == GATEWAY_ROLE
-    depots = transaction.scalars(select(Cell).where(Cell.is_depot)).all()
-    in_depots = {name for each in depots for name in cells.gateway_names(each)}
-    # A depot may be offline for days, and runs most of its gateways only on demand.
-    unseen_depots = unseen(Node.name.in_([each.name for each in depots]), UNSEEN) if depots else ()
+    shards = transaction.scalars(select(Cell)).all()
+    of_depots = [each.name for each in shards if each.is_depot]
+    in_shards = {each.name for each in shards}
+    # Without the broker, every gateway is silent.
+    silent = () if plane.live.broker_error else unseen(is_gateway, RESTART)
+    needed = [name for name in silent if name not in in_shards and counts.cells.get(name)]
+    for name in needed:
+        who = many(counts.cells[name].total(), "vehicle depends", "vehicles depend")
+        text = f"The gateway {name} is offline, and {who} on it."
+        since = transaction.get_one(Node, name).seen_at
+        yield raised("gateway_offline", text, name=name, since=since)
+    # A depot may be offline for days.
+    unseen_depots = unseen(Node.name.in_(of_depots), UNSEEN) if of_depots else ()
     states = plane.live.states()
     skipping = (s.node for s in states if s.skipped_batches)
     damaged = (s.node for s in states if s.failure and Code.PACKAGE_DAMAGED in reasons_of(s))
@@ -84,7 +95,9 @@ def _nodes(
             f"active vehicles have not been seen for {UNSEEN.days} days",
         ),
         "gateways_unseen": (
-            sorted({*unseen(is_gateway, GATEWAY_UNSEEN)} - in_depots | {*unseen_depots}),
+            sorted(
+                {*unseen(is_gateway, GATEWAY_UNSEEN)} - {*needed, *of_depots} | {*unseen_depots}
+            ),
             "active gateway has not been seen for 24 hours",
             "active gateways have not been seen for 24 hours",
         ),

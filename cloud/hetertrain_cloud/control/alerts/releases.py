@@ -85,7 +85,7 @@ def _releases(transaction: Transaction, heard: Heard, now: datetime) -> Iterator
             if release.stages and not _has_successor(transaction, release):
                 result = aftermath(transaction, release, heard)
                 text = f"{name} was rolled back: {release.reason}. Now {result}."
-                summary = f"{name} was rolled back, and now {result}."
+                summary = f"{name} was rolled back, and {result}."
                 yield raised("release_taken_back", text, name=name, since=since, summary=summary)
         elif release.state_at < now - UNSIGNED:
             waits = "a signature" if release.state == Phase.UNSIGNED else "approval"

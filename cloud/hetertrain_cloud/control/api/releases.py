@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query, Request
-from pydantic import Base64Bytes, Field
+from pydantic import Base64Bytes, Field, field_validator
 
 from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.release import without_interface
@@ -17,6 +17,7 @@ from hetertrain_cloud.control.ota import (
     in_use,
     measurements,
     release_view,
+    shadows,
     signing,
 )
 from hetertrain_cloud.control.ota import releases as rules
@@ -52,6 +53,13 @@ class WhyBack(Body):
     """Why a release is rolled back."""
 
     reason: LongLine = Field(description="for the audit trail")
+
+    @field_validator("reason")
+    @classmethod
+    def _check_reason(cls, reason: str) -> str:
+        if not reason.strip():
+            raise ValueError("give a reason, which the release keeps")
+        return reason.strip()
 
 
 class NewPublishers(Body):
@@ -176,6 +184,7 @@ def take_back_release(
     def take_back(change: Change) -> Release:
         release = change.find(Release, name)
         rules.take_back(change, release, f"{caller.name}: {body.reason}")
+        shadows.keep(change.transaction, release)
         return release
 
     return _story(plane, plane.stores.change_urgently(caller.name, take_back))

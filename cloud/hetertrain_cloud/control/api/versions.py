@@ -119,7 +119,9 @@ def show_milestones(
         Query(ge=-1, lt=1 << 62, description="only changes after this version, such as `until`"),
     ] = -1,
 ) -> Milestones:
-    """Show which of a job's versions were released, and where its parameters changed."""
+    """Show which of a job's versions were released, where its parameters changed, and where it
+    was rolled back.
+    """
     may = "releases:read" in caller.rights
     return version_view.milestones(plane.stores, name, after, with_releases=may)
 

@@ -4,8 +4,8 @@ What must hold is checked in the order in which one thing causes the next. The f
 check that fails is the answer, with what to do about it::
 
     enrolled → certificate → software → broker → labels of a job → job runs → aggregator responds
-        → online → set to such a job → knows that it runs → rules allow it → trainer → model
-        → takes part
+        → online → set to such a job → its gateway serves → knows that the job runs
+        → rules allow it → trainer → model → takes part
 
 What lies behind a check that fails cannot be known, or does not matter yet.
 """
@@ -43,7 +43,7 @@ from hetertrain_cloud.schemas.nodes import CheckState
 from hetertrain_cloud.text import depot_text
 
 JOBS_NAMED_MAX = 3
-NEED_DEPOT = ("online", "assigned", "ordered", "model", "taking_part")
+NEED_DEPOT = ("online", "assigned", "gateway", "ordered", "model", "taking_part")
 """The checks that a depot's problem can make fail."""
 PHRASES = {
     ("IsCharging", "false"): "the vehicle is not charging",
@@ -102,6 +102,12 @@ class Case:
         return self.node.role != GATEWAY_ROLE or (said is not None and "; " in said.doing)
 
     @property
+    def gateway(self) -> str:
+        """The gateway that the node sends its updates to; empty: it sends them to the cloud."""
+        said = self.said
+        return "" if said is None or said.cell in (topics.CLOUD_CELL, said.node) else said.cell
+
+    @property
     def is_training(self) -> bool:
         """Whether the node trains right now; of a gateway, whether it collects."""
         said = self.said
@@ -153,6 +159,8 @@ def explain(case: Case) -> Explanation:
     for code, (title, look) in CHECKS.items():
         if code in ("eligible", "trainer") and not case.has_own_work:
             continue
+        if code == "gateway" and not case.gateway:
+            continue
         if summary:
             checks.append(Check(code, title, "unknown", "not checked yet"))
             continue
@@ -163,7 +171,7 @@ def explain(case: Case) -> Explanation:
         found = _with_depot(case.depot, found) if code in NEED_DEPOT else found
         summary = f"{found.detail.rstrip(' .:')}."  # What others say in it may end in any way.
         checks.append(Check(code, title, found.state, summary, found.advice, found.link))
-    if summary and case.is_training:
+    if summary and case.is_training and case.node.role != GATEWAY_ROLE:
         summary = f"The node still trains, but: {summary}"
     return Explanation(case.is_training, summary or checks[-1].detail, checks)
 
@@ -303,6 +311,7 @@ def _online(case: Case) -> str | Fault:
         return f"last report {ago} ago" + (f", through gateway {seen.via}" if seen.via else "")
     if seen.via and (said.is_online or not case.live.is_online(seen.via)):
         text = f"The node's last report came through its gateway {seen.via}, {ago} ago"
+        text += ". That gateway is offline" * (not case.live.is_online(seen.via))
         return Fault(
             text, f"check gateway {seen.via} first; then {advice}", url_path("nodes", seen.via)
         )
@@ -350,6 +359,17 @@ def _assigned(case: Case) -> str | Fault:
     text = f"The node is set to job {job.name}, which needs {_lack(job, case.node)}"
     advice = f"give the node the label, or set `job` to one of {names} in its settings"
     return Fault(text, advice, url_path("nodes", case.node.name))
+
+
+def _gateway(case: Case) -> str | Fault:
+    name, job, link = case.gateway, _said(case).job, url_path("nodes", case.gateway)
+    if case.live.serves(name, job) or case.live.status(job, name):
+        return name
+    if (seen := case.live.node(name)) is not None and case.live.is_online(name):
+        text = f"The node works on job {job}, but its gateway {name} serves job {seen.state.job}"
+        return Fault(text, "give both the same job, or set another `cell` on the node", link)
+    text = f"The node's gateway {name} is offline, so its work does not reach the cloud"
+    return Fault(text, f"start gateway {name}, or set another `cell` on the node", link)
 
 
 def _ordered(case: Case) -> str | Fault:
@@ -418,11 +438,7 @@ def _model(case: Case) -> str | Fault:
         newest = f" of {status.version}" if status else ""
         return f"version {said.version}{newest}" if said.version >= 0 else ""
     which = "the newest version" if is_private_vehicle(said) else "its first model"
-    text, cell = f"The node is waiting for {which}", said.cell
-    is_direct = cell in (topics.CLOUD_CELL, said.node)
-    if not (is_direct or case.live.serves(cell, said.job) or case.live.status(said.job, cell)):
-        text += f", but {cell}, its gateway, does not respond"
-        return Fault(text, "start the gateway", url_path("nodes", cell))
+    text = f"The node is waiting for {which}"
     return Fault(text, "wait: on a slow link a model takes minutes", None, "waiting")
 
 
@@ -477,6 +493,7 @@ CHECKS: dict[str, tuple[str, Callable[[Case], str | Fault]]] = {
     "aggregator": ("The job's aggregator is responding", _aggregator),
     "online": ("The node is online", _online),
     "assigned": ("The node is assigned to a job that accepts it", _assigned),
+    "gateway": ("Its gateway serves the job", _gateway),
     "ordered": ("The node knows that the job runs", _ordered),
     "eligible": ("Rules and budgets allow training", _eligible),
     "trainer": ("The trainer is running", _trainer),

@@ -3,6 +3,9 @@ every page, so that all figures agree.
 
 A node counts while its enrolment is active. It is online while heartbeats come. It is on the job
 that its newest heartbeat names, and eligible for every job whose labels it has.
+
+A shard or a depot is one node, although it enrols a further gateway for each job. Such a gateway
+counts only among the nodes of its job, where it stands for its shard.
 """
 
 from __future__ import annotations
@@ -17,8 +20,9 @@ from threading import Lock
 from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
-from sqlalchemy import ColumnElement, SQLColumnExpression, Text, cast, func, select, true
+from sqlalchemy import ColumnElement, Select, SQLColumnExpression, Text, cast, func, select, true
 from sqlalchemy.orm import Session as Transaction
+from sqlalchemy.orm import aliased
 
 from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN, NOT_ELIGIBLE, RECORDING_JOBS_MAX
 from hetertrain.core.private import PrivateState
@@ -27,7 +31,7 @@ from hetertrain.core.software import UNKNOWN
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.db.tables import Job, Node
+from hetertrain_cloud.control.db.tables import Cell, Job, Node
 from hetertrain_cloud.control.nodes.events import LINK_CLOSED, OFFLINE
 from hetertrain_cloud.control.nodes.live import LiveFleet, Seen
 from hetertrain_cloud.control.nodes.share import Holders, count_shares
@@ -62,6 +66,14 @@ def _software() -> ColumnElement[str]:
     return func.coalesce(Node.software, UNKNOWN)
 
 
+def is_shards_gateway() -> ColumnElement[bool]:
+    """Return the condition that a node is a shard's gateway for one job: it has the shard's key."""
+    shard = aliased(Node)
+    keys = select(shard.public_key).join(Cell, Cell.name == shard.name)
+    has_key = (Node.role == GATEWAY_ROLE) & Node.public_key.in_(keys)
+    return has_key & Node.name.not_in(select(Cell.name))
+
+
 class NodeFilter(BaseModel):
     """Which nodes are asked for: all that is given must hold."""
 
@@ -90,7 +102,11 @@ class NodeFilter(BaseModel):
     )
     tier: Word | None = Field(None, description="its bandwidth class, by its newest heartbeat")
     cell: Word | None = Field(None, description="its cell, by its newest heartbeat")
-    job: Word | None = Field(None, description="its job, by its newest heartbeat")
+    job: Word | None = Field(
+        None,
+        description="its job, by its newest heartbeat; only then is a shard's gateway for that job "
+        "among the nodes",
+    )
     is_online: bool | None = None
     held_by: LongLine | None = Field(
         None,
@@ -118,7 +134,8 @@ class NodeFilter(BaseModel):
             (self.software, _software() == self.software),
             (self.expires_within_days, Node.expires_at < now + days),
         ]
-        return [condition for given, condition in asked if given is not None]
+        found = [condition for given, condition in asked if given is not None]
+        return found if self.job else [*found, ~is_shards_gateway()]
 
     def matches(self, seen: Seen | None, is_online: bool, doing: str) -> bool:
         """Tell whether a node's newest heartbeat is what is asked for."""
@@ -240,7 +257,7 @@ class Counts:
 
     def add(self, found: Found) -> None:
         """Count a node with the columns of a census."""
-        (_, state, role, is_expiring, labels, software, is_of_month), seen, is_online, doing = found
+        (_, state, role, is_expiring, labels, software, _), seen, is_online, doing = found
         self.by_enrolment[role, state] += 1
         if state != "active":
             self.online_not_active += is_online
@@ -268,16 +285,32 @@ class Counts:
         self.overhead += is_online and Code.OVERHEAD in (said.reasons or ())
         self.by_tier[said.tier] += 1
         self.cells[said.cell][doing] += 1
-        self.bytes_up += said.bytes_up
-        self.bytes_down += said.bytes_down
-        # The last heartbeat of a parked vehicle may count an earlier month.
-        if said.month_bytes and (is_online or is_of_month):
-            self.month_bytes += said.month_bytes
-            self.month_nodes += 1
+        self.month_nodes += self.add_traffic(found)
         if doing == NOT_ELIGIBLE:
             self.not_eligible[seen.held_by] += 1
         elif doing == LINK_CLOSED:
             self.links_closed[seen.held_by] += 1
+
+    def add_traffic(self, found: Found) -> bool:
+        """Count only a node's bytes, and tell whether it has reported some in this month."""
+        (_, state, *_, is_of_month), seen, is_online, _ = found
+        if seen is None or state != "active":
+            return False
+        said = seen.state
+        self.bytes_up += said.bytes_up
+        self.bytes_down += said.bytes_down
+        # The last heartbeat of a parked vehicle may count an earlier month.
+        month_bytes = (said.month_bytes or 0) if is_online or is_of_month else 0
+        self.month_bytes += month_bytes
+        return bool(month_bytes)
+
+
+def _counted(now: datetime) -> tuple[SQLColumnExpression[Any], ...]:
+    """Return the columns that ``Counts.add`` reads after a node's name."""
+    is_expiring = Node.expires_at < now + EXPIRING
+    month = now.replace(day=1, hour=0, minute=0, second=0, microsecond=0)
+    labels = cast(Node.labels, Text)
+    return Node.state, Node.role, is_expiring, labels, _software(), Node.seen_at >= month
 
 
 def recording_status(seen: Seen | None, job: Job) -> str:
@@ -400,7 +433,12 @@ class Fleet:
     ) -> list[Found]:
         """Return the nodes that match, with these columns. This is the query."""
         query = select(Node.name, *columns).where(*wanted.conditions(now), *where)
-        query = query if order is None else query.order_by(order)
+        return self._heard(transaction, query if order is None else query.order_by(order), wanted)
+
+    def _heard(
+        self, transaction: Transaction, query: Select[*tuple[Any, ...]], wanted: NodeFilter
+    ) -> list[Found]:
+        """Join the rows of a query with the nodes' heartbeats, and keep those that match."""
         rows = transaction.connection().execute(query).all()  # Without the cost of objects.
         found: list[Found] = []
         takes_all = not wanted.is_about_heartbeats
@@ -419,8 +457,9 @@ class Fleet:
         if wanted == NodeFilter(job=wanted.job):
             return self.census(now).job(wanted.job or "")
         counts = Counts()
-        for found in self._all(wanted, now):
-            counts.add(found)
+        with self._database.read() as transaction:
+            for found in self.find(transaction, wanted, now, *_counted(now)):
+                counts.add(found)
         return counts
 
     def census(self, now: datetime) -> Census:
@@ -433,27 +472,21 @@ class Fleet:
     def _count_all(self, now: datetime) -> Census:
         began = self._live.clock()
         total, by_job = Counts(), defaultdict[str, Counts](Counts)
-        everyone = self._all(NodeFilter(), now)
+        with self._database.read() as transaction:
+            everyone = self._heard(transaction, select(Node.name, *_counted(now)), NodeFilter())
+            of_shards = set(transaction.scalars(select(Node.name).where(is_shards_gateway())))
+            shares = count_shares(transaction, now)
         for found in everyone:
-            total.add(found)
-            (_, seen, _, _) = found
+            (row, seen, _, _) = found
+            (total.add_traffic if row[0] in of_shards else total.add)(found)
             if seen is not None:
                 by_job[seen.state.job].add(found)
         total.online_not_active += len(set(self._live.online()) - {row[0] for row, *_ in everyone})
         label_sets = [(json.loads(text), num) for text, num in total.label_sets.items()]
-        with self._database.read() as transaction:
-            shares = count_shares(transaction, now)
         ended = self._live.clock()
         seconds = min(CENSUS_SECONDS_MAX, (ended - began) / CENSUS_SHARE)
         until = ended + seconds if len(everyone) >= LARGE else ended
         return Census(total, by_job, label_sets, until, shares)
-
-    def _all(self, wanted: NodeFilter, now: datetime) -> list[Found]:
-        is_expiring = Node.expires_at < now + EXPIRING
-        columns = (Node.state, Node.role, is_expiring, cast(Node.labels, Text), _software())
-        month = now.replace(day=1, hour=0, minute=0, second=0, microsecond=0)
-        with self._database.read() as transaction:
-            return self.find(transaction, wanted, now, *columns, Node.seen_at >= month)
 
     def page(
         self, transaction: Transaction, wanted: NodeQuery, now: datetime

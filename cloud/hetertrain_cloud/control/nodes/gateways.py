@@ -27,17 +27,18 @@ def gateway_page(
     with stores.database.read() as transaction:
         rows = transaction.scalars(query.limit(limit + 1)).all()
         depots = transaction.execute(select(Cell.name, Cell.jobs).where(Cell.is_depot)).all()
-    in_depots = {gateway_name(name, job) for name, jobs in depots for job in (NO_JOB, *jobs)}
+    depot_of = {gateway_name(name, job): name for name, jobs in depots for job in (NO_JOB, *jobs)}
     gateways, next_cursor = page_of(rows, limit, lambda node: node.name)
     cells = fleet.census(stores.now()).total.cells
     items = [
-        _gateway(live, node, most(cells.get(node.name, Counter())), in_depots) for node in gateways
+        _gateway(live, node, most(cells.get(node.name, Counter())), depot_of.get(node.name))
+        for node in gateways
     ]
     return Page(items=items, next_cursor=next_cursor)
 
 
 def _gateway(
-    live: LiveFleet, node: Node, members: dict[str, int], in_depots: set[str]
+    live: LiveFleet, node: Node, members: dict[str, int], depot: str | None
 ) -> GatewayShown:
     ((seen, is_online),) = live.presence([node.name])
     said = None if seen is None else seen.state
@@ -45,7 +46,8 @@ def _gateway(
     return GatewayShown.model_validate(
         {name: getattr(said, name, None) for name in GatewayShown.model_fields}
         | {"name": node.name, "state": node.state, "seen_at": node.seen_at}
-        | {"is_online": is_online, "members": members, "is_in_depot": node.name in in_depots}
+        | {"is_online": is_online, "members": members, "is_in_depot": depot is not None}
+        | {"is_dormant": not is_online and depot is not None and live.is_online(depot)}
         | {"waiting_for": None if said is None else reworded(said.waiting_for)}
         | {"has_own_broker": live.has_own_broker(node.name)}
         | {"local": status and status.local, "cell_bytes_up": status and status.uplink_bytes}

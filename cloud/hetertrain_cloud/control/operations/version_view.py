@@ -31,6 +31,7 @@ from hetertrain_cloud.schemas.versions import (
     ParameterChange,
     ReleasedVersion,
     ResultShown,
+    Rollback,
     VersionShown,
     VersionWithContributions,
 )
@@ -91,7 +92,7 @@ def details(stores: Stores, name: str, version: int) -> VersionWithContributions
 
 
 def milestones(stores: Stores, name: str, after: int, *, with_releases: bool) -> Milestones:
-    """List a job's signed releases, and its changes of parameters ``after`` a version."""
+    """List a job's signed releases, and its changes and rollbacks ``after`` a version."""
     job = stores.database.find(Job, name)
     history = JobResults(stores, job)
     with stores.database.read() as transaction:
@@ -102,13 +103,24 @@ def milestones(stores: Stores, name: str, after: int, *, with_releases: bool) ->
     measured = {each.version: each for each in measurements(history, rows)}
     until = max(after, history.newest() or -1)
     changes = list(filter(None, map(_change, history.parameter_changes(after, until))))
+    rollbacks = history.rollbacks(after, until)
     return Milestones(
         releases=[ReleasedVersion.of(r, measurement=measured.get(r.version)) for r in listed],
         num_releases=len(signed),
         changes=changes[-MILESTONES_MAX:],
         num_changes=len(changes),
+        rollbacks=[
+            Rollback(**_place(row), rolled_back_to=row["rolled_back_to"])
+            for row in rollbacks[-MILESTONES_MAX:]
+        ],
+        num_rollbacks=len(rollbacks),
         until=until,
     )
+
+
+def _place(row: dict[str, Any]) -> dict[str, Any]:
+    received = (row["traffic"] or {}).get("uplink_bytes", 0)
+    return {name: row[name] for name in ("version", "elapsed_seconds")} | {"uplink_bytes": received}
 
 
 def _change(row: dict[str, Any]) -> ParameterChange | None:
@@ -119,9 +131,7 @@ def _change(row: dict[str, Any]) -> ParameterChange | None:
     if old == new:  # Only their order differs.
         return None
     return ParameterChange(
-        version=row["version"],
-        elapsed_seconds=row["elapsed_seconds"],
-        uplink_bytes=(row["traffic"] or {}).get("uplink_bytes", 0),
+        **_place(row),
         before={name: value for name, value in old.items() if new.get(name) != value},
         after={name: value for name, value in new.items() if old.get(name) != value},
     )

@@ -139,7 +139,10 @@ def _running(states: dict[str, str], taken_back: str, *, is_ahead: bool) -> tupl
         name for name, state in states.items() if state in (Standing.IN_USE, Standing.DAMAGED)
     ]
     if others := [name for name in active if name != taken_back]:
-        return "vehicle runs", "vehicles run", f" {others[0]}"
+        newest_first = list(states)
+        is_later = newest_first.index(others[0]) < newest_first.index(taken_back)
+        how = "moved on" if is_later else "returned"
+        return "vehicle has", "vehicles have", f" {how} to {others[0]}"
     if states[taken_back] in PRESENT:
         return "vehicle waits", "vehicles wait", f" to switch from {taken_back}"
     if is_ahead:

@@ -24,7 +24,7 @@ from hetertrain.ota.standing import Standing
 from hetertrain_cloud.control.db.database import Database, find
 from hetertrain_cloud.control.db.pages import page_of
 from hetertrain_cloud.control.db.problems import conflict
-from hetertrain_cloud.control.db.tables import FieldSample, Node, Release, ReleaseVerdict
+from hetertrain_cloud.control.db.tables import FieldSample, Job, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import cautions, disagreements, in_use, shadows, verdicts
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.confirmation import unconfirmed_vehicles
@@ -130,6 +130,8 @@ def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
     if not field.vehicles:
         query = select(FieldSample).where(FieldSample.release == release.name)
         last = transaction.scalar(query.order_by(FieldSample.at.desc()).limit(1))
+    own_job = select(Job.name).where(Job.name == release.job, Job.created_at <= release.created_at)
+    shown["is_job_deleted"] = transaction.scalar(own_job) is None
     caveat = release.origin.export_caveat
     return shown | {"field": field, "last_field": last and _sample(last), "export_caveat": caveat}
 

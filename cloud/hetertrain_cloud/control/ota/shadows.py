@@ -1,7 +1,7 @@
 """How a release compares with the model that it replaces, as a shadow and in its canary period.
 
-Both are computed from the vehicles' records when somebody asks. A promotion and a retirement store
-them in the release's origin, without vehicles' names.
+Both are computed from the vehicles' records when somebody asks. A promotion, a rollback and a
+retirement store them in the release's origin, without vehicles' names.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from hetertrain.ota.release import WatchRule
 from hetertrain.ota.rollout_state import Fleet
 from hetertrain.ota.shadow import Paired, Reference
 from hetertrain.ota.stage_tally import WORSE_SHARE_MAX, is_excused
-from hetertrain_cloud.control.db.tables import Release, ReleaseVerdict
+from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import disagreements, verdicts
 from hetertrain_cloud.control.ota.field import by_label
 from hetertrain_cloud.control.ota.releases import active_vehicles, rollout_of
@@ -44,8 +44,26 @@ _DIRECTIONS: dict[int, Direction] = {1: "min", -1: "max"}
 
 def status_of(transaction: Transaction, release: Release) -> ShadowStatus | None:
     """Return a release's comparison as a shadow; None if it has never been one."""
-    if (kept := release.origin.shadow) is not None:
-        return ShadowStatus.model_validate(kept)
+    is_final = release.origin.promotion is not None or release.tally is not None
+    kept = release.origin.shadow
+    return _fuller(kept, None if is_final and kept else _present_shadow(transaction, release))
+
+
+def canary_of(transaction: Transaction, release: Release) -> ShadowStatus | None:
+    """Return the comparison of the canary periods so far; None if there is none."""
+    return _fuller(release.origin.canary, _present_canary(transaction, release))
+
+
+def _fuller(kept: Json | None, present: ShadowStatus | None) -> ShadowStatus | None:
+    """Prefer the comparison that names vehicles, unless a rollback has taken some out of it."""
+    if kept is None:
+        return present
+    stored = ShadowStatus.model_validate(kept)
+    is_whole = present and present.vehicles + present.failing >= stored.vehicles + stored.failing
+    return present if is_whole else stored
+
+
+def _present_shadow(transaction: Transaction, release: Release) -> ShadowStatus | None:
     if release.shadow_frame is None:
         return None
     fleet = _fleet_of(transaction, release)
@@ -66,10 +84,7 @@ def status_of(transaction: Transaction, release: Release) -> ShadowStatus | None
     return status.model_copy(update={"is_open": release.state == Phase.SHADOW})
 
 
-def canary_of(transaction: Transaction, release: Release) -> ShadowStatus | None:
-    """Return the comparison of the canary periods so far; None if there is none."""
-    if (kept := release.origin.canary) is not None:
-        return ShadowStatus.model_validate(kept)
+def _present_canary(transaction: Transaction, release: Release) -> ShadowStatus | None:
     if not release.watch or release.frame is None or release.tally is not None:
         return None
     rule, fleet = WatchRule.parse(release.watch), _fleet_of(transaction, release)
@@ -90,7 +105,7 @@ def canary_of(transaction: Transaction, release: Release) -> ShadowStatus | None
 
 
 def keep(transaction: Transaction, release: Release) -> None:
-    """Store a release's comparisons, before its retirement deletes the vehicles' records."""
+    """Store a release's comparisons, before a rollback or its retirement changes the records."""
     found = {"shadow": status_of(transaction, release), "canary": canary_of(transaction, release)}
     kept = {name: each.to_store() for name, each in found.items() if each}
     release.origin = release.origin.changed(**kept)

@@ -41,7 +41,7 @@ from hetertrain_cloud.control.db.tables import AuditHead, Node
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.key_holders import KeyHolders, NamedKeyHolder
 from hetertrain_cloud.schemas.fields import Body, Labels, Name
-from hetertrain_cloud.text.question_text import UNFINISHED
+from hetertrain_cloud.text.question_text import EPSILON_MAX, UNFINISHED
 
 UNFINISHED_MAX, QUESTIONS_MAX = 8, 1000
 REASONS_MAX, OTHER_REASONS = 8, "other reasons"
@@ -75,7 +75,7 @@ class NewQuestion(Asking):
         ROWS_CAP, ge=1, le=ROWS_CAP_MAX, description="cap on the rows counted for one vehicle"
     )
     epsilon: float = Field(
-        gt=0, le=100, description="the ε that each vehicle spends, over all columns"
+        gt=0, le=EPSILON_MAX, description="the ε that each vehicle spends, over all columns"
     )
     delta: float = Field(DELTA, ge=DELTA_MIN, le=DELTA_MAX)
     key_holder: Name | None = Field(
@@ -98,8 +98,13 @@ class NewQuestion(Asking):
             self.definition()
         except ValueError as error:
             raise ValueError(explain(error)) from error
-        if not self.vehicles_min <= (self.enough or self.sample) <= self.sample:
-            raise ValueError("vehicles_min, enough and sample must not decrease in this order")
+        if (last := self.enough or self.sample) > self.sample:
+            raise ValueError(
+                f"it would wait for {last:,} answers, but asks {self.sample:,} vehicles"
+            )
+        if last < self.vehicles_min:
+            needed = f"a result needs at least {self.vehicles_min:,}"
+            raise ValueError(f"it would close after {last:,} answers, but {needed}")
         return self
 
     def definition(self) -> Definition:
@@ -176,10 +181,8 @@ def draft_any(
     if len(eligible) < needed:
         which = " with these labels" if wanted.labels else ""
         text = f"the fleet has {many(len(eligible), 'active vehicle')}{which}"
-        text += f", and the query needs {needed:,} answers"
-        raise conflict(
-            "too_few_vehicles", f"{text} ({'enough' if wanted.enough else 'vehicles_min'})"
-        )
+        aim = "closes only after" if wanted.enough else "has a result only with"
+        raise conflict("too_few_vehicles", f"{text}, and the query {aim} {needed:,} answers")
     nodes = shuffled(instance, eligible)[: wanted.sample]
     question = Question(
         name=name,

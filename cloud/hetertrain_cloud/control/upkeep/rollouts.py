@@ -230,6 +230,8 @@ class Rollouts:
                 release = change.find(Release, rollout.name)
                 if release.revision == self._revisions[release.name]:  # Else a user was first.
                     releases.apply(change, release, step)
+                    if release.state == Phase.TAKEN_BACK:
+                        shadows.keep(change.transaction, release)
         elif status.state != "ended" and (step.why_kept or status.kept):
             kept = step.why_kept and f"{step.reason}, but it stays: {step.why_kept}"
             # The same failures must not take it back once the season is over.

@@ -7,6 +7,7 @@ from dataclasses import asdict
 import pytest
 
 from hetertrain.core.results.evaluation import Result
+from hetertrain.ota.lifecycle import Phase
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import field_card, group_table, quality
 from hetertrain_cloud.console.client import ApiClient
@@ -16,7 +17,6 @@ from hetertrain_cloud.console.screens import (
     node,
     nodes,
     overview,
-    releases,
     remedies,
     versions,
 )
@@ -274,7 +274,7 @@ def test_a_job_that_was_stopped_on_purpose_is_no_error(bench, order):
     assert all(each["kind"] != "job" for each in client.get("/api/v1/alerts").json()["items"])
 
 
-@pytest.mark.parametrize("state", releases.TONES)
+@pytest.mark.parametrize("state", Phase)
 def test_a_release_without_a_field_error_says_so_in_every_state(state):
     release = {"state": state, "field": {"vehicles": 0, "state": "unknown"}}
     assert field_card.absence(parse(ReleaseShown, release), has_history=False)[0].startswith(

@@ -17,8 +17,11 @@ from hetertrain_cloud.console.view import View, to
 from hetertrain_cloud.schemas.claims import ClaimShown
 from hetertrain_cloud.schemas.fleet import Fleet, GatewayShown
 from hetertrain_cloud.schemas.nodes import NodeShown
+from hetertrain_cloud.schemas.questions import QuestionPreview
 from hetertrain_cloud.schemas.system import AlertShown, SettingShown
 from hetertrain_cloud.schemas.users import UserShown
+from hetertrain_cloud.text import node_text, question_text
+from hetertrain_cloud.text.description import State
 
 NOW = datetime.now(UTC)
 GATEWAY: dict[str, Any] = {
@@ -203,22 +206,32 @@ def test_a_gateway_at_work_is_shown_with_its_cell_and_what_it_waits_for() -> Non
         "href": "/console/nodes?cell=rsu-1&state=active",
         "note": "5 training, 1 blocked",
     }
-    assert gateways.status(gateway()) == {
-        "text": "collecting",
-        "tone": "good",
-        "note": "trains too; waiting for the cloud, out of reach for 40 s",
-    }
-    assert gateways.status(gateway(waiting_for="updates, 1/2 received"))["note"] == "trains too"
-    assert gateways.backlog(gateway()) == "1 update, 52 kB"
+    assert node_text.gateway_state(gateway()) == State(
+        "collecting", "good", "trains too; waiting for the cloud, out of reach for 40 s"
+    )
+    assert (
+        node_text.gateway_state(gateway(waiting_for="updates, 1/2 received")).note == "trains too"
+    )
+    assert node_text.gateway_backlog(gateway()) == "1 update, 52 kB"
     assert gateways.uplink(gateway()) == "t3, 48.0 Mbit/s"
-    assert gateways.version(gateway()) == "17, and 3 models of its own"
+    assert node_text.gateway_version(gateway()) == "17, and 3 models of its own"
 
 
 def test_a_gateway_that_was_never_heard_is_offline_and_has_no_figures() -> None:
     unheard = gateway(
         **dict.fromkeys(GATEWAY) | {"state": "active", "members": {}, "name": "rsu-1"}
     )
-    assert gateways.status(unheard)["text"] == "offline"
-    shown = (gateways.backlog(unheard), gateways.uplink(unheard), gateways.version(unheard))
+    assert node_text.gateway_state(unheard).text == "offline"
+    shown = (
+        node_text.gateway_backlog(unheard),
+        gateways.uplink(unheard),
+        node_text.gateway_version(unheard),
+    )
     assert shown == (None, None, None)
-    assert gateways.status(gateway(state="revoked"))["text"] == "revoked"
+    assert node_text.gateway_state(gateway(state="revoked")).text == "revoked"
+
+
+@pytest.mark.parametrize(("epsilon", "is_advised"), [(1, True), (question_text.EPSILON_MAX, False)])
+def test_more_epsilon_is_advised_only_below_its_maximum(epsilon: float, is_advised: bool) -> None:
+    query = parse(QuestionPreview, {"epsilon": epsilon, "columns": []})
+    assert ("raise ε" in question_text.against_noise(query)) == is_advised

@@ -19,7 +19,7 @@ from hetertrain_cloud.control.alerts.jobs import refusal_alerts
 from hetertrain_cloud.control.alerts.server import disk_alerts
 from hetertrain_cloud.control.db.tables import Claim
 from tests.support.cloud.alerts import NOW, ago, of_job
-from tests.support.cloud.control import Bench, control_plane, enrol
+from tests.support.cloud.control import Bench, control_plane, enrol, say
 
 TABLE: dict[str, tuple[dict[str, Any], list[str]]] = {
     "all is well": ({}, []),
@@ -187,3 +187,18 @@ def test_a_doctors_empty_message_raises_no_alert(frame, count):
     row = {"reason": f"frame_{refused.value.reason}", "detail": str(refused.value), "count": 2}
     history = Mock(refusals=lambda _: [row | {"node": "car-1", "at": NOW.timestamp()}])
     assert len([*refusal_alerts("fleet", history, NOW)]) == count
+
+
+def test_a_gateway_that_vehicles_need_may_restart_but_not_stay_away(bench: Bench) -> None:
+    def raised() -> list[tuple[str, str]]:
+        return [(a.code, a.name) for a in alerts.alerts(bench.plane) if "gateway" in a.code]
+
+    client = bench.client()
+    enrol(bench, client, ["needed", "spare"], role="edge")
+    enrol(bench, client, ["car"])
+    say(bench, "car", cell="needed")
+    assert raised() == []
+    bench.clock.move(days=2)
+    assert raised() == [("gateway_offline", "needed"), ("gateways_unseen", "spare")]
+    say(bench, "needed", role="edge")
+    assert raised() == [("gateways_unseen", "spare")]

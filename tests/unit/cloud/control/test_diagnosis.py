@@ -228,9 +228,13 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
     "joining": (says("joining", "the first model", version=-1), "model", "waiting", "first model"),
     "joining without a gateway": (
         says("joining", "the first model", version=-1, cell="rsu-7"),
-        "model",
+        "gateway",
         "failing",
-        "is waiting for its first model, but rsu-7, its gateway, does not respond.",
+        "The node's gateway rsu-7 is offline",
+    ),
+    "idle without its gateway": (
+        says("standby", "its next turn", cell="rsu-7"),
+        *("gateway", "failing", "The node's gateway rsu-7 is offline"),
     ),
     "flushing": (
         says("flushing", "sync 4: the flush of its progress"),
@@ -309,11 +313,11 @@ def test_of_a_node_that_is_at_work_every_check_holds(known: Case) -> None:
 
 
 def test_of_a_gateway_only_what_fits_it_is_checked() -> None:
-    own = {"eligible", "trainer"}
+    own = {"eligible", "trainer", "gateway"}
     for known in (gateway("collecting", "x"), case(role="edge")):
         assert {check.code for check in explain(known).checks} == CHECKS.keys() - own
     with_own_work = explain(gateway("collecting; trains too", "x"))
-    assert {check.code for check in with_own_work.checks} == set(CHECKS)
+    assert {check.code for check in with_own_work.checks} == CHECKS.keys() - {"gateway"}
 
 
 def test_what_will_stop_a_node_that_still_trains_is_named() -> None:

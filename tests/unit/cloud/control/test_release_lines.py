@@ -98,7 +98,7 @@ def test_a_release_that_no_vehicle_uses_says_so_in_each_command(cloud, capsys):
     compare(cloud, 0.8)
     cloud.say(1, *range(6), state="replaced", is_good=True)
     cloud.rollouts.advance()
-    assert shown(cloud, capsys, 1).startswith("Release slope-1: complete, unchecked, replaced")
+    assert shown(cloud, capsys, 1).startswith("Release slope-1: replaced\n")
     cloud.release(RULE, shadow=True)
     for name in ("slope-1", "slope-3"):
         _show_field(api_client(cloud.client), Namespace(name=name, json=False))

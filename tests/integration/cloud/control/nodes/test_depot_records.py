@@ -3,6 +3,7 @@
 import re
 import shutil
 from contextlib import nullcontext
+from dataclasses import asdict
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
@@ -21,7 +22,6 @@ from hetertrain.storage.files import write_whole
 from hetertrain.wire import cell_status, topics
 from hetertrain.wire.cell_status import HeldAssignments, ReportWanted
 from hetertrain_cloud.client.parsing import time_as_sent
-from hetertrain_cloud.console.screens import cells as screen
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
@@ -29,6 +29,7 @@ from hetertrain_cloud.operator import calls, publisher_commands
 from hetertrain_cloud.schemas.fleet import CellShown
 from hetertrain_cloud.server import depots
 from hetertrain_cloud.server.orders import Orders
+from hetertrain_cloud.text import depot_text
 from hetertrain_edge.cell import check_ins
 from hetertrain_edge.cell.settings import CellSettings
 from tests.support.builders import make_state, make_status
@@ -114,7 +115,7 @@ class Site(Cloud):
 
     def pill(self):
         text = self.client.get(f"{API}/cells/depot").text
-        return screen.status(CellShown.model_validate_json(text))
+        return asdict(depot_text.state(CellShown.model_validate_json(text)))
 
     @property
     def now(self):

@@ -251,7 +251,7 @@ def test_a_take_back_says_what_vehicles_run_now(cloud):
     cloud.say(1, 0, is_good=True)
     text = cloud.alerts()["release_taken_back"]
     assert "2 vehicles have no model" in text
-    assert "1 vehicle runs slope-1" in text
+    assert "1 vehicle has returned to slope-1" in text
     assert "1 vehicle has not yet confirmed the rollback of slope-2" in text
 
 

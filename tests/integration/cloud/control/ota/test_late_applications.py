@@ -63,7 +63,8 @@ def test_a_stage_finds_the_updated_cars_and_a_complete_release_counts_the_others
     assert (shown["state"], shown["unfit"], shown["worse"]) == ("complete", 3, 0)
     assert "3 vehicles (car-" in fleet.alerts()["release_unfit"]
     printed = run("release show slope-2").out
-    assert "complete, but 3 vehicles' applications cannot run it" in printed
+    assert "complete, 3 unfit" in printed
+    assert "3 vehicles' applications cannot run it" in printed
     assert "it adds the class hasty" in printed
     assert "complete, 3 unfit" in run("release list").out
     assert run("release vehicles slope-2").out.count("waiting, unfit") == 3

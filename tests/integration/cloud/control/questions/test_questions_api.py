@@ -234,7 +234,7 @@ def test_what_cannot_be_asked_is_refused_with_its_cause(fleet, monkeypatch):
         ({"columns": [column | {"low": 2000}]}, "must be below the upper"),
         ({"columns": [column, column | {"name": "Metres"}]}, "named twice"),
         ({"epsilon": 1e-9}, "raise epsilon"),
-        ({"enough": 30, "sample": 25}, "must not decrease"),
+        ({"enough": 30, "sample": 25}, "would wait for 30 answers, but asks 25 vehicles"),
         ({"labels": {"region": "south"}}, "3 active vehicles with these labels"),
         ({"key_holder": "nobody"}, "unknown key holder nobody"),
     ):

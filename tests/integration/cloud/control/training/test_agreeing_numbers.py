@@ -11,7 +11,8 @@ import pytest
 from hetertrain.cli import main
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.results.evaluation import Result
-from hetertrain_cloud.console.screens import compare, job, jobs, overview, versions
+from hetertrain.ota.field_error import Window
+from hetertrain_cloud.console.screens import compare, job, jobs, nodes, overview, releases, versions
 from hetertrain_cloud.console.view import Screen
 from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup
@@ -23,6 +24,7 @@ from tests.support.cloud.clients import api_client
 from tests.support.cloud.console import Visit, cells_of, visit
 from tests.support.cloud.control import TASK, Bench, enrol, say
 from tests.support.cloud.job_driver import make_versions
+from tests.support.cloud.rollouts import Cloud
 
 Printed = Callable[[str], str]
 CARS = ["car-0", "car-1", "car-2", "car-3"]
@@ -104,6 +106,32 @@ def test_a_vehicle_without_a_model_is_listed_without_a_version(
 
     listed = printed("node list")
     assert ("training 7" in listed, "training -1" in listed) == (True, False)
+
+
+def test_the_console_and_the_commands_give_each_resource_the_same_state(
+    bench: Bench, printed: Printed
+) -> None:
+    cloud = Cloud(bench, 3)
+    cloud.release("error <= 0.2 for 5s")
+    for value in (0.1, *[9.0] * 3):
+        window = Window(round(bench.clock.now().timestamp()) % 251, value, 0.001, 0.2).to_bytes()
+        cloud.say(1, 0, 1, 2, is_good=True, metrics={"error": value}, recent=window)
+        cloud.rollouts.advance()
+        bench.clock.move(hours=1)
+    start(bench)
+    assert cloud.client.post("/api/v1/jobs/fleet/pause").is_success
+    say(bench, "car-0", doing="training")
+    later = bench.plane.live.clock() + 3600
+    bench.plane.live.clock = lambda: later
+
+    assert table(bench, releases.SCREEN, "Releases")[0]["State"]["text"] == "complete, degraded"
+    assert table(bench, jobs.SCREEN, "Jobs")[0]["State"]["text"] == "pausing"
+    assert table(bench, nodes.SCREEN, "Nodes")[0]["Status"]["text"] == "offline"
+    for command in ("release list", "release show slope-1"):
+        assert "complete, degraded" in printed(command)
+    for command in ("job list", "job status fleet"):
+        assert "pausing" in printed(command)
+    assert "training" not in printed("node list")
 
 
 def test_the_split_shows_vehicles_that_work_on_another_job_than_their_assigned_one(

@@ -170,7 +170,7 @@ def test_a_new_job_takes_uploaded_code_with_its_options_and_keeps_what_was_typed
     async def create(page):
         page.fill("Name of the job", "second")
         page.fill("Max versions", "50")
-        page.fill("Code to train", "fleet")
+        page.fill("Job to copy", "fleet")
         await page.click("Create")
 
     visit(bench, job_form.NEW, create)

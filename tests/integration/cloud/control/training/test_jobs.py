@@ -18,11 +18,11 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Assignment, NodeState
 from hetertrain_cloud.client.parsing import parse
-from hetertrain_cloud.console.screens.nodes import status as node_status
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.jobs import order_to_nodes, wanted_jobs
 from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.store.checkpoints import OLDER, CheckpointStore, kept_versions, read_model
+from hetertrain_cloud.text import node_text
 from tests.support.builders import make_state, make_status, note_metrics, note_version, unmet_rule
 from tests.support.cloud.control import JOB, TASK, Bench, code, enrol, say
 from tests.support.nodes.assignments import choice, taken
@@ -116,7 +116,7 @@ def test_a_job_says_why_it_does_not_go_on(bench: Bench) -> None:
     assert second["text"].endswith("1 declines it: timm is missing")
     assert (
         "timm is missing"
-        in node_status(parse(NodeShown, client.get("/api/v1/nodes/car-2").json()))["note"]
+        in node_text.state(parse(NodeShown, client.get("/api/v1/nodes/car-2").json())).note
     )
     bench.plane.live.broker_error = "connection refused"
     assert waiting() == "broker_unreachable"
