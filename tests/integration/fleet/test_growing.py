@@ -108,6 +108,19 @@ def test_a_grown_job_begins_with_the_best_version_and_trains_on_a_vehicle(fleet)
     fleet.run("job", "stop", "second")
 
 
+def test_a_job_without_a_dry_run_trains_on_a_vehicle_from_a_downloaded_version(fleet):
+    package = fleet.json("job", "status", "first")["specification"]["package"]
+    (options := fleet.directory / "third.toml").write_text(f'package = "{package}"')
+    old = weight(fleet, "first", "best")
+
+    start = "--initial-model", str(fleet.directory / "first"), "--start"
+    fleet.run("job", "create", "third", str(options), *start)
+    wait_until(lambda: fleet.json("job", "status", "third")["version"], "a trained version")
+
+    torch.testing.assert_close(weight(fleet, "third", 0), old)
+    fleet.run("job", "stop", "third")
+
+
 def test_a_change_that_would_misread_the_model_names_the_remedy(fleet):
     change = "job", "change", "first"
     assert "--initial-model job:NAME" in refusal(fleet, *change, "--set", "classes=pqr")

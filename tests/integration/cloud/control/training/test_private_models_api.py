@@ -1,8 +1,10 @@
 """``job create`` examines a private job's model, and its aggregator learns what is frozen."""
 
 import pytest
+from safetensors.torch import save_model
 
 from hetertrain.ota.packages import digest_of
+from hetertrain.task import build_model
 from hetertrain_cloud.aggregator.initial_model import from_file
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.key_holders import KeyHolders
@@ -11,8 +13,10 @@ from hetertrain_cloud.operator.task_package import prepare
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.server.children import frozen_tensors
 from tests.support.cloud.control import code, control_plane
+from tests.support.cloud.releases import run
 from tests.support.tasks import frozen_tasks
 
+__all__ = ["run"]
 pytestmark = [pytest.mark.slow, pytest.mark.forks_tasks]
 FILE = frozen_tasks.__file__
 
@@ -58,6 +62,15 @@ def test_what_a_sample_has_shown_refuses_a_packaged_task(bench, tmp_path):
     refused = create(bench, packaged(bench, "Moving", tmp_path / "sample"))
     assert code(refused) == "model_unsuitable"
     assert "1.centre" in refused.text
+
+
+def test_it_also_refuses_a_task_that_starts_from_older_weights(bench, run, tmp_path):
+    (tmp_path / "sample").mkdir()
+    (tmp_path / "job.toml").write_text("[privacy]")
+    save_model(build_model(frozen_tasks.Moving(), None), weights := tmp_path / "weights")
+    flags = f"--sample {tmp_path}/sample --initial-model {weights} --publisher anna --skip-export"
+    ran = run(f"job create co2 {tmp_path}/job.toml --task {FILE}:Moving {flags}")
+    assert (ran.code, "model_unsuitable" in ran.err, "1.centre" in ran.err) == (11, True, True)
 
 
 def test_a_model_without_a_task_is_judged_by_its_tensors_names(bench):
