@@ -257,8 +257,8 @@ class JobOptions(BaseModel):
         False,
         Section.EVALUATION,
         jobs="plain",
-        description="nodes evaluate versions on their own held-out data; job create --task turns "
-        "it on unless the job's file sets it",
+        description="nodes evaluate versions on their own held-out data; unless you set it, it is "
+        "on with job create --task, and for a package whose initial model the cloud makes",
     )
     evaluation_seconds: Seconds = option(
         None,

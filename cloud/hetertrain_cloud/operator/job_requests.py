@@ -121,7 +121,7 @@ def _report_model(job: JobShown, made: Prepared | None) -> Conversion | None:
     conversion = job.conversion and Conversion(**as_sent(job.conversion))
     sys.stderr.writelines(f"{line}\n" for line in (conversion.lines() if conversion else ()))
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.model_warnings)
-    return conversion or (made and made.conversion)
+    return conversion or (made.conversion if made else None)
 
 
 def _accepted(a: argparse.Namespace) -> list[str]:

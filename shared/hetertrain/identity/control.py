@@ -165,7 +165,7 @@ class ControlClient:
                 _api_path(path),
                 params={k: str(v).encode(errors="replace").decode() for k, v in given.items()},
                 **json_request(body, headers),
-                **({"timeout": self._patient(work_seconds)} if work_seconds else {}),
+                timeout=self._patient(work_seconds) if work_seconds else httpx2.USE_CLIENT_DEFAULT,
             )
         except httpx2.HTTPError as error:
             raise _unreachable(self.url, error) from error

@@ -51,8 +51,16 @@ class Settled:
     warnings: tuple[str, ...] = ()
 
     def with_code(self, **options: str | None) -> Settled:
-        """Return it with another task or initial model."""
-        return replace(self, specification=self.specification.model_copy(update=options))
+        """Return it with the task and the initial model that the cloud has found.
+
+        A package whose model the cloud has made gets the default of ``job create --task``. Only
+        its nodes can evaluate it, and it would otherwise never have a best version.
+        """
+        wanted = self.specification
+        given = {name: getattr(wanted, name) for name in wanted.model_fields_set} | options
+        if wanted.package and not wanted.privacy and given["initial_model"] != wanted.initial_model:
+            given.setdefault("evaluate_on_nodes", True)
+        return replace(self, specification=JobSpecification.model_validate(given))
 
 
 def for_new_job(
@@ -158,7 +166,7 @@ def _build(stores: Stores, wanted: JobSpecification, source: Source | None) -> S
         InconclusiveError: the task may work on another machine.
         ProblemError: 422, it does not work, or the source does not fit.
     """
-    file = source and source.file
+    file = source.file if source else None
     # An aggregator that runs the task, and so evaluates in the cloud, loads the file by itself.
     converts = not runs_task(wanted, file) or wanted.package is not None
     metadata = {SOURCE_KEY: wanted.initial_model or ""}
@@ -182,7 +190,7 @@ def _build(stores: Stores, wanted: JobSpecification, source: Source | None) -> S
         raise _refusal(error, file, remedy) from error
     except (FrameError, TaskError) as error:
         raise ProblemError(422, "task_invalid", str(error)) from error
-    found = Settled(wanted, True, source and _weights_name(source), tried.conversion)
+    found = Settled(wanted, True, _weights_name(source) if source else None, tried.conversion)
     return found.with_code(task=wanted.task or tried.task, initial_model=digest)
 
 

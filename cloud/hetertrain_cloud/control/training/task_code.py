@@ -33,7 +33,7 @@ class TaskFolders:
     @property
     def sandbox(self) -> Sandbox | None:
         """The sandbox for a question that reads no other file; None: the task is installed."""
-        return self.code and Sandbox(code=self.code, reads=(), scratch=self.scratch)
+        return Sandbox(code=self.code, reads=(), scratch=self.scratch) if self.code else None
 
 
 @contextmanager

@@ -115,6 +115,12 @@ def test_a_package_alone_makes_a_job_and_repeating_the_request_changes_nothing(b
     assert (roles["1.running_mean"], roles["1.num_batches_tracked"]) == (Role.BUFFER, Role.INTEGER)
     assert (shown["specification"]["task"], model.headline) == ("style:Style", ("score", "max"))
     assert (shown["started_from"], shown["conversion"], shown["model_warnings"]) == (None, None, [])
+    assert [shown["specification"][n] for n in ("evaluate_on_nodes", "outliers")] == [
+        True,
+        "suspend",
+    ]
+    silent = backend.create("silent", package=package, evaluate_on_nodes=False).json()
+    assert not silent["specification"]["evaluate_on_nodes"]
     assert backend.create("fleet", package=package).json()["revision"] == shown["revision"]
     backend.client.post(f"{JOBS}/fleet/start")
     changed = backend.change("fleet", package=package, priority=3).json()

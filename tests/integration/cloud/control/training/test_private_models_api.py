@@ -64,7 +64,7 @@ def test_what_a_sample_has_shown_refuses_a_packaged_task(bench, tmp_path):
     assert "1.centre" in refused.text
 
 
-def test_it_also_refuses_a_task_that_starts_from_older_weights(bench, run, tmp_path):
+def test_it_also_refuses_a_task_that_starts_from_older_weights(run, tmp_path):
     (tmp_path / "sample").mkdir()
     (tmp_path / "job.toml").write_text("[privacy]")
     save_model(build_model(frozen_tasks.Moving(), None), weights := tmp_path / "weights")
