@@ -22,6 +22,7 @@ LATE_SECONDS = 2.5
 polling and decoding take up to a second of that."""
 FILE_BYTES_MAX = 1 << 20
 TEXT_CHARACTERS_MAX = 128
+NAME_CHARACTERS_MAX = 512
 LATITUDE = "Vehicle.CurrentLocation.Latitude"
 LONGITUDE = "Vehicle.CurrentLocation.Longitude"
 POSITION = frozenset((LATITUDE, LONGITUDE))
@@ -185,7 +186,7 @@ def flat(content: Mapping[str, Any]) -> dict[str, Value | None]:
     known.
 
     Raises:
-        ValueError: there are too many, or one is a number or a text that cannot be.
+        ValueError: there are too many, or one has a name, a number or a text that cannot be.
     """
     values: dict[str, Value | None] = {}
     waiting: list[tuple[str, Any]] = list(content.items())
@@ -193,6 +194,8 @@ def flat(content: Mapping[str, Any]) -> dict[str, Value | None]:
         name, value = waiting.pop()
         if len(values) + len(waiting) > SIGNALS_MAX:
             raise ValueError(f"there are more than {SIGNALS_MAX} signals")
+        if len(name) > NAME_CHARACTERS_MAX:  # Inner names repeat it, so this bounds the work.
+            raise ValueError(f"a signal's name has more than {NAME_CHARACTERS_MAX} characters")
         if isinstance(value, dict):
             waiting += [(f"{name}.{inner}", each) for inner, each in value.items()]
         else:

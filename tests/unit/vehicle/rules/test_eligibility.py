@@ -106,6 +106,7 @@ def test_signals_are_read_nested_or_with_dots_and_what_is_none_is_not_known() ->
         b'{"a":' * 40_000 + b"1" + b"}" * 40_000,
         b'{"cell": "\\ud800"}',
         b'{"cell": "\xff"}',
+        b'{"' + b"a" * 100_000 + b'": {"b": 1}}',
     ],
 )
 def test_signals_that_cannot_be_are_refused_whatever_they_are(damaged: bytes) -> None:
