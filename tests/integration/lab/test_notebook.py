@@ -49,7 +49,8 @@ def test_the_notebook_shows_tables_and_plots_of_a_task_that_a_cell_defines(tmp_p
     NotebookClient(notebook, timeout=seconds, startup_timeout=seconds).execute(cwd=str(folder))
 
     *streams, shown = trial.outputs
-    assert [shown.data["text/html"].count(tag) for tag in ("<table", "<img")] == [2, 2]
+    assert [shown.data["text/html"].count(tag) for tag in ("<table", "<img")] == [3, 2]
+    assert "Calibration in 3 vehicles" in shown.data["text/html"]
     text = "".join(each.text for each in streams)
     assert "Training the fleet" in text
     assert text.count("\n") < 4, text  # Progress takes one line, and Lightning prints no banner.

@@ -54,7 +54,7 @@ def test_a_sandboxed_trainer_decodes_once_and_its_skips_are_shown(tmp_path, monk
     for suffix in SUFFIXES:
         write_frames(data / f"a{suffix}", drive(25))
     for encoding in ("json", "protobuf", "cdr"):
-        topic = {"time": np.arange(25) / 10, "speed": np.ones(25)}
+        topic = {"time": np.arange(25) / 10, "speed": np.arange(25.0)}
         write_mcap(data / f"{encoding}.mcap", {"/car": topic}, encoding)
     (data / "a.csv").write_text("time,speed\n" + "".join(f"{n / 10},1\n" for n in range(25)))
     (data / "cut.mf4").write_bytes(unfinalised(data / "cut.mf4", 25)[:-3])

@@ -87,6 +87,7 @@ def test_harmed_vehicles_are_named_until_the_retirement(fleet, monkeypatch):
     assert "better overall, but worse on 3 vehicles" in visit(cloud.bench, ONE, name="slope-2")
     before = cloud.show(2)["canary"]
     monkeypatch.setattr("hetertrain.ota.rollout.KEPT", 0)
+    monkeypatch.setattr("hetertrain.ota.rollout.INTERFACES_MAX", 0)
     assert cloud.show(2)["canary"] == before | {"harmed": [], "ratios": []}
     forget(cloud, "car-0")
     assert before["groups"].keys() - cloud.show(2)["canary"]["groups"].keys() == {"owner=ida"}

@@ -57,7 +57,7 @@ def read(text, encoding="utf-8"):
 @pytest.mark.parametrize(
     ("old", "new", "lines", "lost"),
     [
-        ("VAL_ 256", 'VAL_ 256 Removed 0 "off" 1 "on" ;\nVAL_ 256', [25], ""),
+        ("VAL_ 256", 'VAL_ 256 Removed 0 "off" 1 "on" ;\nCM_ 256 "x";\nVAL_ 256', [25, 26], ""),
         ("2566844926", "419361278", [10], ""),
         ("2566844926 Cells", "419361278 Cells", [10], ""),
         ("256 Drive", "0x100 Drive", [7], ""),

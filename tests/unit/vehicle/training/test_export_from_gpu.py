@@ -75,7 +75,7 @@ def test_a_model_on_a_gpu_is_exported_and_compared(tmp_path, capsys, task):
         found = rehearse_here(
             Rehearsal(task=name, code=None, scratch=tmp_path, node=node), run_stages
         )
-    assert (found.trains, found.failure) == (True, "")
+    assert (found.task, found.failure) == (name, "")
     assert (
         "could not" in "".join(capsys.readouterr()),
         "likely cause is its quant" in repr(found),

@@ -321,7 +321,7 @@ def test_the_model_is_offered_while_its_evaluation_is_open(fleet, monkeypatch):
     fleet.run()
     fleet.plane.forget_files()
     assert len(fleet.plane.files.names("")) == 1
-    assert fleet.client.delete(PATH).status_code == 204
+    assert fleet.client.delete(f"{PATH}?confirm=true").status_code == 204
     fleet.plane.forget_files()
     assert (fleet.questions()[0]["state"], fleet.plane.files.names("")) == ("cancelled", {})
 
@@ -330,6 +330,6 @@ def test_the_model_is_offered_while_its_evaluation_is_open(fleet, monkeypatch):
 def test_a_new_job_inherits_nothing_from_a_deleted_one_of_its_name(fleet):
     fleet.train({})
     fleet.run()
-    fleet.client.delete(PATH)
+    assert fleet.client.delete(f"{PATH}?confirm=true").is_success
     assert fleet.create({}).json()["node_evaluation"] is None
     assert fleet.client.delete(f"/api/v1/questions/{fleet.questions()[0]['name']}").is_success

@@ -289,5 +289,5 @@ def test_forgetting_a_vehicle_and_deleting_a_job_erase_their_rows(fleet):
     assert "car-1" not in str(stored())
     assert "truncated" not in str(stored())
     fleet.set(state="completed")
-    assert fleet.client.delete(JOB).is_success
+    assert fleet.client.delete(f"{JOB}?confirm=true").is_success
     assert not stored()
