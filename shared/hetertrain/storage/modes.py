@@ -30,8 +30,13 @@ def close_state(*paths: Path) -> None:
 
 
 def close_folder(folder: Path) -> None:
-    """Close a folder that has only our state. Its entries too, in case it is a link or a volume."""
-    close_state(folder, *folder.glob("*"))
+    """Close a folder of our state. Its entries keep their modes, since some may be the owner's,
+    unless the folder stays open because it is a link or another user's volume.
+    """
+    close_state(folder)
+    with suppress(OSError):  # It is missing.
+        if folder.stat().st_mode & OTHERS:
+            close_state(*folder.glob("*"))
 
 
 def make_open_folder(folder: Path) -> None:

@@ -74,6 +74,15 @@ def test_a_gateway_closes_its_state(tmp_path, umask):
     assert open_files(tmp_path) == []
 
 
+def test_the_owners_file_in_a_gateways_folder_keeps_its_mode(tmp_path):
+    os.umask(0o022)
+    (notes,) = write(tmp_path, "gate/notes.txt")
+
+    EdgeService(EdgeSettings(node="gate", job="fuel", state_directory=tmp_path))
+
+    assert mode(notes) == 0o644
+
+
 @UMASKS
 def test_a_vehicle_leaves_open_only_the_releases_and_what_is_not_its_own(tmp_path, umask):
     os.umask(umask)
