@@ -52,6 +52,10 @@ def _is_ours():
     return False
 
 
+def _get_attribute(module, name, real=ModuleType.__getattribute__):
+    return real(module, name)
+
+
 def _override(module, values):
     """Change a module's attributes for Heter-Train. The value None removes one."""
 
@@ -64,6 +68,8 @@ def _override(module, values):
         return property(get, lambda _, value: vars(module).update({name: value}))
 
     properties = {name: attribute(name, value) for name, value in values.items()}
+    # Without this method, the interpreter's cache for modules soon bypasses the properties.
+    properties["__getattribute__"] = _get_attribute
     module.__class__ = type(ModuleType.__name__, (type(module),), properties)
 
 

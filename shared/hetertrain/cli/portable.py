@@ -16,7 +16,7 @@ _OPERATOR_GROUPS = {
     "publisher": "announce create list revoke",
     "query": "cancel close delete list show",
     "refusal": "list",
-    "release": "approve card create list monitor promote rollback show sign vehicles",
+    "release": "approve card create list monitor promote retry rollback show sign vehicles",
     "shard": "drain list remove resume show",
     "supervisor": "list",
     "token": "create list revoke",
