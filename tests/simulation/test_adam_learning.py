@@ -23,7 +23,8 @@ class Consumption(Task):
 
     def model(self, _node):
         model = nn.Linear(2, 1)
-        model.load_state_dict({"weight": torch.tensor([[1.0, 0.0]]), "bias": torch.zeros(1)})
+        # A state dict would mark the model as trained, and put a ceiling on its updates.
+        model.weight.data, model.bias.data = torch.tensor([[1.0, 0.0]]), torch.zeros(1)
         return model
 
     def train_batches(self, node):

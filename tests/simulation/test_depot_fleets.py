@@ -14,7 +14,7 @@ from hetertrain_lab.sim.invariants import ViolationError
 pytestmark = pytest.mark.slow
 # The method, what it returns instead of its work, the invariant that breaks, and a seed for it.
 BUGS = [
-    (CellOrders, "is_saved", True, "keeps the orders that it has confirmed", 19),
+    (CellOrders, "is_saved", True, "keeps the orders that it has confirmed", 160),
     (CellOrders, "handle_south", False, "newest assignment", 0),
     (CellOrders, "forget", None, "forgets a revoked vehicle", 0),
     (Presence, "handle_north", False, "is locked out", 0),

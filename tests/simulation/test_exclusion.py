@@ -74,7 +74,7 @@ def newest_complete(fleet):
 
 @pytest.mark.slow
 def test_a_car_that_logs_grams_neither_picks_the_best_version_nor_blocks_the_end(make):
-    fleet = make({"stop_when": "mse <= 0.4 for 2"}, grams={3})
+    fleet = make({"stop_when": "mse <= 0.4 for 2"}, grams={3}, outliers="alert")
     run(fleet, 45, *fleet.processes)
 
     first, top = (load_file(model_file(fleet.folder, v))["x"] for v in (0, best(fleet.folder)))
