@@ -28,6 +28,10 @@ class _Deferred(ModuleType):
         _withdraw(self.__name__, self)
         return getattr(import_module(self.__name__), attribute)
 
+    def __bool__(self) -> bool:
+        """Look absent to ``logging``, which uses asyncio for each record if that is loaded."""
+        return False
+
 
 @contextmanager
 def _standing_in(name: str, stand_in: Any) -> Iterator[None]:

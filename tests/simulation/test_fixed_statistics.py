@@ -38,7 +38,7 @@ class Constant(Loads):
 class Tiny(Constant):
     """The running variances are still far too large when the fleet's replace them."""
 
-    scale, norm = 0.02, partial(nn.BatchNorm1d, momentum=0.01)
+    scale, norm = 0.02, staticmethod(partial(nn.BatchNorm1d, momentum=0.01))
 
 
 class Wide(Loads):

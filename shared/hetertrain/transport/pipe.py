@@ -23,7 +23,6 @@ import socket
 from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection
-from multiprocessing.reduction import recv_handle, send_handle
 from typing import Annotated
 
 import numpy as np
@@ -185,14 +184,14 @@ class AgentEnd:
         self._anchor[:] = _floats(anchor, self._size)
         self._send(AnchorGiven(size=self._size))
         with suppress(OSError):
-            send_handle(self._connection, self._anchor.fileno(), None)
+            _send_descriptor(self._connection, self._anchor.fileno())
 
     def _share(self, vector: SharedMemory) -> None:
         if self._shared is not vector:
             self._shared = vector
             self._send(MemoryShared(size=vector.size))
             with suppress(OSError):  # A trainer that has ended is noticed by who receives.
-                send_handle(self._connection, vector.fileno(), None)
+                _send_descriptor(self._connection, vector.fileno())
 
     def interrupt(self) -> None:
         """Ask the trainer to stop at its next step boundary."""
@@ -296,7 +295,7 @@ class TrainerEnd:
         return said
 
     def _map(self, size: int) -> Vector:
-        descriptor = recv_handle(self._connection)
+        descriptor = _receive_descriptor(self._connection)
         try:
             return map_shared(descriptor, size)
         finally:
@@ -338,3 +337,17 @@ def _floats(payload: bytes | memoryview, size: int) -> Vector:
     if len(payload) != size * ITEM_BYTES:
         raise FrameError("size", f"{len(payload)} bytes for {size} parameters")
     return np.frombuffer(payload, np.float32)
+
+
+def _send_descriptor(connection: Connection, descriptor: int) -> None:
+    """Pass a descriptor. ``multiprocessing`` would wait for a receipt without a deadline."""
+    with socket.socket(fileno=os.dup(connection.fileno())) as end:
+        socket.send_fds(end, [b"\1"], [descriptor])
+
+
+def _receive_descriptor(connection: Connection) -> int:
+    with socket.socket(fileno=os.dup(connection.fileno())) as end:
+        _, descriptors, _, _ = socket.recv_fds(end, 1, 1)
+    if not descriptors:
+        raise EOFError
+    return descriptors[0]

@@ -7,8 +7,10 @@ the other maps it. They take turns.
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
+import sys
 from io import FileIO
 
 import numpy as np
@@ -19,7 +21,10 @@ from hetertrain.core.node.local_model import array
 from hetertrain.errors import FrameError
 
 ITEM_BYTES = np.dtype(np.float32).itemsize
-CAN_SHARE_MEMORY = hasattr(os, "memfd_create")
+CAN_SHARE_MEMORY = sys.platform == "linux"
+# Portable builds of Python, such as conda-forge's, lack os.memfd_create and these names.
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+_F_ADD_SEALS, _F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 1, 2, 4
 
 
 class SharedMemory:
@@ -34,11 +39,13 @@ class SharedMemory:
         import fcntl  # Windows lacks it, and must be able to import this module.
 
         self.size = size
-        descriptor = os.memfd_create("hetertrain-vector", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        libc = ctypes.CDLL(None, use_errno=True)
+        descriptor = libc.memfd_create(b"hetertrain-vector", _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
+        if descriptor < 0:
+            raise OSError(number := ctypes.get_errno(), os.strerror(number))
         self._file = FileIO(descriptor, "r+")
         os.ftruncate(descriptor, size * ITEM_BYTES)
-        seals = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
-        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, seals)
+        fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
 
     def fileno(self) -> int:
         """Return its descriptor."""

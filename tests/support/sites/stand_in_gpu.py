@@ -69,7 +69,11 @@ def run(operation, args, kwargs):
 class Driver(backend_registration._DummyBackendModule):
     """What ``torch.cuda`` is for CUDA."""
 
-    uuid, seed = "", None
+    uuid, seed, is_plugged_in = "", None, False
+
+    def is_available(self):
+        """A backend cannot be unregistered, and later tests in this process must not find it."""
+        return self.is_plugged_in
 
     def get_device_properties(self, _device):
         return SimpleNamespace(uuid=self.uuid)
@@ -118,6 +122,7 @@ def machine_with(uuid, *, has_nccl=True):
         return create_tensor(data, **options).to(device)
 
     with (
+        patch.object(torch.gpu, "is_plugged_in", True),
         patch.multiple(
             torch.accelerator,
             current_accelerator=lambda **_: torch.device("gpu") if uuid else None,

@@ -9,6 +9,7 @@ from torch.utils import checkpoint
 
 from hetertrain import Node
 from hetertrain_vehicle.training.trainer import Trainer
+from tests.support.tasks import torch_script
 from tests.support.tasks.offset_classifiers import Skewed, turn
 
 _RANDOM = torch.Generator().manual_seed(3)
@@ -110,7 +111,9 @@ LAYERS = {
         _attend_frozen, nn.MultiheadAttention(4, 2, batch_first=True).requires_grad_(False)
     ),
     "autocast": lambda: Block(_autocast, normed()),
-    "TorchScript": lambda: torch.jit.script(nn.Sequential(nn.Linear(16, 16), nn.BatchNorm1d(16))),
+    "TorchScript": lambda: torch_script.script(
+        nn.Sequential(nn.Linear(16, 16), nn.BatchNorm1d(16))
+    ),
     "vmap": lambda: Block(
         lambda x, m: torch.vmap(m)(x.view(2, 4, 16)).flatten(0, 1),
         nn.BatchNorm1d(16, track_running_stats=False),

@@ -55,11 +55,11 @@ def test_a_task_reaches_neither_the_key_file_nor_the_tpm(tpm, tmp_path):
 
 
 SHARING = """
-import multiprocessing, os, sys
+import ctypes, multiprocessing, os, sys
 from multiprocessing.reduction import DupFd
 
 def lend(pipe):
-    descriptor = os.memfd_create("batch")
+    descriptor = ctypes.CDLL(None).memfd_create(b"batch", 0)
     os.write(descriptor, b"old")
     pipe.send(DupFd(descriptor))
     pipe.recv()

@@ -11,6 +11,7 @@ from torch.testing import assert_close
 
 from hetertrain import LightningTask, Node
 from hetertrain_vehicle.training.trainer import Trainer
+from tests.support.tasks import torch_script
 from tests.support.tasks.offset_classifiers import (
     HEAD,
     Net,
@@ -225,7 +226,9 @@ def test_a_head_that_the_fleet_does_not_train_is_left_alone(members):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
-@pytest.mark.parametrize("script", [torch.jit.script, partial(torch.jit.trace, example_inputs=X)])
+@pytest.mark.parametrize(
+    "script", [torch_script.script, partial(torch_script.trace, example_inputs=X)]
+)
 def test_a_scripted_model_keeps_its_offset_once_it_is_optimised(script):
     assert_offset(start(model=lambda: script(Net())), lambda net: net(X), steps=5)
 

@@ -13,6 +13,7 @@ from hetertrain import LightningTask, Node, Task
 from hetertrain.core.batch_norm.layers import layers_of
 from hetertrain.core.batch_norm.reports import decode_report
 from hetertrain_vehicle.training.trainer import Trainer
+from tests.support.tasks import torch_script
 from tests.support.tasks.observed_steps import (
     BATCHES,
     LAYERS,
@@ -97,9 +98,9 @@ def test_another_thread_is_neither_offset_nor_measured():
 
 def test_a_step_can_script_and_trace_the_functions_that_are_observed():
     def loss(z, y):
-        norm = torch.jit.script(nn.BatchNorm1d(4))
-        traced = torch.jit.trace(classify, (z, y), check_trace=False)
-        return traced(z, y) + torch.jit.script(nn.CrossEntropyLoss())(norm(z), y)
+        norm = torch_script.script(nn.BatchNorm1d(4))
+        traced = torch_script.trace(classify, (z, y), check_trace=False)
+        return traced(z, y) + torch_script.script(nn.CrossEntropyLoss())(norm(z), y)
 
     assert "0" in assert_unchanged(partial(learner, loss))
 

@@ -14,6 +14,7 @@ from hetertrain import Node, Task
 from hetertrain.errors import TrainError
 from hetertrain.task.buffer_copy import BufferCopy
 from hetertrain_vehicle.training.trainer import Trainer
+from tests.support.tasks import torch_script
 from tests.support.tasks.scripts.image_classifier import ImageClassifier
 
 ROWS = torch.rand(1600, 3, generator=torch.Generator().manual_seed(0))
@@ -342,7 +343,7 @@ def test_a_scripted_layer_and_a_tasks_tensor_that_changes_in_place_are_rolled_ba
     class Centred(Plain):
         def model(self):
             self.centre = torch.zeros(2)
-            return nn.Sequential(torch.jit.script(nn.BatchNorm1d(2)), nn.Linear(2, 1))
+            return nn.Sequential(torch_script.script(nn.BatchNorm1d(2)), nn.Linear(2, 1))
 
         def predict(self, model, inputs):
             return model(inputs - self.centre.lerp_(inputs.mean(0), 0.1))
