@@ -43,7 +43,7 @@ _BENCH_FOLDERS = {
     ),
     "scale": "aggregate console control edge sessions",
 }
-BENCHES = {"site": "site"} | {
+BENCHES = {"site": "site", "speed": "speed"} | {
     name: f"{folder}.{name.replace('-', '_')}"
     for folder, names in _BENCH_FOLDERS.items()
     for name in names.split()
@@ -431,6 +431,14 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         "--calibration", action="store_true", help="month: measure only what calibration gains"
     )
     parser.add_argument(
+        "--only",
+        action="append",
+        metavar="AREA[/CASE]",
+        help="speed: run only this area or case, where CASE may contain *; can be repeated",
+    )
+    # This abbreviated --output before --only made it ambiguous.
+    parser.add_argument("--o", dest="output", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument(
         "--output", type=Path, metavar="DIR", help="output directory for plots (runs/bench/NAME)"
     )
     _add_json(parser)
@@ -472,6 +480,8 @@ def _bench_options(arguments: argparse.Namespace) -> dict[str, Any]:
     for flag in ("trips", "releases", "race", "calibration"):
         if given(flag) and name != "month":
             raise SettingsError(f"only 'bench month' takes --{flag}")
+    if given("only") and name != "speed":
+        raise SettingsError("only 'bench speed' takes --only")
     if given("race") and any(map(given, ("table", "logs", "trips", "releases"))):
         raise SettingsError("--race takes none of --table, --logs, --trips and --releases")
     if given("calibration") and any(map(given, ("logs", "trips", "releases", "race"))):
@@ -481,7 +491,8 @@ def _bench_options(arguments: argparse.Namespace) -> dict[str, Any]:
     switches = {"is_tuning": "tune", "is_race_only": "race", "is_releases_only": "releases"}
     switches["is_calibration_only"] = "calibration"
     paths = {flag: given(flag) for flag in ("table", "logs", "trips")}
-    return paths | {field: bool(given(flag)) for field, flag in switches.items()}
+    cases = {"cases": tuple(given("only") or ())}
+    return paths | cases | {field: bool(given(flag)) for field, flag in switches.items()}
 
 
 def _add_json(parser: argparse.ArgumentParser) -> None:

@@ -50,6 +50,8 @@ class Bench:
     """Hears which share is done."""
     seeds: tuple[int, ...] = ()
     """The seeds that the user has asked for, in place of the benchmark's own."""
+    cases: tuple[str, ...] = ()
+    """The areas and cases of ``speed`` that the user has asked for, in place of all."""
     is_parallel: bool = True
     """Whether jobs run two at a time in processes of their own, or in turn in this one."""
     is_tuning: bool = False

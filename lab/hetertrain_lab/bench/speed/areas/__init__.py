@@ -1,0 +1,1 @@
+"""The cases of ``bench speed``. Each module here is an area, and lists its cases in ``CASES``."""
