@@ -6,17 +6,18 @@ import math
 import warnings
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from decimal import Decimal
+from itertools import islice
 from pathlib import Path
 from typing import Any, Literal
 
 from hetertrain.csv_file import CsvFile
-from hetertrain.csv_file.body import check_width
 from hetertrain.csv_file.cells import MISSING, Mark
 from hetertrain.csv_file.names import is_same_column
 from hetertrain.csv_file.numbers import AmbiguousNumberError, number_in_column, parse_number
 from hetertrain.csv_file.survey import Choice, Survey, without
 from hetertrain.errors import ColumnError, TableError
+from hetertrain.parquet_file import is_parquet, python_values, read_parquet, survey_parquet
 from hetertrain.skipped import Skipped, report
 from hetertrain.text import closest, first_of, printable, suggestion
 
@@ -40,6 +41,8 @@ class Columns:
         self.path, self.names, self.decimal = path, names, decimal
         self.marks, self.rewritten = marks, frozenset(rewritten)
         self._checked: set[str] = set()
+        self.unreadable: dict[int, TableError] = {}
+        """The error for each column whose cells could not be converted."""
         counts = Counter(names)
         self._indices = {name: index for index, name in enumerate(names) if counts[name] == 1}
         self._folded: dict[str, list[int]] = {}
@@ -57,7 +60,7 @@ class Columns:
 
         Raises:
             ColumnError: none has this name.
-            TableError: several have.
+            TableError: several have, or its cells cannot be read.
         """
         found = self.find(name)
         if not found:
@@ -67,9 +70,27 @@ class Columns:
             )
         if len(found) > 1:
             raise TableError(f"{self.path} has {len(found)} columns named {name!r}: rename them")
+        if found[0] in self.unreadable:
+            raise TableError(str(self.unreadable[found[0]]))
         return found[0]
 
-    def check_absent(self, name: str) -> None:
+    def number(self, index: int, cell: object, decimal: Mark | None = None) -> float | None:
+        """Return the number in a cell of a column, which may not be finite; None if it is missing.
+
+        Raises:
+            ValueError: it has none, or (``AmbiguousNumberError``) one of two.
+        """
+        if isinstance(cell, int | float | Decimal):
+            return None if math.isnan(cell) else float(cell)
+        if (text := str(cell).strip()).replace("\N{MINUS SIGN}", "-").lower() in MISSING:
+            return None
+        if index in self.rewritten:
+            text = text.replace(".", ",")
+        if decimal := (decimal or self.decimal) if isinstance(cell, str) else ".":
+            return parse_number(text, decimal)
+        return number_in_column(text, self.marks[index])
+
+    def check_absent(self, name: str, stacklevel: int = 3) -> None:
         """Make sure that a default hides no column. Warn once if one merely has a similar name.
 
         Raises:
@@ -89,7 +110,7 @@ class Columns:
         if match := closest(name, self.names, similarity_min=0.75) or next(longer, ""):
             hint = suggestion(match, [match])
             text = f"{self.path} has no column {name!r}, so every row gives the default{hint}"
-            warnings.warn(printable(text), stacklevel=3)
+            warnings.warn(printable(text), stacklevel=stacklevel)
 
     def __str__(self) -> str:
         is_wide = len(self.names) > _NAMES_SHOWN
@@ -128,28 +149,21 @@ class Row(Mapping[str, Any]):
         if default is not None and name not in self:
             self._columns.check_absent(name)
             return default
-        columns = self._columns
-        cell = self._cells[index := columns.index(name)]
-        text = str(int(cell) if isinstance(cell, bool) else cell).strip()
-        is_missing = text.replace("\N{MINUS SIGN}", "-").lower() in MISSING
-        if is_missing and default is not None:
-            return default
-        decimal = (decimal or columns.decimal) if isinstance(cell, str) else "."
-        if index in columns.rewritten:
-            text = text.replace(".", ",")
+        cell = self._cells[index := self._columns.index(name)]
         try:
-            if decimal:
-                value = parse_number(text, decimal)
-            else:
-                value = number_in_column(text, columns.marks[index])
+            value = self._columns.number(index, cell, decimal)
         except AmbiguousNumberError as error:
-            mark = "comma" if "," in text else "point"
+            mark = "comma" if "," in cell or index in self._columns.rewritten else "point"
             fix = 'give the decimal mark as decimal="," or decimal="."'
             raise self._error(name, f"may have a decimal or a thousands {mark}: {fix}") from error
         except ValueError:
-            advice = ": the value is missing, so give row.number a default" * is_missing
             # The ValueError's message quotes the cell.
-            raise self._error(name, f"is not a number{advice}") from None
+            raise self._error(name, "is not a number") from None
+        if value is None:
+            if default is not None:
+                return default
+            kind = "finite number" if str(cell).strip().lower() == "nan" else "number"
+            raise self._error(name, f"is not a {kind}: the value is missing, so give it a default")
         if not math.isfinite(value):
             raise self._error(name, "is not a finite number")
         return value
@@ -184,6 +198,8 @@ def read_table(
 ) -> list[Row]:
     """Read the rows of a CSV or Parquet file.
 
+    For whole columns as arrays, ``read_columns`` is many times as fast.
+
     The encoding and the delimiter of a CSV file are detected. Rows that a logger did not finish are
     skipped, as are totals and other summaries, and their count is reported. Parquet needs pyarrow.
 
@@ -211,12 +227,8 @@ def read_table(
         rows = read_table("data/trips.csv")
         litres = [row.number("litres") for row in rows if row["trip"] == "7"]
     """
-    check_dialect(decimal, header_line, trailing_separator)
-    if summaries not in (None, "skip", "keep"):
-        raise TableError(f'summaries must be "skip" or "keep", not {summaries!r}')
-    if is_parquet(path := Path(path)):
-        if header_line or trailing_separator:
-            raise TableError("header_line and trailing_separator apply only to CSV files")
+    check_options(path := Path(path), decimal, header_line, trailing_separator, summaries)
+    if is_parquet(path):
         return list(_parquet_rows(path, decimal, summaries, as_decimals=False))
     file = CsvFile(
         path,
@@ -228,6 +240,17 @@ def read_table(
     survey = file.survey(decimal, rows)
     columns = Columns(path, file.columns, decimal, survey.marks, file.comma_columns)
     return list(_data_rows(columns, rows, survey, summaries, file.rows_skipped))
+
+
+def check_options(
+    path: Path, decimal: object, header_line: object, trailing_separator: object, summaries: object
+) -> None:
+    """Raise ``TableError`` if an argument of ``read_table`` is invalid, or not for this file."""
+    check_dialect(decimal, header_line, trailing_separator)
+    if summaries not in (None, "skip", "keep"):
+        raise TableError(f'summaries must be "skip" or "keep", not {summaries!r}')
+    if is_parquet(path) and (header_line or trailing_separator):
+        raise TableError("header_line and trailing_separator apply only to CSV files")
 
 
 def check_dialect(decimal: object, header_line: object, trailing_separator: object) -> None:
@@ -253,31 +276,18 @@ def iter_data_rows(path: Path) -> Iterator[Row]:
     return _data_rows(columns, islice(file.rows(), start, None), survey, None, file.rows_skipped)
 
 
-def survey_parquet(table: Any, decimal: Mark | None) -> Survey:
-    """Survey a ``pyarrow.Table``."""
-    typed = {n for n, kind in enumerate(table.schema.types) if "string" not in str(kind)}
-    batches = (
-        zip(*map(_cheap_cells, each.columns), strict=True) for each in table.to_batches(4096)
-    )
-    return Survey(enumerate(chain.from_iterable(batches), 1), decimal, typed=typed)
-
-
-def _cheap_cells(column: Any) -> Iterable[Any]:
-    """Return a column's cells as text. Those of images and lists are empty."""
-    if "binary" in str(column.type) or column.type.num_fields:
-        return [""] * len(column)
-    try:
-        return list(column.cast("string").fill_null("").to_numpy(zero_copy_only=False))
-    except ValueError, NotImplementedError:
-        return [""] * len(column)
-
-
 def _parquet_rows(
     path: Path, decimal: Mark | None, summaries: Choice, *, as_decimals: bool
 ) -> Iterator[Row]:
     survey = survey_parquet(table := read_parquet(path), decimal)
     columns = Columns(path, table.column_names, decimal, survey.marks)
-    cells = (_decimals(each) if as_decimals else each.to_pylist() for each in table.columns)
+    cells = list[Iterable[Any]]()
+    for index, stored in enumerate(table.columns):
+        try:
+            values = python_values(path, columns.names[index], stored)
+        except TableError as error:  # The other columns remain of use.
+            columns.unreadable[index], values = error, [None] * len(table)
+        cells.append(_decimals(values, stored.type) if as_decimals else values)
     return _data_rows(columns, enumerate(zip(*cells, strict=True), 1), survey, summaries, 0)
 
 
@@ -293,37 +303,13 @@ def _data_rows(
     report(Skipped(str(columns.path), num_skipped + len(left_out)))
 
 
-def _decimals(column: Any) -> Iterable[Any]:
-    values: list[Any] = column.to_pylist()
-    if str(column.type) not in ("float", "halffloat"):
+def _decimals(values: list[Any], kind: Any) -> Iterable[Any]:
+    if str(kind) not in ("float", "halffloat"):
         return values
     import numpy as np
 
-    narrow = np.dtype(f"float{column.type.bit_width}").type
+    narrow = np.dtype(f"float{kind.bit_width}").type
     return (None if value is None else float(str(narrow(value))) for value in values)
-
-
-def is_parquet(path: Path) -> bool:
-    """Tell by its name whether a table is in Parquet."""
-    return path.suffix.lower() in (".parquet", ".pq")
-
-
-def read_parquet(path: Path) -> Any:
-    """Return a file as a ``pyarrow.Table``.
-
-    Raises:
-        TableError: it is unreadable, or pyarrow is missing.
-    """
-    try:
-        from pyarrow import ArrowException, parquet
-    except ImportError as error:
-        raise TableError(f"reading {path} needs pyarrow: pip install pyarrow") from error
-    try:
-        table = parquet.read_table(path)
-    except (OSError, ArrowException) as error:
-        raise TableError(f"cannot read the table {path}: {error!r}") from error
-    check_width(path, 1, table.num_columns)
-    return table
 
 
 def _fold(name: str) -> str:

@@ -23,7 +23,7 @@ from hetertrain.ota.packages import files_of, import_root, locate, unpack_archiv
 from hetertrain.ota.rehearsal import Rehearsal, Rehearsed, fetch_hub_files, rehearse
 from hetertrain.ota.requirements import declared_libraries
 from hetertrain.ota.task_bases import is_signal_task
-from hetertrain.ota.task_imports import export_libraries, needed_libraries
+from hetertrain.ota.task_imports import export_libraries, needed_libraries, needed_versions
 from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.storage.files import sha256_of
 from hetertrain.systems import MACOS, require_linux, system_name
@@ -95,6 +95,7 @@ def prepare(
         "for_export": export_libraries(files, module, class_name) if exports else (),
     }
     libraries, unchecked = declared_libraries(source)
+    imported["requirements"] = libraries.requirements + needed_versions(files, module, class_name)
     libraries = libraries.model_copy(update=imported)
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in unchecked)
     _settle(_check_folder(source, module, files, sample), accept)

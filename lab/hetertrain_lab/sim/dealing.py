@@ -23,8 +23,9 @@ from hetertrain.csv_file import COMPRESSIONS, CsvFile
 from hetertrain.csv_file.cells import POINT_NUMBER
 from hetertrain.csv_file.survey import without
 from hetertrain.errors import SettingsError, StoreError, TableError
+from hetertrain.parquet_file import is_parquet, read_parquet, survey_parquet
 from hetertrain.storage.outputs import replacing
-from hetertrain.tables import Columns, is_parquet, read_parquet, survey_parquet
+from hetertrain.tables import Columns
 from hetertrain_lab.page import is_page
 
 ROW_NUMBER_MAX = 10**8

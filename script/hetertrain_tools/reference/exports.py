@@ -27,6 +27,7 @@ GUIDES = {
     "LightningTask": "lightning.md#write-the-task",
     "load_model": "task.md#load-the-result",
     "predictions": "inference.md#get-predictions",
+    "read_columns": "data.md#tables",
     "read_frames": "data.md#camera-frames",
     "read_table": "data.md#tables",
     "read_trips": "data.md#logs",

@@ -74,6 +74,8 @@ class CsvFile:
         csv.field_size_limit(max(csv.field_size_limit(), min(len(self.content), 2**31 - 1)))
         self._header = self._find_header(header_line)
         self.columns = tuple(cell.strip() for cell in self._header.cells)
+        self.header_cells = self._header.cells
+        """The names as they are written."""
         self.separator, self.header_line = self._header.separator, self._header.line
         self.rows_skipped = 0
 
@@ -109,7 +111,7 @@ class CsvFile:
     def survey(self, decimal: Mark | None, rows: Iterable[Record] | None = None) -> Survey:
         """Survey the ``rows``; a caller that already holds them passes them."""
         rows = self.rows() if rows is None else rows
-        return Survey(rows, decimal, self.separator, rewritten=self.comma_columns)
+        return Survey.of_rows(rows, len(self.columns), decimal, self.separator, self.comma_columns)
 
     def may_have_summaries(self, decimal: Mark | None) -> bool:
         """Tell by the first and the last rows whether a survey is worth its pass over the file."""
@@ -119,7 +121,8 @@ class CsvFile:
             with suppress(TableError):  # It may start within a quoted cell.
                 last = b"".join(tail.splitlines(keepends=True)[1:][-SAMPLE_ROWS // 4 :])
                 rows = rows + list(self._body(last) if last else ())
-        return Survey(rows[len(self.rows_below_header) :], decimal, self.separator).has_unusual_end
+        rows = rows[len(self.rows_below_header) :]
+        return Survey.of_rows(rows, len(self.columns), decimal, self.separator).has_unusual_end
 
     @cached_property
     def first_rows(self) -> list[Record]:
@@ -151,11 +154,12 @@ class CsvFile:
         """Whether its rows end in a separator that the header lacks, and no argument says so."""
         return self._shifts is not None and self._shifts.has_surplus
 
-    def whole_lines(self, after: int) -> range | None:
+    def whole_lines(self, after: int, *, is_exact: bool = False) -> range | None:
         """Return which bytes of ``content`` lie below a line, and set ``rows_skipped``.
 
         Only a cut last row is left out: a faster parser must refuse other rows that do not fit.
-        None: bytes are lost before the end.
+        None: bytes are lost before the end. With ``is_exact``, it is also None wherever ``rows``
+        might judge the last row otherwise.
         """
         content = self.content
         start = sum(len(line.encode()) for line in islice(_lines(content.open()), after))
@@ -166,11 +170,17 @@ class CsvFile:
             return None
         self.rows_skipped = 0
         if rest:
+            is_short = len(tail) == _TAIL_BYTES and tail.count(b"\n") < 2 * SAMPLE_ROWS
+            if is_exact and (is_short or b"\0" in rest or b'"' in rest):
+                return None
             if len(tail) == _TAIL_BYTES:  # It starts within a row.
                 tail = tail[len(tail.splitlines(keepends=True)[0]) :]
-            kept = [line - self._header.line for line, _ in self._body(tail)]
+            body = self._body(tail)
+            kept = [line - self._header.line for line, _ in body]
             if kept[-1:] == [len(tail.splitlines())]:
                 end = len(content)
+            elif is_exact and body.rows_skipped != 1:
+                return None
             else:
                 self.rows_skipped = 1
         return range(start, end)

@@ -107,6 +107,8 @@ def mark_of(column: str, of_table: set[Mark], separator: str) -> Mark | None:
         of_table: the ``marks_shown`` in the whole table.
         separator: that of the file. Countries with a decimal comma avoid commas between columns.
     """
+    if "," not in column and ("." not in column or marks_shown([column])):
+        return "."  # The usual case needs no pass over the column.
     written = {mark for mark in _OTHER if mark in column and _DOUBTFUL[mark].search(column)}
     if "." in column and _GROUPS["."].search(column) and "." not in marks_shown([column]):
         return ","

@@ -15,7 +15,8 @@ import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
+from itertools import pairwise
 from statistics import median_low
 from typing import Any
 
@@ -23,6 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.csv_file.cells import MISSING, Mark, split_quantity
+from hetertrain.csv_file.column import Column, Floats
 from hetertrain.csv_file.numbers import number_in_column
 from hetertrain.csv_file.subtotals import begins_with_sum, groups_of
 from hetertrain.csv_file.summary_words import Label, labels_in
@@ -43,26 +45,26 @@ _STATISTICS: dict[str, Callable[[Any], Any]] = {
 _MEAN_DISCOUNTS = {"sum": 8, "blank": 3, "large": 8}
 """A row of totals may have means too. They prove less, because any row is near the mean."""
 _COLUMNS_MAX, _NEAR_ROWS, _TRIED_ROWS = 64, 20, 20
+_SIZE_MAX = 1e100
+"""Squares and sums of larger numbers could overflow."""
 _DURATION = re.compile(r"(\d+):(\d\d)(?::(\d\d))?")
 _DIGITS = re.compile(r"\d+")
 
-Floats = NDArray[np.float64]
-
 
 class Summaries:
-    """The summary rows of a table, whose ``columns`` have a line for each cell."""
+    """The summary rows of a table that has at least one row."""
 
-    def __init__(self, columns: Sequence[str], marks: Sequence[Mark | None]) -> None:
-        self._texts, self._marks = columns, marks
-        self._count = columns[0].count("\n") + 1
+    def __init__(self, columns: Sequence[Column], marks: Sequence[Mark | None]) -> None:
+        self._columns, self._marks = columns, marks
+        self._count = len(columns[0])
         self._split: dict[int, list[str]] = {}
         self._places: dict[int, dict[str, list[int]]] = {}
         self._ends: dict[int, tuple[Floats, Floats]] = {}
         """By numeric column, the numbers of its first rows and those of its last."""
         self._labelling = [0]
-        for index, text in enumerate(columns):
+        for index in range(len(columns)):
             if len(self._ends) < _COLUMNS_MAX:
-                self._classify(index, text)
+                self._classify(index)
         self._candidates: dict[int, tuple[int, Label]] = {}
         """By row, the column and the content of its label."""
         self._gaps: set[int] = set()
@@ -89,7 +91,7 @@ class Summaries:
                 self.proven.add(row)
         rest = range(max(self.proven, default=self._count) + 1, self._count)
         if rest and self._usual_labels and len(rest) < _NEAR_ROWS:  # Such as "Variance".
-            cells = self._cells(0)[rest.start :]
+            cells = self._columns[0].cells(rest.start)
             self.proven.update(() if any(_DIGITS.search(c) or not c for c in cells) else rest)
         self.doubtful -= self.proven
 
@@ -101,22 +103,22 @@ class Summaries:
         totals = (row for row in self._candidates if self._named[row] and self._is_at_end(row))
         rows = np.flatnonzero(~self._mask(totals))
         for order in (rows, rows[::-1]):
-            for column in np.nan_to_num(self._values[order]).T:
-                groups = [order[each] for each in groups_of(column.tolist())]
+            for column in self._numbers:
+                ends_of_groups = groups_of(column[order])
                 score = sum(
                     _evidence("sum", values[-1], values[:-1], is_beside_summary=False)
-                    for each in groups[:_TRIED_ROWS]
-                    for values in self._values[each].T
+                    for start, stop in pairwise([0, *ends_of_groups[:_TRIED_ROWS]])
+                    for values in self._values(order[start:stop]).T
                 )
                 if score > _BITS["large"][1]:
-                    self.proven.update(int(each[-1]) for each in groups)
+                    self.proven.update(order[np.array(ends_of_groups) - 1].tolist())
                     return
 
-    def _classify(self, index: int, text: str) -> None:
-        size = _NEAR_ROWS + 3
-        ends = text.split("\n", size)[:size], text.rsplit("\n", size)[-size:]
+    def _classify(self, index: int) -> None:
+        size, column = _NEAR_ROWS + 3, self._columns[index]
+        ends = column.sample(0, size), column.sample(max(0, self._count - size), self._count)
         first, last = ([_number(cell, self._marks[index]) for cell in end] for end in ends)
-        filled = sum(not _is_blank(cell) for end in ends for cell in end)
+        filled = sum(not (isinstance(c, str) and _is_blank(c)) for end in ends for c in end)
         if 2 * np.isfinite(first + last).sum() >= filled > 0:
             self._ends[index] = np.array(first), np.array(last)
         elif index and filled > len(first):
@@ -124,17 +126,20 @@ class Summaries:
 
     def _find_labelled(self) -> None:
         found = self._candidates
-        for index, text in enumerate(self._texts):
-            labels = labels_in(text)
-            for row, cell in enumerate(self._cells(index)) if labels else ():
-                if cell in labels and (row not in found or found[row][1].rest):
-                    found[row] = index, labels[cell]
+        for index, column in enumerate(self._columns):
+            if labels := labels_in(column.words()):
+                places, others = column.others()
+                named = others.map(lambda c, known=labels: known.get(c.replace("\n", " ")), object)
+                for place in np.flatnonzero(np.not_equal(named, None)).tolist():
+                    if (row := int(places[place])) not in found or found[row][1].rest:
+                        found[row] = index, named[place]
         for index in self._labelling[:_COLUMNS_MAX]:
-            if blanks := set(filter(_is_blank, set(self._texts[index].split("\n")))):
-                rows = [row for row, cell in enumerate(self._cells(index)) if cell in blanks]
-                if 2 * len(rows) < self._count:
-                    self._gaps.update(rows if found.keys() >= set(rows) else ())
-                    found.update({row: (index, _BLANK) for row in rows if row not in found})
+            places, others = self._columns[index].others()
+            blanks = places[others.map(_is_blank, bool)]
+            if 2 * len(blanks) < self._count:
+                rows = blanks.tolist()
+                self._gaps.update(rows if found.keys() >= set(rows) else ())
+                found.update({row: (index, _BLANK) for row in rows if row not in found})
 
     def _find_large(self) -> None:
         found, large = self._candidates, set[int]()
@@ -151,7 +156,7 @@ class Summaries:
         """Tell whether a row's first cell continues a series such as t1, t2 or that of dates."""
         if 0 in self._ends:
             return False
-        own, other = (self._cells(0)[each] for each in (row, 1 if row < 2 else 0))
+        own, other = (self._columns[0].cells(n, n + 1)[0] for n in (row, 1 if row < 2 else 0))
         return _DIGITS.sub("0", own) == _DIGITS.sub("0", other) and bool(_DIGITS.search(own))
 
     def _groups(self) -> list[tuple[tuple[int, Label], list[int]]]:
@@ -201,7 +206,7 @@ class Summaries:
 
     def _is_out_of_place(self, label: Label, rows: list[int]) -> bool:
         """Tell whether a bare word cannot be data, whatever the numbers beside it are."""
-        if len(self._texts) == 1 or self._count < 3:
+        if len(self._columns) == 1 or self._count < 3:
             return False
         is_alone = len(rows) == 1 and self._is_at_end(rows[0])
         if self._candidates[rows[0]][0] == 0 and (usual := self._usual_labels):
@@ -218,8 +223,8 @@ class Summaries:
         if len(rows) > 1 or label.rest or self._count < 4 or not self._is_at_end(row):
             return False
         own, others = (
-            self._values[row],
-            np.ma.masked_invalid(self._values[~self._mask(self._run(row))]),
+            self._values(row),
+            np.ma.masked_invalid(self._values(~self._mask(self._run(row)))),
         )
         if not others.count():
             return False
@@ -252,7 +257,7 @@ class Summaries:
                 block = span[view[span] & ~np.isin(span, [row, *hidden])]
                 if len(block) and (key := block.tobytes()) not in seen:
                     seen.add(key)
-                    pairs = zip(self._values[row], self._values[block].T, strict=True)
+                    pairs = zip(self._values(row), self._values(block).T, strict=True)
                     score = sum(_evidence(kind, v, others, is_beside) for v, others in pairs)
                     if score > best:
                         best, omitted = score, [each for each in hidden if each in span]
@@ -298,7 +303,7 @@ class Summaries:
 
     def _cells(self, index: int) -> list[str]:
         if index not in self._split:
-            self._split[index] = self._texts[index].split("\n")
+            self._split[index] = self._columns[index].cells()
         return self._split[index]
 
     def _rows_by_cell(self, index: int) -> dict[str, list[int]]:
@@ -311,7 +316,8 @@ class Summaries:
     @cached_property
     def _usual_labels(self) -> list[str]:
         """The first column's first cells, if they are numbers, dates or numbered names."""
-        cells = self._cells(0)[: min([200, *(n for n in self._candidates if n > self._count / 2)])]
+        stop = min([200, *(n for n in self._candidates if n > self._count / 2)])
+        cells = self._columns[0].cells(0, stop)
         usual = [c.strip() for n, c in enumerate(cells) if n not in self._candidates and c.strip()]
         return usual if len(usual) > 1 and all(map(_DIGITS.search, usual)) else []
 
@@ -320,13 +326,16 @@ class Summaries:
         return self._mask(row for row, (_, label) in self._candidates.items() if label.words)
 
     @cached_property
-    def _values(self) -> Floats:
-        values = np.empty((self._count, len(self._ends)))
-        for place, index in enumerate(self._ends):
-            cells = self._texts[index].split("\n")
-            numbers = {cell: _number(cell, self._marks[index]) for cell in set(cells)}
-            values[:, place] = [numbers[cell] for cell in cells]
-        return values
+    def _numbers(self) -> list[Floats]:
+        """The numeric columns."""
+        rules = {index: partial(_number, mark=self._marks[index]) for index in self._ends}
+        return [_in_range(self._columns[index].numbers(rule)) for index, rule in rules.items()]
+
+    def _values(self, rows: Any) -> Floats:
+        """Return the numbers of one row or of several, with the columns as the last axis."""
+        if not self._numbers:
+            return np.empty((self._count, 0))[rows]
+        return np.array([each[rows] for each in self._numbers]).T
 
 
 def _bits_for(kind: str) -> tuple[int, int]:
@@ -387,12 +396,21 @@ def _is_blank(cell: str) -> bool:
     return cell.strip().lower() in MISSING
 
 
-def _number(cell: str, mark: Mark | None) -> float:
+def _number(cell: str | float, mark: Mark | None) -> float:
     """Return a cell's number, also of ``12 km`` and of ``1:30``, or else NaN."""
-    try:
-        value = number_in_column(split_quantity(cell.strip(" $€£¥"))[0], mark)
-    except ValueError:
-        if not (parts := _DURATION.fullmatch(cell.strip())):
-            return math.nan
-        return 3600 * float(parts[1]) + 60 * float(parts[2]) + float(parts[3] or 0)
-    return value if 1e-100 < abs(value) < 1e100 or not value else math.nan
+    if isinstance(value := cell, str):
+        text = value
+        try:
+            value = number_in_column(split_quantity(text.strip(" $€£¥"))[0], mark)
+        except ValueError:
+            if not (parts := _DURATION.fullmatch(text.strip())):
+                return math.nan
+            return 3600 * float(parts[1]) + 60 * float(parts[2]) + float(parts[3] or 0)
+    return value if 1 / _SIZE_MAX < abs(value) < _SIZE_MAX or not value else math.nan
+
+
+def _in_range(values: Floats) -> Floats:
+    """Apply the limits of ``_number`` to a column."""
+    sizes = np.abs(values)
+    is_beyond = (sizes >= _SIZE_MAX) | ((sizes <= 1 / _SIZE_MAX) & (sizes > 0))
+    return np.where(is_beyond, np.nan, values) if is_beyond.any() else values

@@ -26,6 +26,7 @@ _WORD = re.compile("|".join(f"(?P<{statistic}>{each})" for statistic, each in _W
 _BESIDE = re.compile(r"grand|sub|sous|g[eé]n[eé]rale?|geral|genel|ara|общий|i|standard|result")
 """These words add nothing to a label, as in "Grand total"."""
 _TOKEN = re.compile(r"\b[257][05]%|[^\s\d!-@\[-`{-~\uff08\uff09\uff1a]+")
+_TO_SPACES = bytes(n if n > 127 or _TOKEN.match(chr(n)) else ord(" ") for n in range(256))
 _ALSO_NAMES = ("total", "totale", "all", "alle", "overall", "som", "soma", "suma", "media")
 """Brands, places and categories have these names too."""
 
@@ -48,7 +49,7 @@ class Label(NamedTuple):
 
 def labels_in(column: str) -> dict[str, Label]:
     """Return those cells of a column, which has a line for each, that have a summary's word."""
-    tokens = set(_TOKEN.findall(column.lower()))
+    tokens = set(_TOKEN.findall(_distinct_words(column).lower()))
     known = {
         each: m.lastgroup for each in tokens if len(each) < 32 and (m := _WORD.fullmatch(each))
     }
@@ -64,3 +65,11 @@ def labels_in(column: str) -> dict[str, Label]:
             rest = rest.strip(" :.-=*()[]\uff1a")
             found[cell] = Label(str(statistic), " ".join(words), rest)
     return found
+
+
+def _distinct_words(column: str) -> str:
+    """Shorten a column for ``_TOKEN``, which takes many times as long for each character."""
+    if "%" in column:
+        return column
+    words = set(column.encode(errors="replace").translate(_TO_SPACES).split())
+    return b" ".join(words).decode()

@@ -22,6 +22,8 @@ _NEVER_TRUE = (
 """Conditions under which an imported module runs nothing."""
 _IMPORTERS = ("importlib.import_module", "import_module", "__import__")
 _ON_EVERY_VEHICLE = frozenset(("hetertrain", "numpy", "torch", *sys.stdlib_module_names))
+_NEWER_NAMES = {"hetertrain.read_columns": "hetertrain>=0.10.0.dev0"}
+"""What the oldest supported vehicles lack, and the requirement that says so."""
 _TRAINING_METHODS = ("__init__", "model", "train_batches", "optimizer", "local_step")
 
 
@@ -65,6 +67,21 @@ def needed_libraries(
     Raises:
         TaskError: one of its modules is not valid Python.
     """
+    names = _certain_names(files, module, class_name, methods)
+    own = {part.partition(".")[0] for name in files for part in name.split("/")}
+    foreign = filter(str.isidentifier, names - own - _ON_EVERY_VEHICLE - {"__main__"})
+    return tuple(sorted(filter(find_spec, foreign)))
+
+
+def needed_versions(files: Mapping[str, Path], module: str, class_name: str) -> tuple[str, ...]:
+    """Return the requirements on Heter-Train's version that a task's certain imports imply."""
+    names = _certain_names(files, module, class_name, _TRAINING_METHODS)
+    return tuple(sorted({_NEWER_NAMES[name] for name in names & _NEWER_NAMES.keys()}))
+
+
+def _certain_names(
+    files: Mapping[str, Path], module: str, class_name: str, methods: tuple[str, ...]
+) -> set[str]:
     names: set[str] = set()
     classes = _follow(files, [module], names)
     if not any(_is_task(each, class_name) for each, _ in classes):
@@ -79,9 +96,7 @@ def needed_libraries(
                 _follow(files, list(_certain_imports(method.body, package)), names)
         if is_lightning and "pytorch_lightning" not in names:
             names.add("lightning")  # The module may come from an installed library.
-    own = {part.partition(".")[0] for name in files for part in name.split("/")}
-    foreign = filter(str.isidentifier, names - own - _ON_EVERY_VEHICLE - {"__main__"})
-    return tuple(sorted(filter(find_spec, foreign)))
+    return names
 
 
 def _follow(

@@ -9,12 +9,13 @@ import torch
 from pydantic import BaseModel, Field
 from torch import nn
 
-from hetertrain import Node, Task, is_held_out, read_table
+from hetertrain import Node, Task, read_columns
 from hetertrain.errors import NoDataError, TableError
 
 FEATURES = {"speed_kmh": (70.0, 25.0), "slope_percent": (0.0, 3.0), "load_kg": (250.0, 150.0)}
 """The input columns, each with its rough mean and standard deviation in the whole fleet."""
 TARGET, TARGET_MEAN, TARGET_DEVIATION = "litres_per_100_km", 8.0, 2.0
+COLUMNS = (*FEATURES, TARGET)
 TRIP = "trip"
 """The column that names a row's trip or day. A fifth of these is held out for evaluation."""
 
@@ -84,19 +85,20 @@ class Consumption(Task):
 
 def read_rows(node: Node, *, held_out: bool) -> torch.Tensor:
     """Return a vehicle's training or held-out rows: the features, then the target."""
-    table = read_table(node.data_directory / "trips.csv") if node.data_directory else []
-    # Rows of one trip are alike, and a trip stays on its side when older ones are deleted.
-    rows = [row for row in table if is_held_out(str(row[TRIP])) == held_out]
-    if not rows and not held_out:
+    # The file is parsed again only when it has changed.
+    table = read_columns(node.data_directory / "trips.csv") if node.data_directory else None
+    if table:  # Rows of one trip are alike, and a trip stays on its side when others are deleted.
+        table = table[table.is_held_out(TRIP) == held_out]
+    if not table:
+        if held_out:
+            return torch.empty(0, len(COLUMNS))
         raise NoDataError("there is no trip to train on yet")  # The vehicle tries again later.
-    values, errors = [], []
-    for row in rows:
-        try:
-            values.append([row.number(name) for name in (*FEATURES, TARGET)])
-        except TableError as error:  # A cell is empty, or has no finite number.
-            errors.append(error)
-    if len(errors) > len(rows) / 10:  # That is a broken sensor or a wrong column, and no glitch.
-        raise errors[0]
-    if errors:
-        warnings.warn(f"rows left out: {len(errors)}; the first: {errors[0]}", stacklevel=1)
-    return torch.tensor(values)
+    try:
+        values = table.numbers(COLUMNS, dtype="float32")
+    except TableError as error:  # A cell is empty, or has no finite number.
+        sound = table[table.has_numbers(COLUMNS)]
+        if (count := len(table) - len(sound)) > len(table) / 10:
+            raise  # That is a broken sensor or a wrong column, and no glitch.
+        warnings.warn(f"rows left out: {count}; the first: {error}", stacklevel=1)
+        values = sound.numbers(COLUMNS, dtype="float32")
+    return torch.from_numpy(values)

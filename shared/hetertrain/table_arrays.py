@@ -1,0 +1,340 @@
+"""``hetertrain.read_columns``: the columns of a CSV or Parquet file as arrays, for tasks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+from numpy.typing import DTypeLike, NDArray
+
+from hetertrain.csv_file import CsvFile
+from hetertrain.csv_file.cells import Mark
+from hetertrain.csv_file.column import Coded, Floats, Positions
+from hetertrain.csv_file.survey import Choice, Survey
+from hetertrain.errors import TableError
+from hetertrain.logs.split import is_held_out
+from hetertrain.parquet_file import (
+    StoredNumbers,
+    TypedColumn,
+    is_parquet,
+    python_values,
+    read_parquet,
+    survey_parquet,
+)
+from hetertrain.recent_files import RecentFiles
+from hetertrain.skipped import Skipped, report
+from hetertrain.tables import Columns, Row, check_options
+
+KEPT_BYTES_MAX = 256 << 20
+"""The memory for tables that a process has read, and may read again."""
+_DERIVED_MAX = 8
+"""So many columns of a table keep their distinct cells and their split between calls."""
+
+Names = str | Iterable[str]
+Default = float | Mapping[str, float] | None
+
+
+def read_columns(
+    path: Path | str,
+    *,
+    decimal: Literal[".", ","] | None = None,
+    header_line: int | None = None,
+    trailing_separator: bool = False,
+    summaries: Literal["skip", "keep"] | None = None,
+) -> Table:
+    """Read a CSV or Parquet file, to take its columns as arrays.
+
+    The rows, the numbers and the errors are those of ``read_table``. An unchanged file is parsed
+    once, because a process keeps up to 256 MiB of the tables that it has used last. pyarrow, if it
+    is installed, parses CSV many times as fast. Parquet needs it.
+
+    Args:
+        path: the file. It is Parquet if its name ends in ``.parquet`` or ``.pq``, and else CSV.
+        decimal: as in ``read_table``.
+        header_line: as in ``read_table``.
+        trailing_separator: as in ``read_table``.
+        summaries: as in ``read_table``.
+
+    Returns:
+        A ``Table`` with all rows, in the order of the file.
+
+    Raises:
+        TableError: the file is unreadable or ambiguous; the message names the line.
+
+    Example::
+
+        from hetertrain import read_columns
+
+        table = read_columns("data/trips.csv")
+        litres = table[table.texts("trip") == "7"].numbers("litres")
+    """
+    check_options(path := Path(path), decimal, header_line, trailing_separator, summaries)
+    options = (decimal, header_line, trailing_separator, summaries)
+    source = _recent.get(path, options, partial(_read, path, *options))
+    report(Skipped(str(path), source.num_skipped))
+    return Table(source, source.rows)
+
+
+class Table:
+    """Rows from ``read_columns``, whose columns come as new NumPy arrays.
+
+    ``len(table)`` counts the rows, and ``name in table`` tests for a column. ``table[rows]``
+    selects rows by a mask, a slice or their positions. Names are matched as in ``Row``, and an
+    unknown one raises ``ColumnError``.
+    """
+
+    def __init__(self, source: _Source, rows: Positions | None) -> None:
+        self._source, self._rows = source, rows
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The columns' names, in the order of the file."""
+        return tuple(self._source.columns.names)
+
+    def numbers(
+        self,
+        names: str | Iterable[str],
+        default: float | Mapping[str, float] | None = None,
+        *,
+        dtype: DTypeLike = "float64",
+    ) -> NDArray[Any]:
+        """Return what ``Row.number`` gives for each cell of some columns.
+
+        Args:
+            names: a column's name, or several.
+            default: the value for a missing cell or column, or such values by name. Without a
+                default, a missing value is an error.
+            dtype: a floating-point type. PyTorch's layers take ``"float32"``, whose seven digits
+                are too few for a time since 1970.
+
+        Returns:
+            The shape ``(rows,)`` for one name, and ``(rows, names)`` for a list of them.
+
+        Raises:
+            TableError: as ``Row.number``, for the first row that has an error; or a number is too
+                large for ``dtype``.
+        """
+        if not np.issubdtype(dtype, np.floating):
+            raise TableError(f"dtype must be a floating-point type, not {np.dtype(dtype)}")
+        wanted = _with_defaults(names, default)
+        result, faults = np.empty((len(self), len(wanted)), dtype, order="F"), []
+        for place, (name, value) in enumerate(wanted):
+            values, is_bad = self._column(name, value)
+            if is_bad.any():
+                faults.append((int(is_bad.argmax()), place))
+            try:
+                with np.errstate(over="raise"):
+                    result[:, place] = values
+            except FloatingPointError:
+                path = self._source.columns.path
+                raise TableError(f"{path}: {name!r} is too large for {result.dtype}") from None
+        if faults:
+            row, place = min(faults)
+            self._source.explain(row if self._rows is None else self._rows[row], *wanted[place])
+        return result[:, 0] if isinstance(names, str) else np.ascontiguousarray(result)
+
+    def has_numbers(
+        self, names: str | Iterable[str], default: float | Mapping[str, float] | None = None
+    ) -> NDArray[np.bool_]:
+        """Tell for each row whether ``numbers`` accepts its cells.
+
+        Args:
+            names: as in ``numbers``.
+            default: as in ``numbers``.
+
+        Returns:
+            A mask of the shape ``(rows,)``.
+        """
+        is_sound = np.ones(len(self), bool)
+        for name, value in _with_defaults(names, default):
+            is_sound &= ~self._column(name, value)[1]
+        return is_sound
+
+    def texts(self, name: str) -> NDArray[Any]:
+        """Return a column's cells as text.
+
+        Args:
+            name: the column's name.
+
+        Returns:
+            Strings of the shape ``(rows,)``. In Parquet, a null is ``""``, and a whole number has
+            no decimals.
+        """
+        coded = self._source.coded(self._source.columns.index(name))
+        return np.array(coded.distinct, np.dtypes.StringDType())[self._of_rows(coded.codes)]
+
+    def is_held_out(self, name: str, share: float = 0.2) -> NDArray[np.bool_]:
+        """Tell for each row whether its trip, day or other group is held out from training.
+
+        Args:
+            name: the column whose ``texts`` are the keys for ``hetertrain.is_held_out``.
+            share: the approximate fraction of all keys to hold out.
+
+        Returns:
+            A mask of the shape ``(rows,)``.
+        """
+        return self._of_rows(self._source.split(self._source.columns.index(name), share)).copy()
+
+    def _column(self, name: str, default: float | None) -> tuple[Floats, NDArray[np.bool_]]:
+        """Return a column's numbers, and which of them are errors."""
+        columns = self._source.columns
+        if default is not None and not columns.find(name):
+            columns.check_absent(name, stacklevel=4)
+            return np.full(len(self), default, float), np.zeros(len(self), bool)
+        values = self._of_rows(self._source.numbers(columns.index(name)))
+        if default is None:
+            return values, ~np.isfinite(values)
+        return np.where(np.isnan(values), default, values), np.isinf(values)
+
+    def _of_rows(self, values: NDArray[Any]) -> NDArray[Any]:
+        return values if self._rows is None else values[self._rows]
+
+    def __getitem__(self, rows: Any) -> Table:
+        if not isinstance(rows, slice):
+            rows = np.asarray(rows)
+            if rows.ndim != 1 or (rows.size and rows.dtype.kind not in "biu"):
+                raise TableError(
+                    "table[rows] takes a mask, a slice or a list of positions: for a column, call "
+                    "table.numbers(name) or table.texts(name)"
+                )
+            rows = rows if rows.size else rows.astype(int)
+        return Table(
+            self._source, (np.arange(len(self)) if self._rows is None else self._rows)[rows]
+        )
+
+    def __len__(self) -> int:
+        return len(self._source.lines if self._rows is None else self._rows)
+
+    def __contains__(self, name: object) -> bool:
+        return isinstance(name, str) and bool(self._source.columns.find(name))
+
+    def __repr__(self) -> str:
+        return f"<Table of {len(self):,} rows: {self._source.columns}>"
+
+
+def _with_defaults(names: Names, default: Default) -> list[tuple[str, float | None]]:
+    listed = [names] if isinstance(names, str) else names
+    return [(n, default.get(n) if isinstance(default, Mapping) else default) for n in listed]
+
+
+class _Source:
+    """A parsed file with its summary rows. All tables from it share it, and change none of it."""
+
+    def __init__(
+        self, columns: Columns, survey: Survey, summaries: Choice, num_skipped: int
+    ) -> None:
+        self.columns, self.lines, self._cells = columns, survey.lines, survey.columns
+        left_out = set() if summaries == "keep" else survey.summary_rows(columns.path, summaries)
+        self.rows = np.delete(np.arange(len(self.lines)), list(left_out)) if left_out else None
+        """The positions of the data rows, or None for all."""
+        self.num_skipped = num_skipped + len(left_out)
+        self._numbers: dict[int, Floats] = {}
+        self._derived: dict[Hashable, Any] = {}
+
+    def size_bytes(self) -> int:
+        """Estimate its memory once each column has been used."""
+        return sum(each.size_bytes + 8 * len(each) for each in self._cells) + 16 * len(self.lines)
+
+    def numbers(self, index: int) -> Floats:
+        """Return a column's numbers, with NaN for a missing one and infinity for an error."""
+        if index not in self._numbers:
+            column, rule = self._cells[index], partial(self._number, index)
+            if isinstance(column, TypedColumn) and not isinstance(column, StoredNumbers):
+                self._numbers[index] = np.fromiter(map(rule, self._values(index)), float)
+            else:
+                self._numbers[index] = column.numbers(rule) if len(column) else np.empty(0)
+        return self._numbers[index]
+
+    def _number(self, index: int, cell: object) -> float:
+        with suppress(ValueError):
+            value = self.columns.number(index, cell)
+            return math.nan if value is None else value if math.isfinite(value) else math.inf
+        return math.inf
+
+    def explain(self, row: int, name: str, default: float | None) -> None:
+        """Raise the error of ``Row.number`` for a cell that has one."""
+        index = self.columns.index(name)
+        cells = [None] * index + self._values(index, row, row + 1)
+        Row(self.columns, int(self.lines[row]), cells).number(name, default)
+        raise AssertionError("a row and its column follow the same rule")
+
+    def _values(self, index: int, start: int = 0, stop: int | None = None) -> list[Any]:
+        if isinstance(column := self._cells[index], TypedColumn):
+            path, name = self.columns.path, self.columns.names[index]
+            return python_values(path, name, column.stored[start:stop])
+        return column.cells(start, stop)
+
+    def coded(self, index: int) -> Coded:
+        """Return a column's cells as text."""
+        return self._kept(index, partial(self._coded, index))
+
+    def _coded(self, index: int) -> Coded:
+        if isinstance(column := self._cells[index], StoredNumbers):
+            coded = column.stored.combine_chunks().dictionary_encode(null_encoding="encode")
+            return Coded(list(map(_text, coded.dictionary.to_pylist())), coded.indices.to_numpy())
+        if isinstance(column, TypedColumn):
+            return Coded.of(list(map(_text, self._values(index))))
+        found = column.coded()
+        if index in self.columns.rewritten:
+            return Coded([cell.replace(",", ".") for cell in found.distinct], found.codes)
+        return found
+
+    def split(self, index: int, share: float) -> NDArray[np.bool_]:
+        """Tell for each row whether its key in a column is held out."""
+        test = partial(is_held_out, share=share)
+        return self._kept((index, share), lambda: self.coded(index).map(test, bool))
+
+    def _kept[T](self, key: Hashable, derive: Callable[[], T]) -> T:
+        found: T | None = self._derived.get(key)
+        if found is None:
+            found = derive()
+            self._derived = dict([*self._derived.items(), (key, found)][-_DERIVED_MAX:])
+        return found
+
+
+def _text(cell: object) -> str:
+    if isinstance(cell, float):
+        return str(int(cell)) if cell.is_integer() else str(cell)
+    return "" if cell is None else str(cell)
+
+
+def _read(
+    path: Path,
+    decimal: Mark | None,
+    header_line: int | None,
+    trailing_separator: bool,
+    summaries: Choice,
+) -> _Source:
+    if is_parquet(path):
+        survey = survey_parquet(table := read_parquet(path), decimal)
+        columns = Columns(path, table.column_names, decimal, survey.marks)
+        return _Source(columns, survey, summaries, 0)
+    try:
+        file = CsvFile(
+            path,
+            is_streamed=True,
+            keeps_numbers=decimal is not None,
+            header_line=header_line,
+            trailing_separator=trailing_separator,
+        )
+        survey = _survey_regular(file, decimal) or file.survey(decimal)
+    except OSError as error:
+        raise TableError(f"cannot read the table {path}: {error}") from error
+    columns = Columns(path, file.columns, decimal, survey.marks, survey.rewritten)
+    return _Source(columns, survey, summaries, file.rows_skipped)
+
+
+def _survey_regular(file: CsvFile, decimal: Mark | None) -> Survey | None:
+    try:
+        from hetertrain.csv_file.regular import read_regular
+    except ImportError:
+        return None
+    return read_regular(file, decimal)
+
+
+_recent = RecentFiles(KEPT_BYTES_MAX, _Source.size_bytes)
