@@ -225,6 +225,9 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         help="start from a safetensors file, job:NAME, job:NAME@VERSION or release:NAME",
     )
     parser.add_argument("--skip-export", action="store_true", help="do not check the export")
+    parser.add_argument(
+        "--skip-forecast", action="store_true", help="do not forecast traffic, CPU time and days"
+    )
     parser.add_argument("--accept", **accept_option(TASK_REFUSALS))
     _add_json(parser)
 
@@ -232,36 +235,37 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
 def run_try(arguments: argparse.Namespace) -> int:
     """Try a task on a small fleet."""
     from hetertrain_lab.trial.api import try_task
+    from hetertrain_lab.trial.own_process import prepared_process
     from hetertrain_lab.trial.result import TrialResult
     from hetertrain_lab.trial.settings import read_comparison
 
     same = (
         "data by vehicles steps step_seconds days minutes_a_day trips_a_day never_together options "
         "explain equal_hardware epsilon secure_aggregation privacy seed skip_export output "
-        "accept initial_model"
+        "skip_forecast accept initial_model"
     )
     given = {key: value for key, value in vars(arguments).items() if value is not None}
     compare, values = read_comparison(given.get("compare", ()))
     scaling = scaling_parameters(arguments.scaling, {*arguments.parameters, compare})
 
-    def show(result: TrialResult) -> None:
+    def print_details(result: TrialResult) -> None:
         if arguments.json:
             _print_json("try", {"task": arguments.task, "seed": arguments.seed}, result.details)
-        else:
-            result.show()
 
     try:
-        result = try_task(
-            arguments.task,
-            parameters=arguments.parameters | {name: repr(v) for name, v in scaling.items()},
-            compare={compare: values} if compare else None,
-            parallel=True,
-            **{key: given[key] for key in same.split() if key in given},
-        )
+        with prepared_process():
+            result = try_task(
+                arguments.task,
+                parameters=arguments.parameters | {name: repr(v) for name, v in scaling.items()},
+                compare={compare: values} if compare else None,
+                parallel=True,
+                show=not arguments.json,
+                **{key: given[key] for key in same.split() if key in given},
+            )
     except FindingsError as error:
-        show(error.result)
+        print_details(error.result)
         raise
-    show(result)
+    print_details(result)
     return 0
 
 

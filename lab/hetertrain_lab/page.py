@@ -101,13 +101,15 @@ def image(png: bytes, text: str) -> str:
     return f'<img alt="{escape(text)}" src="data:image/png;base64,{encoded}">'
 
 
-def section(rows: Rows, notes: Sequence[str] = (), heading: str = "h2") -> str:
-    """Return a table as HTML, with a paragraph below it for each note."""
+def section(rows: Rows | None, notes: Sequence[str] = (), heading: str = "h2") -> str:
+    """Return a table as HTML, if there is one, with a paragraph below it for each note."""
+    below = "".join(f"<p>{escape(note)}</p>" for note in notes)
+    if rows is None:
+        return f"<section>{below}</section>"
     title, header, lines = rows
     head = "".join(f"<th>{escape(name)}</th>" for name in header)
     cells = ("".join(f"<td>{escape(cell)}</td>" for cell in line) for line in lines)
     body = "".join(f"<tr>{line}</tr>" for line in cells)
-    below = "".join(f"<p>{escape(note)}</p>" for note in notes)
     above = f"<{heading}>{escape(title)}</{heading}>"
     return f"<section>{above}<table><tr>{head}</tr>{body}</table>{below}</section>"
 

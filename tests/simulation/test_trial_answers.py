@@ -8,6 +8,8 @@ import re
 import shlex
 import signal
 import threading
+from dataclasses import replace
+from math import inf
 from types import SimpleNamespace
 
 import pytest
@@ -19,14 +21,14 @@ from hetertrain import Task, read_table
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.errors import SettingsError
 from hetertrain_lab import cli
+from hetertrain_lab.demo.interrupts import listen_for_interrupts
 from hetertrain_lab.demo.references import References
-from hetertrain_lab.demo.run import listen_for_interrupts
 from hetertrain_lab.trial import explanation, turns
 from hetertrain_lab.trial import run as trial
 from hetertrain_lab.trial.duration import time_to_gain
 from hetertrain_lab.trial.explanation import Cause
 from hetertrain_lab.trial.fleet import references_of
-from hetertrain_lab.trial.forecast import forecast
+from hetertrain_lab.trial.forecast import costs_of, forecast
 from hetertrain_lab.trial.gap import Scale
 from tests.support.simulation.trials import no_forecast
 
@@ -78,6 +80,12 @@ class Line(Task):
         return torch.optim.SGD(model.parameters(), self.parameters.rate)
 
 
+def as_after_a_long_run(sample, vehicles, fleet):
+    """Forecast with the allowance of a run that has trained long enough to pay for its turns."""
+    result = replace(fleet.result, steps=turns.steps_wanted(sample, costs_of(sample, vehicles)))
+    return forecast(sample, vehicles, replace(fleet, result=result, cpu_seconds=inf))
+
+
 @pytest.fixture
 def runs(monkeypatch):
     """The fleets' runs that were reported."""
@@ -100,8 +108,8 @@ def run(tmp_path, monkeypatch, capsys):
 
     monkeypatch.setattr(turns, "STEPS_MIN", 1000)
 
-    def run(flags, *, forecasts=False):
-        monkeypatch.setattr(trial, "forecast", forecast if forecasts else no_forecast)
+    def run(flags, *, forecasts=False, by=forecast):
+        monkeypatch.setattr(trial, "forecast", by if forecasts else no_forecast)
         parser = argparse.ArgumentParser()
         cli.add_try_arguments(parser)
         words = [f"{__name__}:Line", f"--data={tmp_path / 'cars'}", f"--o={tmp_path / 'out'}"]
@@ -156,7 +164,8 @@ def test_a_short_run_is_told_so_and_shows_each_vehicle_beside_itself_alone(run):
 def test_a_fleet_that_is_not_behind_gets_no_controls(run):
     found = run("--steps 200 --step-seconds 0.1 --set rate=0.2 --equal-hardware --explain --json")
     assert (found["explanation"], found["is_still_improving"]) == (None, False)
-    gap, remark = found["advice"]
+    gap, last_gap, remark = found["advice"]
+    assert re.fullmatch(r"Among the last models, the fleet's .+ than the pooled .+", last_gap)
     assert re.fullmatch(r"The fleet's \w+ is .+ % (worse|better) than the pooled model's\.", gap)
     assert remark == "The fleet is not clearly behind the pooled model, so no control has run."
 
@@ -260,7 +269,7 @@ def test_three_folders_forecast_500_vehicles_that_train_continuously(run):
 @pytest.mark.slow
 def test_the_forecast_of_a_fleet_in_turns_matches_its_simulation(run, runs):
     trips = "--minutes-a-day 4 --never-together --step-seconds 0.2 --set rate=0.01"
-    said = run(f"{trips} --steps 200 --json", forecasts=True)["forecast"]
+    said = run(f"{trips} --steps 200 --json", forecasts=True, by=as_after_a_long_run)["forecast"]
     megabytes = run(f"{trips} --days 30 --json")["megabytes_per_node_month"]
     days = time_to_gain(runs[1].scale)[0] / 86_400
 
@@ -269,7 +278,8 @@ def test_the_forecast_of_a_fleet_in_turns_matches_its_simulation(run, runs):
 
 
 def test_a_task_that_fails_as_its_data_grows_loses_only_its_days(run):
-    found = run(f"{SHORT} --never-together --set needs_rows=24 --json", forecasts=True)["forecast"]
+    flags = f"{SHORT} --never-together --set needs_rows=24 --json"
+    found = run(flags, forecasts=True, by=as_after_a_long_run)["forecast"]
     assert found["days_to_95_percent"] is None
     assert "too few rows" in found["notes"][-1]
     assert found["first_month_megabytes"]["likely"] > 0
@@ -348,7 +358,7 @@ def test_the_fleet_that_was_asked_for_leads_and_is_promised_only_what_it_reached
 
 def test_a_forecast_says_where_an_error_below_the_shown_result_was_measured(run):
     trips = f"{SHORT} --set rate=0.01 --minutes-a-day 4 --never-together"
-    text = " ".join(run(trips, forecasts=True).split())
+    text = " ".join(run(trips, forecasts=True, by=as_after_a_long_run).split())
     assert "days until error" in text
     assert "This error was measured in a second simulation" in text
 

@@ -36,9 +36,10 @@ from hetertrain_cloud.server.supervisor import Supervisor
 from hetertrain_lab.demo.applications import run_applications
 from hetertrain_lab.demo.console_fleet import CHARGING, Members, signals_file, vehicle_names
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan, run_service
+from hetertrain_lab.demo.interrupts import listen_for_interrupts
 from hetertrain_lab.demo.monitor import await_condition
 from hetertrain_lab.demo.rollouts import Rollouts
-from hetertrain_lab.demo.run import TASKS, DemoSettings, listen_for_interrupts
+from hetertrain_lab.demo.run import TASKS, DemoSettings
 
 ADMIN = "admin"
 PORT = 8443

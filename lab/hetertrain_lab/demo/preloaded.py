@@ -1,4 +1,4 @@
-"""Prepares the fork server of ``demo`` and ``try``, or on macOS each worker of ``try``."""
+"""Prepares the fork server of ``demo``, and of ``try_task`` with worker processes."""
 
 from importlib import import_module
 

@@ -9,16 +9,13 @@ from __future__ import annotations
 import itertools
 import multiprocessing
 import random
-import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, wait
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +29,7 @@ from hetertrain.core.results.evaluation import Headline, Result, summarise
 from hetertrain.errors import TrainError
 from hetertrain.task import COMPILED, Batch, Node, read_tensors, write_tensors
 from hetertrain_cloud.evaluation.evaluator import Average
-from hetertrain_lab.demo.fleet import fork_server
+from hetertrain_lab.demo.baseline_workers import count_step, take_workers
 from hetertrain_lab.reports.report import ALONE_OWN, POOLED, Report, evaluation_warnings
 from hetertrain_lab.sim.fleet_task import FleetTask, Selection, attributed_to, copy_personal
 from hetertrain_lab.sim.pooling import Pool, feed, pool_data
@@ -43,31 +40,14 @@ GROUPS = 2
 """Lone vehicles train in this many groups, each of which loads all vehicles' data once."""
 
 
-_steps_made: Any = None
-"""In a worker process: the count of all workers' steps, which it shares with the parent."""
-
-
-def _count_step() -> None:
-    if _steps_made is not None:
-        with _steps_made.get_lock():
-            _steps_made.value += 1
-
-
-def _prepare_worker(steps_made: Any = None) -> None:
-    global _steps_made  # noqa: PLW0603  # A shared value can only be inherited, not sent.
-    _steps_made = steps_made
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent alone.
-    # A loader's workers would inherit the fork server, which needs a new interpreter and pickling.
-    multiprocessing.set_start_method(None, force=True)
-    import_module("hetertrain_lab.demo.preloaded")  # A forked worker already has it.
-
-
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """The best model of one training run."""
+    """The best and the last model of one training run."""
 
     results: list[Result]
-    """On all held-out data."""
+    """The best model's, on all held-out data."""
+    last: list[Result]
+    """The last model's, which that data has not chosen."""
     stopped: str
     """Why it made fewer steps than planned; empty: it made all."""
     obstacle: str = ""
@@ -99,7 +79,7 @@ class References:
     """The fleet's. A reference's steps are divided into as many, to average and for schedules."""
     evaluations: int = 10
     """Candidates for the best model, after version 0."""
-    on_step: Callable[[], None] = _count_step
+    on_step: Callable[[], None] = count_step
 
     def add_to(self, report: Report, found: Mapping[str, Reference]) -> Report:
         """Return a report with the references' figures and warnings."""
@@ -116,8 +96,10 @@ class References:
             if fleet is None or summaries[name].problems.keys() - fleet.problems.keys():
                 texts = evaluation_warnings(None, summaries[name], self.names)
                 warnings += [f"{label}: {text}" for text in texts]
+        lasts = {name: replace(each, results=each.last) for name, each in found.items()}
         return replace(
             report,
+            last=report.last and self.add_to(report.last, lasts),
             references=metrics,
             own={result.node: summarise([result]).metrics for result in own},
             summaries=summaries,
@@ -141,29 +123,22 @@ class References:
         """
         doing = "Training the baselines: each vehicle alone, and pooled"
         results: dict[str, Reference] = {}
-        # macOS's system libraries, which torch loads, are not safe to use after a fork.
-        context = fork_server() if sys.platform == "linux" else multiprocessing.get_context("spawn")
-        steps_made, total = context.Value("q"), len(self.nodes) + 1
-        steps = self.pooled_steps + self.alone_steps * len(self.nodes)
+        total, steps = len(self.nodes) + 1, self.pooled_steps + self.alone_steps * len(self.nodes)
+        count = min(GROUPS, len(self.nodes)) if self.on_nodes else len(self.nodes)
         with (
             nullcontext() if console is None else console.status(doing) as status,
-            ProcessPoolExecutor(2, context, _prepare_worker, (steps_made,)) as pool,
+            take_workers() as pool,
         ):
-            # The longest first.
-            waiting = {pool.submit(self.pooled)}
-            count = min(GROUPS, len(self.nodes)) if self.on_nodes else len(self.nodes)
-            waiting |= {pool.submit(self.alone, self.nodes[i::count]) for i in range(count)}
+            waiting = set()
+            with _unless_killed(interrupted):
+                waiting.add(pool.submit(self.pooled))  # The longest first.
+                waiting |= {pool.submit(self.alone, self.nodes[i::count]) for i in range(count)}
             while waiting:
                 done, waiting = wait(waiting, timeout=POLL_SECONDS, return_when=FIRST_COMPLETED)
-                try:
+                with _unless_killed(interrupted):
                     for job in done:
                         results |= job.result()
-                except BrokenProcessPool as error:
-                    # A signal to the whole process group may end a worker before we hear it.
-                    if not interrupted.wait(POLL_SECONDS):
-                        text = "a process that trains the baselines was killed, perhaps for memory"
-                        raise TrainError(text) from error
-                on_progress(total * steps_made.value / steps if waiting else total)
+                on_progress(total * pool.steps_made.value / steps if waiting else total)
                 if status is not None:
                     status.update(f"{doing}: {len(results)}/{total}")
                 if interrupted.is_set():
@@ -200,11 +175,10 @@ class References:
         fleet, vehicles = self._load()
         found = {}
         for node in nodes:
-            trainer = fleet.trainer(node)
+            trainer, others = fleet.trainer(node), [v for v in vehicles if v.node.id != node.id]
             with attributed_to(f"{fleet.name(node)} alone"):
-                best = self._train(fleet, trainer, self.alone_steps, [trainer] if vehicles else [])
-            others = [_on_other(fleet, trainer, v) for v in vehicles if v.node.id != node.id]
-            found[node.id] = replace(best, results=best.results + others)
+                judges = [trainer] if vehicles else []
+                found[node.id] = self._train(fleet, trainer, self.alone_steps, judges, others)
         return found
 
     def _load(self) -> tuple[FleetTask, list[Trainer]]:
@@ -214,23 +188,33 @@ class References:
         return fleet, [fleet.trainer(node) for node in self.nodes if self.on_nodes]
 
     def _train(
-        self, fleet: FleetTask, trainer: Trainer, steps: int, judges: list[Trainer]
+        self,
+        fleet: FleetTask,
+        trainer: Trainer,
+        steps: int,
+        judges: Sequence[Trainer],
+        others: Sequence[Trainer] = (),
     ) -> Reference:
-        """Leave the trainer with the model that is best on ``judges``, or else in the cloud."""
+        """Train a model. The ``judges``, or else the cloud, choose its best state, and the
+        ``others`` evaluate only that and the last one.
+        """
         selection, stopped = Selection(fleet.task, self.headline), ""
         trainer.load(fleet.initial.vector, fleet.initial.integers)
         try:
             for model in self._candidates(trainer, steps):
                 results = [fleet.on_vehicle(model, v) for v in judges] or [fleet.in_cloud(model)]
+                state = read_tensors(trainer.model)
+                tensors = {n: state[n].copy() for n in state if matches(n, fleet.task.local)}
+                last = results, tensors | fleet.layout.unflatten(model.vector, model.integers)
                 # Without any value the newest model stands, as in a job.
                 if selection.offer(results) or not selection.best:
-                    best, state = results, read_tensors(trainer.model)
-                    tensors = {n: state[n].copy() for n in state if matches(n, fleet.task.local)}
-                    tensors |= fleet.layout.unflatten(model.vector, model.integers)
+                    best = last
         except TrainError as error:
             stopped = f"stopped early, so its result is that of its best model so far: {error}"
-        write_tensors(trainer.model, tensors)
-        return Reference(best, stopped)
+        for results, tensors in (best,) if best is last else (best, last):
+            write_tensors(trainer.model, tensors)
+            results.extend(_on_other(fleet, trainer, each) for each in others)
+        return Reference(best[0], last[0], stopped)
 
     def _candidates(self, trainer: Trainer, steps: int) -> Iterator[Checkpoint]:
         """Train, and yield version 0 and evenly spaced averages, the last one included.
@@ -256,6 +240,18 @@ class References:
                 raise TrainError(
                     f"the time limit of {self.seconds_max:g} s allowed {done:,} of {steps:,} steps"
                 )
+
+
+@contextmanager
+def _unless_killed(interrupted: threading.Event) -> Iterator[None]:
+    """Raise a ``TrainError`` if a worker has died, unless the user has interrupted the work."""
+    try:
+        yield
+    except BrokenProcessPool as error:
+        # A signal to the whole process group may end a worker before we hear it.
+        if not interrupted.wait(POLL_SECONDS):
+            text = "a process that trains the baselines was killed, perhaps for memory"
+            raise TrainError(text) from error
 
 
 def _on_other(fleet: FleetTask, alone: Trainer, other: Trainer) -> Result:

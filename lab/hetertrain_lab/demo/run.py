@@ -10,14 +10,12 @@ from __future__ import annotations
 
 import os
 import platform
-import signal
 import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from types import FrameType
 
 from rich.console import Console
 from rich.live import Live
@@ -35,6 +33,7 @@ from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.demo.at_work import ask, put_to_work
 from hetertrain_lab.demo.ending import equal_steps, held_out_of, show_ending, verdict
 from hetertrain_lab.demo.fleet import SLOWDOWN_MAX, Fleet, FleetPlan
+from hetertrain_lab.demo.interrupts import listen_for_interrupts
 from hetertrain_lab.demo.machine import MachineWatch
 from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_lab.demo.references import References
@@ -92,18 +91,6 @@ class DemoSettings:
     directory: Path = Path("runs/demo")
     is_quiet: bool = False
     """Print nothing but what was asked for as JSON."""
-
-
-def listen_for_interrupts() -> threading.Event:
-    """Return an event that Ctrl-C or SIGTERM sets; the report of what there is is still written."""
-    interrupted = threading.Event()
-
-    def interrupt(_number: int, _frame: FrameType | None) -> None:
-        interrupted.set()
-
-    signal.signal(signal.SIGINT, interrupt)
-    signal.signal(signal.SIGTERM, interrupt)
-    return interrupted
 
 
 def run_demo(settings: DemoSettings) -> dict[str, object]:

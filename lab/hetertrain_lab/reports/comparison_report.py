@@ -121,11 +121,12 @@ class Comparison:
 
     def _sizes_table(self) -> Rows:
         name = self.headline.name
-        header = ("vehicles", name, "days", "MB", "data", "simulated")
+        header = ("vehicles", name, "last", "days", "MB", "data", "simulated")
         rows = [
             (
                 row.value,
                 "unknown" if row.figure is None else format_number(row.figure),
+                format_number(row.last),
                 "unknown" if size.days is None else rounded(size.days.likely),
                 rounded(size.first_month_megabytes.likely),
                 size.data,

@@ -17,10 +17,15 @@ from hetertrain_lab.page import Rows, image, section, terminal_table
 class Part:
     """A table of a report, and the sentences below it."""
 
-    table: Rows
+    table: Rows | None
     notes: tuple[str, ...] = ()
     method: tuple[str, ...] = ()
     """Sentences that only the full report has."""
+
+    def terminal(self) -> RenderableType:
+        """Return the table and its notes for a terminal."""
+        tables = [] if self.table is None else [terminal_table(self.table)]
+        return Group(*tables, *map(_text, self.notes))
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,10 +39,8 @@ class Overview:
 
     def terminal(self) -> RenderableType:
         """Return the tables and the warnings for a terminal."""
-        shown: list[RenderableType] = []
-        for part in self.parts:
-            shown += [terminal_table(part.table), *map(_text, part.notes)]
-        return Group(*shown, *(_text(f"warning: {text}", "yellow") for text in self.warnings))
+        warnings = (_text(f"warning: {text}", "yellow") for text in self.warnings)
+        return Group(*(part.terminal() for part in self.parts), *warnings)
 
     def html(self) -> str:
         """Return everything as HTML that takes its style from the page around it."""

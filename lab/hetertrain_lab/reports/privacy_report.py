@@ -68,6 +68,8 @@ class Outcome:
     """The simulation ended before the job's days did, so the whole job may be better."""
     warnings: tuple[str, ...] = ()
     """About the updates that were refused or clamped."""
+    last: Summary | None = None
+    """The last version's, if ``summary`` is the best version's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +131,21 @@ class PrivacyReport:
     def value(self, outcome: Outcome | None) -> float | None:
         """Return a job's headline metric, if it has one."""
         return None if outcome is None else outcome.summary.metrics.get(self.headline.name)
+
+    @property
+    def plain_last(self) -> float | None:
+        """The headline metric of the plain job's last version."""
+        last = None if self.plain is None else self.plain.last
+        return None if last is None else last.metrics.get(self.headline.name)
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """The sentences below the table of results."""
+        last = (
+            "The private jobs show their last version, and the plain job its best. Its last has "
+            f"{self.headline.name} {format_number(self.plain_last)}."
+        )
+        return (last,) * (self.plain is not None)
 
     def values(self, metric: str) -> dict[str, float | None]:
         """Return a metric of each job and of the untrained model, by label."""
@@ -205,6 +222,7 @@ class PrivacyReport:
             "fleet": self.value(self.noisy),
             "without_noise": self.value(self.without),
             "plain": self.value(self.plain),
+            "plain_last": self.plain_last,
             "untrained": self.untrained.metrics.get(name),
             "days": self.noisy.days,
             "megabytes": self.noisy.megabytes,
@@ -245,7 +263,7 @@ def privacy_overview(report: PrivacyReport) -> Overview:
     """Return the results for a terminal or a notebook."""
     note = f"For the job's file:\n\n{report.job_file}\n"
     return Overview(
-        [Part(_outcome(report), (report.traffic,)), Part(_tried(report), (note,))],
+        [Part(_outcome(report), (report.traffic, *report.notes)), Part(_tried(report), (note,))],
         report.all_warnings(),
         partial(_plots, report),
     )
@@ -273,7 +291,7 @@ def write_privacy_report(report: PrivacyReport, directory: Path) -> Path:
         f'<section class="figures">{figures}</section>',
         *(f"<section>{escape(text)}</section>" for text in report.all_warnings()),
         *(f"<section>{image(png, f'{key} by version')}</section>" for key, png in plots.items()),
-        section(_outcome(report)),
+        section(_outcome(report), report.notes),
         section(_tried(report)),
         f"<section><h2>For the job's file</h2><pre>{escape(report.job_file)}</pre></section>",
         f"<section><h2>How to read this</h2>{notes}</section>",

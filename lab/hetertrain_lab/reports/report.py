@@ -5,7 +5,7 @@ external parts.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -55,6 +55,11 @@ REPORT_FILES = ("report.html", "metric.png", "training.png", "bytes.png", "lag.p
 POOLED = "pooled"
 """The reference that was trained on all vehicles' data."""
 ALONE_OWN, ALONE_ALL = "alone, on its own data", "alone, on all data"
+LAST = "last"
+SELECTION_NOTE = (
+    "The held-out data has also chosen each best model, which flatters it. A row "
+    f'"{LAST}" has the metric above it for the models at the end of training.'
+)
 
 Curve = tuple[tuple[float, float], ...]
 """A metric over time: (seconds since training began, value)."""
@@ -98,6 +103,10 @@ class Lead:
     table: Rows
     notes: tuple[str, ...]
     png: bytes
+
+    def part(self) -> Part:
+        """Return the table and its notes."""
+        return Part(self.table, self.notes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,6 +152,8 @@ class Report:
     """The references that made fewer steps than planned."""
     held_out: str = ""
     """The one data set that scored every model; empty: each figure names its own basis."""
+    last: Report | None = None
+    """The same figures for the last model of each run and reference, in place of its best."""
 
     @property
     def goal(self) -> Headline:
@@ -262,7 +273,7 @@ def _write_report(report: Report, directory: Path) -> Path:
     if "training" in pictures:
         plots += image(pictures["training"], "training loss and learning rate")
     tiles = [
-        (format_number(value), f"{report.metric}, {label}", basis)
+        (format_number(value), f"{report.metric}, {label}{_beside(report, label)}", basis)
         for label, (value, basis) in report.figures(report.metric).items()
     ]
     divider = ""
@@ -293,7 +304,7 @@ def _write_report(report: Report, directory: Path) -> Path:
         f'<section class="figures">{figures}</section>',
         *(f"<section>{escape(text)}</section>" for text in (*_warnings(report), *_advice(report))),
         f"<section>{plots}</section>",
-        section(_outcome(report)),
+        section(_outcome(report), _selection_notes(report)),
         *(section(p.table, p.notes + p.method) for p in (*_by_vehicle(report), *report.parts)),
         divider,
         f'<section class="pair">{image(pictures["bytes"], "traffic by bandwidth class")}'
@@ -319,7 +330,9 @@ def _draw_metric(axes: Any, report: Report) -> None:
     for run, colour in zip(report.runs, (BLUE, ORANGE), strict=False):
         points = [(at / unit_seconds, value) for at, value in run.curve if isfinite(value)]
         shown += [value for _, value in points]
-        label = f"{run.label} (best model: {format_number(run.final.get(report.metric))})"
+        best = format_number(run.final.get(report.metric))
+        label = f"{run.label} {best}{_beside(report, run.label)}"
+        label = label if report.last else f"{run.label} (best model: {best})"
         marker = "o" if len(points) < FEW_POINTS else ""
         lines = [[point[axis] for point in points] for axis in (0, 1)]
         axes.plot(*lines, color=colour, linewidth=2, marker=marker, ms=5, label=label)
@@ -331,13 +344,21 @@ def _draw_metric(axes: Any, report: Report) -> None:
         value, _ = figures.get(name, (None, ""))
         if value is not None and isfinite(value):
             shown.append(value)
-            label = f"{name} {format_number(value)}"
+            label = f"{name} {format_number(value)}{_beside(report, name)}"
             axes.axhline(value, color=colour, linestyle=style, linewidth=1.5, label=label)
     scale_axis(axes, shown)
     axes.set_xlim(0, None)
     axes.set_xlabel(f"{unit} since training began")
     axes.set_title(f"{report.metric} on held-out data ({_better(report)})", parse_math=False)
     axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1.0, 0.5))
+
+
+def _beside(report: Report, label: str) -> str:
+    """Return the words that put the last model's headline metric beside a best model's."""
+    if report.last is None:
+        return ""
+    value, _ = report.last.figures(report.metric).get(label, (None, ""))
+    return f" ({LAST} {format_number(value)})"
 
 
 def scale_axis(axes: Any, values: list[float]) -> None:
@@ -413,11 +434,26 @@ def draw_training(runs: Mapping[str, TrainingCurves], unit: tuple[str, float]) -
 
 def overview(report: Report) -> Overview:
     """Return a trial's results, without its methods and its vehicles."""
-    counts = tuple(note for part in _by_vehicle(report) for note in part.notes)
-    parts = [Part(_outcome(report), report.advice + counts), *report.parts]
-    if report.lead is not None:
-        parts.insert(0, Part(report.lead.table, report.lead.notes))
+    lead = [] if report.lead is None else [report.lead.part()]
+    parts = [*lead, outcome_part(report), *report.parts]
     return Overview(parts, _warnings(report), partial(_main_plots, report))
+
+
+def outcome_part(report: Report) -> Part:
+    """Return the comparison of the fleet with its baselines, and what it means."""
+    counts = tuple(note for part in _by_vehicle(report) for note in part.notes)
+    return Part(_outcome(report), _selection_notes(report) + report.advice + counts)
+
+
+def outcome_line(report: Report) -> str:
+    """Return the headline metric of the fleet and its baselines in one line."""
+    figures = report.figures(report.metric).items()
+    texts = (f"{name} {format_number(v)}{_beside(report, name)}" for name, (v, _) in figures)
+    return f"{report.metric}: {'; '.join(texts)}"
+
+
+def _selection_notes(report: Report) -> tuple[str, ...]:
+    return () if report.last is None else (SELECTION_NOTE,)
 
 
 def _main_plots(report: Report) -> dict[str, bytes]:
@@ -447,27 +483,43 @@ def _advice(report: Report) -> tuple[str, ...]:
 
 def _by_vehicle(report: Report) -> list[Part]:
     """Set the fleet's model beside each vehicle's own, beginning with those that gain least."""
-    score, rows = report.goal.score, []
-    for node, fleet in report.fleet_by_vehicle.items():
-        alone, lead = report.own.get(node, {}).get(report.metric), -inf
-        if report.ranks and fleet is not None and alone is not None:
-            lead = score(fleet) - score(alone)
-        better = "–" if lead in (0, -inf) else "the fleet" if lead > 0 else "alone"
-        name = report.names.get(node, node)
-        rows.append((lead, (name, format_number(fleet), format_number(alone), better)))
-    title = f"{report.metric} on each vehicle's own data"
-    table = (
-        title,
-        ("vehicle", "the fleet's model", "alone", "better"),
-        [r for _, r in sorted(rows)],
+    sides = (report,) if report.last is None else (report, report.last)
+    leads = [_leads(each) if report.ranks else {} for each in sides]
+
+    def cells(node: str) -> Iterator[str]:
+        for each, own in zip(sides, leads, strict=True):
+            yield format_number(each.fleet_by_vehicle.get(node))
+            yield format_number(each.own.get(node, {}).get(report.metric))
+            yield "–" if not (lead := own.get(node)) else "the fleet" if lead > 0 else "alone"
+
+    rows = sorted(
+        (leads[0].get(node, -inf), (report.names.get(node, node), *cells(node)))
+        for node in report.fleet_by_vehicle
     )
-    leads = [lead for lead, _ in rows if lead > -inf]
-    note = (
-        "On a vehicle's own data, the fleet's model beats training alone on "
-        f"{sum(x > 0 for x in leads)} of {len(leads)} vehicles, and is worse on "
-        f"{sum(x < 0 for x in leads)}."
+    of_last = (f"the fleet's {LAST}", f"alone, {LAST}", "better") * (len(sides) - 1)
+    header = ("vehicle", "the fleet's model", "alone", "better", *of_last)
+    table = (f"{report.metric} on each vehicle's own data", header, [row for _, row in rows])
+    openings = (
+        "On a vehicle's own data, the fleet's model beats training alone",
+        "Among the last models, it does so",
     )
-    return [Part(table, (note,) * bool(leads))] * bool(rows)
+    note = " ".join(
+        f"{opening} on {sum(x > 0 for x in own.values())} of {len(own)} vehicles, and is worse on "
+        f"{sum(x < 0 for x in own.values())}."
+        for opening, own in zip(openings, leads, strict=False)
+        if own
+    )
+    return [Part(table, (note,) * bool(leads[0]))] * bool(rows)
+
+
+def _leads(report: Report) -> dict[str, float]:
+    """Return by how much the fleet's model beats each vehicle's own, where both have a value."""
+    score = report.goal.score
+    return {
+        node: score(fleet) - score(alone)
+        for node, fleet in report.fleet_by_vehicle.items()
+        if fleet is not None and (alone := report.own.get(node, {}).get(report.metric)) is not None
+    }
 
 
 def _warnings(report: Report) -> list[str]:
@@ -481,12 +533,17 @@ def _better(report: Report) -> str:
 def _outcome(report: Report) -> Rows:
     """Compare what was learnt; a row says what the figures above it rest on."""
     rows: list[tuple[str, ...]] = []
-    fleet = report.runs[0]
-    columns = {name: report.figures(name).values() for name in fleet.final}
-    if fleet.summary is not None and fleet.summary.is_held_out and report.metric != EXAMPLES:
-        columns.pop(EXAMPLES, None)  # The vehicles' mean count; each basis has their sum.
-    for bases, names in groupby(columns, lambda name: [basis for _, basis in columns[name]]):
-        rows += [(name, *(format_number(value) for value, _ in columns[name])) for name in names]
+    fleet, lines = report.runs[0], []
+    for name in fleet.final:
+        is_count = name == EXAMPLES != report.metric
+        if is_count and fleet.summary is not None and fleet.summary.is_held_out:
+            continue  # The vehicles' mean count; each basis has their sum.
+        lines.append((name, best := report.figures(name)))
+        if report.last is not None and not is_count:
+            last = report.last.figures(name)
+            lines.append((LAST, {label: last.get(label, (None, "")) for label in best}))
+    for bases, group in groupby(lines, lambda line: [basis for _, basis in line[1].values()]):
+        rows += [(name, *(format_number(v) for v, _ in each.values())) for name, each in group]
         rows.append(("basis", *bases))
     unit, unit_seconds = plot_unit(report.runs[0].seconds)
     length = f"{_whole_or_small(report.runs[0].seconds / unit_seconds)} {unit[0]}"

@@ -20,6 +20,7 @@ from hetertrain.core.messages import Outcome, Update, Verdict
 from hetertrain.core.pacing.roster import is_parked
 from hetertrain.core.policy import JobConfig
 from hetertrain.core.recipe import RECIPE, Recipe
+from hetertrain.core.results.evaluation import Result as NodeResult
 from hetertrain.core.results.evaluation import Summary, summarise
 from hetertrain.logging import silent_logger
 from hetertrain.wire import topics
@@ -98,6 +99,8 @@ class World(ABC):
         self._newest = self.initial
         self._best: Evaluation | None = None
         self._last: Evaluation | None = None
+        self.last_results: list[NodeResult] = []
+        """What each node has measured of the last version that was evaluated."""
         scale = 1.0
         if scenario.message_bytes is not None:
             scale = scenario.message_bytes / (4 * self.layout.size)
@@ -194,6 +197,7 @@ class World(ABC):
         is_best, headline = self._selection.offer(results), self._selection.headline
         summary = summarise(results, None if headline is None else headline.name)
         self._last = Evaluation(now, checkpoint.version, summary.metrics, summary)
+        self.last_results = results
         if headline is not None and headline.name in summary.figures:
             self.evaluations.append(self._last)
         if is_best:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
     from hetertrain.task import Task
+    from hetertrain_lab.reports.overview import Part
 
 
 def try_task(
@@ -50,9 +51,11 @@ def try_task(
     privacy: Mapping[str, Any] | None = None,
     seed: int = 1,
     skip_export: bool = False,
+    skip_forecast: bool = False,
     accept: Iterable[str] = (),
     output: Path | str | None = None,
     parallel: bool = False,
+    show: bool = False,
 ) -> TrialResult:
     """Train a task on a simulated fleet, compare it with baselines, and forecast its cost.
 
@@ -87,10 +90,13 @@ def try_task(
         privacy: other keys of a job's ``[privacy]``. Any key makes the job private.
         seed: the seed of the simulation.
         skip_export: do not check the model's export.
+        skip_forecast: end after the comparison, without a forecast.
         accept: the codes of errors that do not fail the trial, such as ``["split_unstable"]``.
         output: a folder for the report and the model. By default, no file is kept.
         parallel: train the baselines in two worker processes, as the command does. The task must
             be given by its path or name, and a script needs ``if __name__ == "__main__"``.
+        show: print each table as soon as it exists, as the command does. Otherwise, one line of the
+            progress has the comparison's figures.
 
     Returns:
         The fleet's metrics, curves and best model.
@@ -150,13 +156,14 @@ def try_task(
             | ({} if epsilon is None else {"epsilon": epsilon}),
             seed=whole_number("seed", seed, 0) or 0,
             exports=not skip_export,
+            forecasts=not skip_forecast,
             accept=accept,
             directory=Path(scratch, "output") if output is None else Path(output).expanduser(),
             is_parallel=parallel,
         )
         is_frame = settings.data is not None and settings.data.is_relative_to(scratch)
         try:
-            result = conduct(settings)
+            result = conduct(settings, _print if show else None)
         except TaskError as error:
             if is_frame and file_name is None and "No such file" in str(error):
                 raise TaskError(f"{error}. Pass that file's name as file_name") from error
@@ -165,11 +172,19 @@ def try_task(
         result.details.update(report=None, model=None)
     if output is None or is_frame or isinstance(task, type):  # No command could name them.
         result.details["next"] = None
+    if show:
+        result._show(has_tables=False)
     if result.errors:
         refusal = FindingsError(refusal_text(result.errors))
         refusal.result = result
         raise refusal
     return result
+
+
+def _print(part: Part) -> None:
+    from hetertrain.cli.table import stdout_console
+
+    stdout_console().print(part.terminal())
 
 
 def _check_call(task: object, *, parallel: bool) -> None:

@@ -29,7 +29,7 @@ from hetertrain_lab.sim.refusals import ExplainedFleet
 from hetertrain_lab.sim.scenario import Scenario, Vehicles, parse_scenario, plan_vehicles
 from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.sim.step_log import StepLog, TrainingCurves
-from hetertrain_lab.sim.traffic import Traffic, over_days
+from hetertrain_lab.sim.traffic import over_days
 from hetertrain_lab.sim.world import Evaluation
 from hetertrain_lab.trial.gap import Scale
 from hetertrain_lab.trial.options import read_options
@@ -69,10 +69,9 @@ NOTES = (
     "model as many as all of them together.",
     "The pooled model draws on each vehicle in proportion to its examples. In the fleet and in the "
     "pooled model, every vehicle has its own personal tensors.",
-    "Each result is that of the best averaged model, and is the vehicles' mean weighted by "
-    "examples unless it says pooled. "
-    "The held-out data also selects that model, which flatters a vehicle alone on its own data "
-    "most, because it has least.",
+    "Each result is that of an averaged model, and is the vehicles' mean weighted by examples "
+    "unless it says pooled. Choosing the best model on the held-out data flatters a vehicle alone "
+    "on its own data most, because it has least.",
 )
 
 
@@ -112,6 +111,10 @@ class FleetRun:
     planned_seconds: float = 0.0
     by_vehicle: dict[str, float | None] = field(default_factory=dict)
     """The best version's headline metric on each vehicle, by id."""
+    last_by_vehicle: dict[str, float | None] = field(default_factory=dict)
+    """The same for the last version."""
+    cpu_seconds: float = inf
+    """What the simulation has cost this process."""
     rate_collapsed_after: tuple[int, ...] = ()
     """For each vehicle, the steps after which its learning rate collapsed early, or else 0."""
     progress: Progress | None = None
@@ -269,7 +272,7 @@ def run_fleet(
         SettingsError: the schedule is impossible.
         TaskError, TrainError: the task fails on a vehicle, or no version has a value.
     """
-    settings, control = probe.settings, control or Control()
+    settings, control, began = probe.settings, control or Control(), process_time()
     scenario = _scenario(probe, timing, control)
     scheduled = over_days(scenario, settings.schedule, settings.days or MONTH_DAYS)
     if timing.steps is not None:
@@ -307,6 +310,8 @@ def run_fleet(
         size=len(fleet.vehicles),
         batch_norm=fleet.cloud.driver.batch_norm,
         by_vehicle={n: each.value(result.headline.name) for n, each in fleet.best_results.items()},
+        last_by_vehicle={r.node: r.value(result.headline.name) for r in fleet.last_results},
+        cpu_seconds=process_time() - began,
     )
 
 
@@ -377,7 +382,7 @@ def references_of(run: FleetRun, seconds_max: float) -> References:
     )
 
 
-def fleet_report(fleet: FleetRun, traffic: Traffic, sample: FleetRun) -> Report:
+def fleet_report(fleet: FleetRun, sample: FleetRun) -> Report:
     """Return the report of a run, without its baselines. ``sample`` is the run it came from."""
     result, best = fleet.result, fleet.best
     settings, names = fleet.probe.settings, fleet.probe.learning.names
@@ -388,7 +393,7 @@ def fleet_report(fleet: FleetRun, traffic: Traffic, sample: FleetRun) -> Report:
     if not best.version:
         flag = "--steps" if settings.days is None else "--days"
         warnings.append(f"the untrained model is the best: check the direction, or use more {flag}")
-    return Report(
+    report = Report(
         title=f"{settings.title}: {fleet.size:,} vehicles",
         subject=many(fleet.size, "vehicle"),
         settings={
@@ -398,9 +403,6 @@ def fleet_report(fleet: FleetRun, traffic: Traffic, sample: FleetRun) -> Report:
             "best version": best.version,
             "clamped updates": fleet.updates.num_clamped,
             "refused updates": sum(fleet.updates.refused.values()),
-            "traffic per vehicle and month (MB)": "–"
-            if traffic.megabytes is None
-            else traffic.megabytes,
             "seed": settings.seed,
             **settings.options,
             **settings.parameters,
@@ -420,6 +422,10 @@ def fleet_report(fleet: FleetRun, traffic: Traffic, sample: FleetRun) -> Report:
         headline=result.headline,
         names=names,
         warnings=tuple(warnings),
+    )
+    last = replace(report.runs[0], final=fleet.last.metrics, summary=fleet.last.summary)
+    return replace(
+        report, last=replace(report, runs=(last,), fleet_by_vehicle=fleet.last_by_vehicle)
     )
 
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from math import inf
+from math import ceil, inf
 from pathlib import Path
 from statistics import fmean
+from time import process_time
 
 from hetertrain.cli.progress import working
 from hetertrain.core.messages import Need
@@ -26,17 +27,9 @@ from hetertrain_lab.reports.overview import Part
 from hetertrain_lab.reports.report import format_number
 from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.trial.duration import Duration, measure_duration, time_to_gain, unknown
-from hetertrain_lab.trial.fleet import FleetRun
-from hetertrain_lab.trial.turns import (
-    TurnLoop,
-    obstacle_to,
-    run_turns,
-    steps_wanted,
-)
+from hetertrain_lab.trial.fleet import TURNS_MIN, FleetRun
+from hetertrain_lab.trial.turns import TurnLoop, obstacle_to, run_turns, steps_needed
 from hetertrain_lab.trial.updates import UPDATES_MIN
-
-CPU_SECONDS = 90.0
-"""The limit for turns that are simulated only to find the days."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,15 +111,20 @@ class Forecast:
 def forecast(sample: FleetRun, vehicles: int, fleet: FleetRun | None = None) -> Forecast:
     """Project a job to this many ``vehicles`` on the trial's schedule.
 
-    ``fleet`` is the run of that fleet, by default the ``sample``'s own. A task that fails on a part
-    of its data gets no days, and the notes say why.
+    ``fleet`` is the run of that fleet, by default the ``sample``'s own. If it has not followed the
+    trips, turns are simulated for the days, with no more steps and CPU time than that run took.
+    Where the days are unknown, the notes say why.
     """
+    began = process_time()
     costs, run = costs_of(sample, vehicles), fleet or sample
     known = partial(Forecast, costs, metric=run.headline.name, num_simulated=sample.size)
     if not run.is_on_trips and not obstacle_to(sample, costs):
-        steps = steps_wanted(sample, costs)
+        steps = run.result.steps - _longest_turn(costs)  # The last turn is finished.
+        seconds = run.cpu_seconds - (process_time() - began)
+        if why := _why_futile(sample, costs, steps, seconds):
+            return known(unknown(why))
         try:
-            run = run_turns(sample, costs, steps, "Simulating turns", CPU_SECONDS)
+            run = run_turns(sample, costs, steps, "Simulating turns", seconds)
         except HetertrainError as error:
             return known(unknown(f"the task failed as its data grew: {error}"))
         origin = (
@@ -139,6 +137,24 @@ def forecast(sample: FleetRun, vehicles: int, fleet: FleetRun | None = None) -> 
     return known(measure_duration(run, costs), most_gain=most_gain)
 
 
+def _longest_turn(costs: Costs) -> int:
+    days = costs.days[:MONTH_DAYS]
+    return ceil(max((day.most_turn_steps / day.turns for day in days if day.turns), default=0))
+
+
+def _why_futile(sample: FleetRun, costs: Costs, steps: int, seconds: float) -> str:
+    """Say why turns within so many ``steps`` and CPU ``seconds`` could show no days, or ""."""
+    needed, remedy = steps_needed(sample, costs), f"Use more --steps, or --days {MONTH_DAYS}"
+    if needed is None:
+        return f"this fleet takes fewer than {TURNS_MIN} turns in a month"
+    if needed >= steps:
+        return (
+            f"simulating them would take about {rounded(needed)} steps, and this run has made "
+            f"{rounded(sample.result.steps)}. {remedy}"
+        )
+    return f"simulating them would take longer than this run. {remedy}" * (seconds <= 0)
+
+
 def costs_of(sample: FleetRun, vehicles: int) -> Costs:
     """Project the traffic, the CPU time and the turns of this many ``vehicles``, once."""
     if vehicles not in sample.costs:
@@ -146,7 +162,7 @@ def costs_of(sample: FleetRun, vehicles: int) -> Costs:
     return sample.costs[vehicles]
 
 
-@working("Forecasting the costs")
+@working("Projecting the job's activity")
 def _estimate(run: FleetRun, vehicles: int) -> Costs:
     work, settings = _workload(run, vehicles), run.probe.settings
     # A task that fails on a part of its data is reported when its turns are simulated.

@@ -87,9 +87,9 @@ def gap_percent(headline: Headline, fleet: float, pooled: float) -> float | None
     return percent if isfinite(fleet) and isfinite(pooled) and isfinite(percent) else None
 
 
-def gap_text(headline: Headline, fleet: float, pooled: float) -> str:
+def gap_text(headline: Headline, fleet: float, pooled: float, *, whose: str = "The fleet's") -> str:
     """Return a sentence that compares the fleet's headline metric with the pooled model's."""
-    subject = f"The fleet's {headline.name}"
+    subject = f"{whose} {headline.name}"
     if not (isfinite(fleet) and isfinite(pooled)):
         return (
             f"{subject} cannot be compared with the pooled model's: {fleet:g} against {pooled:g}."

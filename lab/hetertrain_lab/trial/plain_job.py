@@ -81,6 +81,7 @@ def run_plain_job(
     return Outcome(
         label="plain job" + ", cut short" * is_cut_short,
         summary=best,
+        last=summarise(results, headline.name),
         days=ran,
         megabytes=num_bytes / 1e6,
         is_cut_short=is_cut_short,

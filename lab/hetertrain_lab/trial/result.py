@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,9 @@ class TrialResult:
     baselines: Mapping[str, float | None]
     """The headline metric of ``pooled``, ``alone_own`` and ``alone_mean``, or with privacy of
     ``plain``, ``without_noise`` and ``untrained``. A baseline that was interrupted is None."""
+    last: Mapping[str, float | None] = field(default_factory=dict)
+    """The headline metric of the ``fleet`` and of each baseline at the end of training. The
+    held-out data has chosen the models of ``metrics`` and ``baselines``, but not these."""
     curves: Mapping[str, Sequence[tuple[float, float]]] = field(repr=False)
     """Pairs of simulated seconds and a value: for each metric, ``training_loss`` and
     ``learning_rate``. With privacy, they count versions, and cover only the headline metric."""
@@ -60,10 +63,14 @@ class TrialResult:
 
     def show(self) -> None:
         """Print the results, the warnings and the next command, as ``hetertrain try`` does."""
+        self._show(has_tables=True)
+
+    def _show(self, *, has_tables: bool) -> None:
         from hetertrain.cli.table import stdout_console
 
         console = stdout_console()
-        console.print(self._overview.terminal())
+        rest = self._overview if has_tables else replace(self._overview, parts=())
+        console.print(rest.terminal())
         for key in filter(self.details.get, ("report", "model", "next")):
             console.out(f"{key:8}{printable(self.details[key])}", highlight=False)
 

@@ -13,7 +13,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,25 +23,25 @@ from hetertrain.text import printable
 from hetertrain.transport.mosquitto import raise_open_files_limit
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_lab.demo.interrupts import listen_for_interrupts
 from hetertrain_lab.demo.references import Reference, References
-from hetertrain_lab.demo.run import listen_for_interrupts
+from hetertrain_lab.reports.overview import Part
 from hetertrain_lab.reports.privacy_report import (
     privacy_overview,
     write_privacy_report,
 )
 from hetertrain_lab.reports.report import (
-    ALONE_ALL,
-    ALONE_OWN,
     POOLED,
     Report,
     by_reason,
     check_report_files,
+    outcome_line,
+    outcome_part,
     overview,
     write_report,
 )
 from hetertrain_lab.sim.folders import Folders, find_folders
 from hetertrain_lab.sim.scenario import GROUP_MAX, parse_scenario
-from hetertrain_lab.sim.step_log import TrainingCurves
 from hetertrain_lab.sim.traffic import Traffic, measured_traffic, projected_traffic
 from hetertrain_lab.trial.calibration_gain import calibration_gains
 from hetertrain_lab.trial.comparison import (
@@ -60,34 +60,35 @@ from hetertrain_lab.trial.data import (
     from_table,
     reading_data,
 )
+from hetertrain_lab.trial.details import all_curves, comparison_details, outputs, run_details
 from hetertrain_lab.trial.explanation import Explanation, explain, pooled_figure
 from hetertrain_lab.trial.fleet import (
     FLEET,
-    Curves,
     fleet_report,
     references_of,
     run_fleet,
 )
-from hetertrain_lab.trial.forecast import forecast
+from hetertrain_lab.trial.forecast import Forecast, forecast
 from hetertrain_lab.trial.growth import growth_warnings
-from hetertrain_lab.trial.model_file import MODEL_FILE, check_model_file, write_model_file
+from hetertrain_lab.trial.model_file import check_model_file, write_model_file
+from hetertrain_lab.trial.own_process import OPEN_FILES
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
 from hetertrain_lab.trial.probe import Probe, probe_task
-from hetertrain_lab.trial.rehearsal import HUB_FILES, library_findings, rehearsal_findings
+from hetertrain_lab.trial.rehearsal import library_findings, rehearsal_findings
 from hetertrain_lab.trial.release_check import check_release
 from hetertrain_lab.trial.result import TrialResult
 from hetertrain_lab.trial.settings import SIZES, TrialSettings, check_settings
 from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
 from hetertrain_lab.trial.turns import STEPS_FACTOR
-from hetertrain_lab.trial.verdict import Verdict, job_command, try_command
+from hetertrain_lab.trial.verdict import Verdict
 
-OPEN_FILES = 10_240
-"""Each simulated vehicle keeps files open. macOS starts with 256, and may refuse more than this."""
+NO_TRAFFIC = Traffic(None, "there is no forecast")
+type Tell = Callable[[Part], object]
 
 
-def conduct(asked: TrialSettings) -> TrialResult:
+def conduct(asked: TrialSettings, tell: Tell | None = None) -> TrialResult:
     """Train the fleet and its baselines, and write the report and the best model. The result has
-    the errors that were found.
+    the errors that were found. ``tell`` gets each part of it as soon as that exists.
 
     Raises:
         SettingsError, TaskError, TrainError: the data or the task cannot be used.
@@ -117,9 +118,10 @@ def conduct(asked: TrialSettings) -> TrialResult:
         sys.stderr.writelines(f"{printable(line)}\n" for line in data.summary.splitlines())
         if privacy is not None:
             probe = probe_task(settings, data)
-            return _run_private(probe, data, privacy, findings + _rehearse(probe, data), skipped)
+            findings += _rehearse(probe, data)
+            return _run_private(probe, data, privacy, findings, skipped, tell)
         chosen, rehearsed = _train(settings, data)
-        return _conclude(asked, chosen, data, [*findings, *rehearsed, *skipped()])
+        return _conclude(asked, chosen, data, [*findings, *rehearsed, *skipped()], tell)
 
 
 def _find_folders(settings: TrialSettings) -> Folders | None:
@@ -155,11 +157,15 @@ def _run_private(
     privacy: PrivacyOptions,
     findings: list[Finding],
     skipped: Callable[[], list[Finding]],
+    tell: Tell | None,
 ) -> TrialResult:
     settings = probe.settings
     with working("Loading the vehicles"):
         trial = PrivateTrial(probe.new_task(), probe.nodes, settings.steps, settings.seed)
     cost = trial.compare(privacy, probe)
+    if tell is not None:
+        for part in privacy_overview(cost).parts:
+            tell(part)
     run, name = cost.noisy, cost.headline.name
     assert run.model is not None, "the trial has set it"
     findings, notes = check_release(probe, run.model, findings)
@@ -170,10 +176,10 @@ def _run_private(
     page = write_privacy_report(
         replace(cost, warnings=_led_by(errors, cost.warnings)), settings.directory
     )
-    curves = _curves({name: list(run.curve.items())}, run.training)
+    curves = all_curves({name: list(run.curve.items())}, run.training)
     details: dict[str, Any] = (
         cost.results()
-        | _outputs(page, probe, data, findings, errors, None, cost.bounds)
+        | outputs(page, probe, data, findings, errors, None, cost.bounds)
         | {"curves": curves}
     )
     return TrialResult(
@@ -181,6 +187,7 @@ def _run_private(
         metric=name,
         metrics=run.summary.metrics,
         baselines={key: details[key] for key in ("plain", "without_noise", "untrained")},
+        last={key: details[key] for key in ("fleet", "without_noise")} | {"plain": cost.plain_last},
         curves=curves,
         model=model,
         warnings=tuple(cost.all_warnings()),
@@ -223,23 +230,100 @@ def _plan(probes: Sequence[Probe]) -> Timing:
 
 
 def _conclude(
-    asked: TrialSettings, chosen: Chosen, data: TrialData, findings: list[Finding]
+    asked: TrialSettings,
+    chosen: Chosen,
+    data: TrialData,
+    findings: list[Finding],
+    tell: Tell | None,
 ) -> TrialResult:
-    """Add a forecast and baselines to a run, and write its report and its model."""
-    run, sample, comparison = chosen.fleet, chosen.sample, chosen.comparison
-    ahead = forecast(sample, chosen.sizing.vehicles, run)
-    traffic, remarks = projected_traffic(ahead.costs), list[str]()
-    if asked.days is not None and not run.is_in_turns:
-        traffic = measured_traffic(run.scheduled, run.result)
-        remarks.append(f"In the simulated fleet of {run.size}, {traffic.text}.")
-    findings, notes = check_release(
-        run.probe, run.model, findings, progress=sample.progress, is_trained=not run.too_short
+    """Compare a run with its baselines, add what follows from it, and write its model and report.
+
+    The comparison is told first, and each further part before the work on the next one begins.
+    """
+    run, parts = chosen.fleet, list[Part]()
+
+    def add(part: Part) -> None:
+        parts.append(part)
+        if tell is not None:
+            tell(part)
+
+    report, verdict, pooled = _compare(asked, chosen, tell)
+    model, file = write_model_file(run.probe, run.model)
+    findings, remarks = check_release(
+        run.probe,
+        run.model,
+        findings,
+        progress=chosen.sample.progress,
+        is_trained=not run.too_short,
     )
     errors, warnings = sort_out(findings, asked.accept)
-    remarks += notes
+    traffic = None
+    if asked.days is not None and not run.is_in_turns:
+        traffic = measured_traffic(run.scheduled, run.result)
+        remarks.insert(0, f"In the simulated fleet of {run.size}, {traffic.text}.")
+    explanation = _explanation(chosen, pooled, remarks) if asked.explains else None
+    if remarks:
+        add(Part(None, tuple(remarks)))
+    if explanation is not None:
+        add(explanation.part())
+    # A calibration would make up for much of what a model has not learnt yet.
+    if (gains := None if run.too_short else calibration_gains(run.probe, run.model)) is not None:
+        add(gains.part())
+    if (ahead := _forecast(chosen) if asked.forecasts else None) is not None:
+        add(ahead.part())
+    traffic = traffic or (projected_traffic(ahead.costs) if ahead else NO_TRAFFIC)
+    megabytes = "–" if traffic.megabytes is None else traffic.megabytes
+    report = replace(
+        report,
+        settings=report.settings | {"traffic per vehicle and month (MB)": megabytes},
+        parts=tuple(parts),
+        warnings=tuple(dict.fromkeys((*warnings, *report.warnings))),
+    )
+    page = write_report(replace(report, warnings=_led_by(errors, report.warnings)), asked.directory)
+    details: dict[str, Any] = {
+        **comparison_details(report, verdict),
+        "advice": [*report.advice, *remarks],
+        "warnings": list(report.warnings),
+        "explanation": explanation and explanation.results(),
+        "calibration": gains and gains.results(),
+        "forecast": ahead and ahead.results(),
+        "megabytes_per_node_month": traffic.megabytes,
+        "megabytes_basis": traffic.basis,
+        **run_details(chosen, data),
+        **outputs(page, run.probe, data, findings, errors, verdict.next_trial(asked)),
+    }
+    return TrialResult(
+        vehicles=run.size,
+        metric=report.metric,
+        metrics=run.best.metrics,
+        baselines={key: details[key] for key in ("pooled", "alone_own", "alone_mean")},
+        last=details["last"],
+        curves=details["curves"],
+        model=model,
+        is_too_short=bool(verdict.too_short),
+        warnings=report.warnings,
+        errors=tuple(errors),
+        details=details,
+        _overview=overview(report),
+        _file=file,
+    )
+
+
+def _compare(
+    asked: TrialSettings, chosen: Chosen, tell: Tell | None
+) -> tuple[Report, Verdict, float | None]:
+    """Train the baselines, and tell the comparison.
+
+    Returns:
+        The report so far, its verdict, and the pooled model's value if that shows a gap or none.
+    """
+    run, comparison, report = chosen.fleet, chosen.comparison, _report(chosen)
+    if tell is not None and report.lead is not None:
+        tell(report.lead.part())
     references = references_of(run, SECONDS)
     found = _baselines(references, is_parallel=asked.is_parallel)
-    report = references.add_to(_report(chosen, traffic, warnings), found)
+    report = references.add_to(report, found)
+    assert report.last is not None, "fleet_report has set it"
     pooled, _ = report.figures(report.metric)[POOLED]
     is_behind = None if pooled is None else run.scale.is_behind(run.figure, pooled)
     if not is_behind and POOLED in found and found[POOLED].stopped:
@@ -250,63 +334,26 @@ def _conclude(
         run=run,
         too_short=too_short,
         pooled=None if too_short else pooled,
+        pooled_last=report.last.figures(report.metric)[POOLED][0],
         is_behind=None if too_short else is_behind,
         is_interrupted=not found,
         has_short_row=comparison is not None and comparison.has_short_row,
     )
-    explanation = _explanation(chosen, pooled, remarks) if asked.explains else None
-    # A calibration would make up for much of what a model has not learnt yet.
-    gains = None if run.too_short else calibration_gains(run.probe, run.model)
-    report = replace(
-        report,
-        advice=(*report.advice, *verdict.advice, *remarks),
-        parts=tuple(each.part() for each in (explanation, gains, ahead) if each is not None),
-        ranks=not too_short,
-    )
-    model, file = write_model_file(run.probe, run.model)
-    page = write_report(replace(report, warnings=_led_by(errors, report.warnings)), asked.directory)
-    curves = _curves(run.curves, run.training)
-    details: dict[str, Any] = _figures(report) | {
-        "fleet_vehicles": run.size,
-        "sample": sample.figure,
-        "is_behind": verdict.is_behind,
-        "gap_percent": verdict.gap_percent,
-        "batch_norm": run.batch_norm and asdict(run.batch_norm),
-        "is_still_improving": verdict.is_still_improving,
-        "is_too_short": bool(too_short),
-        "is_interrupted": verdict.is_interrupted,
-        "explanation": None if explanation is None else explanation.results(),
-        "calibration": None if gains is None else gains.results(),
-        "forecast": ahead.results(),
-        "megabytes_per_node_month": traffic.megabytes,
-        "megabytes_basis": traffic.basis,
-        "days": asked.days,
-        "vehicles": sample.size,
-        "left_out": {data.names.get(node, node): why for node, why in run.probe.left_out.items()},
-        "rows_dealt": data.rows_dealt,
-        "rows_dropped": data.rows_dropped,
-        "ignored": data.ignored,
-        "steps": sample.steps,
-        **run.timing.results(),
-        **run.updates.results(),
-        "comparison": None if comparison is None else comparison.results(),
-        **_outputs(page, run.probe, data, findings, errors, verdict.next_trial(asked)),
-        "curves": curves,
-    }
-    return TrialResult(
-        vehicles=run.size,
-        metric=report.metric,
-        metrics=run.best.metrics,
-        baselines={key: details[key] for key in ("pooled", "alone_own", "alone_mean")},
-        curves=curves,
-        model=model,
-        is_too_short=bool(too_short),
-        warnings=report.warnings,
-        errors=tuple(errors),
-        details=details,
-        _overview=overview(report),
-        _file=file,
-    )
+    report = replace(report, advice=(*report.advice, *verdict.advice), ranks=not too_short)
+    if tell is None:
+        sys.stderr.write(f"{printable(outcome_line(report))}\n")
+    else:
+        tell(outcome_part(report))
+    return report, verdict, pooled
+
+
+def _forecast(chosen: Chosen) -> Forecast | None:
+    """Forecast the fleet that was asked for. An interrupt ends only this, and leaves None."""
+    try:
+        return forecast(chosen.sample, chosen.sizing.vehicles, chosen.fleet)
+    except KeyboardInterrupt:
+        sys.stderr.write("The forecast was interrupted, and is left out.\n")
+        return None
 
 
 def _led_by(errors: Sequence[Finding], warnings: Sequence[str]) -> tuple[str, ...]:
@@ -314,8 +361,8 @@ def _led_by(errors: Sequence[Finding], warnings: Sequence[str]) -> tuple[str, ..
     return (*(f"Error {each.code}: {each}" for each in errors), *warnings)
 
 
-def _report(chosen: Chosen, traffic: Traffic, warnings: list[str]) -> Report:
-    report, sizing = fleet_report(chosen.fleet, traffic, chosen.sample), chosen.sizing
+def _report(chosen: Chosen) -> Report:
+    report, sizing = fleet_report(chosen.fleet, chosen.sample), chosen.sizing
     if sizing.obstacle:
         asked = f"{sizing.vehicles:,} vehicles"
         report = replace(
@@ -327,7 +374,7 @@ def _report(chosen: Chosen, traffic: Traffic, warnings: list[str]) -> Report:
         training = {row.value: row.training for row in comparison.rows}
         training = {FLEET: chosen.fleet.training} if comparison.is_of_sizes else training
         report = replace(report, lead=comparison.lead(), training=training)
-    return replace(report, warnings=tuple(dict.fromkeys((*warnings, *report.warnings))))
+    return report
 
 
 def _baselines(references: References, *, is_parallel: bool) -> dict[str, Reference]:
@@ -355,58 +402,6 @@ def _explanation(chosen: Chosen, pooled: float | None, remarks: list[str]) -> Ex
             f"The {subject} is not clearly behind the pooled model, so no control has run."
         )
     return None
-
-
-def _curves(metrics: Curves, training: TrainingCurves) -> Curves:
-    own = {"training_loss": list(training.loss), "learning_rate": list(training.learning_rate)}
-    return metrics | own
-
-
-def _outputs(
-    page: Path,
-    probe: Probe,
-    data: TrialData,
-    findings: Sequence[Finding],
-    errors: Sequence[Finding],
-    following: TrialSettings | None,
-    bounds: tuple[float, float] | None = None,
-) -> dict[str, object]:
-    """Return the paths of the outputs, and the errors. Without any, add the command for the
-    ``following`` trial or the job.
-    """
-    settings, sample = (
-        probe.settings,
-        data.originals.get(probe.sound.id, probe.sound.data_directory),
-    )
-    job = job_command(settings, sample, bounds, hub_files=HUB_FILES in findings)
-    return {
-        "errors": [asdict(each) for each in errors],
-        **({"conversion": probe.conversion.model_dump(mode="json")} if probe.conversion else {}),
-        "report": str(page.resolve()),
-        "model": str((settings.directory / MODEL_FILE).resolve()),
-        "next": None if errors else try_command(following) if following else job,
-    }
-
-
-def _figures(report: Report) -> dict[str, object]:
-    found = {ALONE_OWN: (None, ""), **report.figures(report.metric)}
-    labels = {"alone_mean": ALONE_ALL, "alone_own": ALONE_OWN, "fleet": FLEET, "pooled": POOLED}
-    return {
-        "metric": report.metric,
-        "direction": report.goal.direction,
-        **{key: found[label][0] for key, label in labels.items()},
-        "basis": {key: found[label][1] for key, label in labels.items()},
-        "pooled_not_mixed": report.unmixed,
-        "by_vehicle": {
-            report.names.get(node, node): {
-                "fleet": value,
-                "alone": report.own.get(node, {}).get(report.metric),
-            }
-            for node, value in report.fleet_by_vehicle.items()
-        },
-        "advice": list(report.advice),
-        "warnings": list(report.warnings),
-    }
 
 
 @contextmanager

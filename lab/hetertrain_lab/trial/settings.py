@@ -57,6 +57,8 @@ class TrialSettings:
     """Keys of a job's ``[privacy]``; empty: a plain job. ``steps`` are then those of a report."""
     exports: bool = True
     """Whether the rehearsal exports the model."""
+    forecasts: bool = True
+    """Whether a forecast follows the comparison."""
     step_seconds: float | None = None
     """The step time of the median vehicle, or None to measure it on this machine."""
     compare: str = ""

@@ -28,7 +28,7 @@ from hetertrain_lab.sim.fleet_task import Selection
 from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.sim.trainers import Lesson
 from hetertrain_lab.sim.world import Evaluation
-from hetertrain_lab.trial.fleet import EVALUATIONS, FleetRun
+from hetertrain_lab.trial.fleet import EVALUATIONS, TURNS_MIN, FleetRun
 from hetertrain_lab.trial.probe import Probe
 from hetertrain_lab.trial.turn_job import TurnJob
 from hetertrain_vehicle.training.trainer import Trainer
@@ -58,10 +58,27 @@ def obstacle_to(sample: FleetRun, costs: Costs) -> str:
 
 def steps_wanted(sample: FleetRun, costs: Costs) -> int:
     """Return the steps after which the turns of the fleet with these ``costs`` may end."""
+    steps = STEPS_MIN + _steps_until_arrival(sample, costs)
+    return max(steps, STEPS_FACTOR * sample.steps * sample.size)
+
+
+def steps_needed(sample: FleetRun, costs: Costs) -> int | None:
+    """Return about how many steps the turns of the fleet with these ``costs`` need, before they
+    can stop being too short. None: a month has too few turns.
+    """
+    vehicles, turns, steps = costs.workload.vehicles, 0.0, 0.0
+    for day in costs.days[:MONTH_DAYS]:
+        if turns + vehicles * day.turns >= TURNS_MIN:
+            steps += (TURNS_MIN - turns) * day.turn_steps / day.turns
+            return max(round(steps), _steps_until_arrival(sample, costs))
+        turns, steps = turns + vehicles * day.turns, steps + vehicles * day.turn_steps
+    return None
+
+
+def _steps_until_arrival(sample: FleetRun, costs: Costs) -> int:
     work, days = costs.workload, enumerate(costs.days[:MONTH_DAYS])
     early = sum(day.turn_steps for n, day in days if _arrived(n, work.vehicles / sample.size) < 1)
-    steps = STEPS_MIN + round(work.vehicles * early) * (work.first_examples < work.examples)
-    return max(steps, STEPS_FACTOR * sample.steps * sample.size)
+    return round(work.vehicles * early) * (work.first_examples < work.examples)
 
 
 def _arrived(day: int, vehicles_each: float) -> float:
@@ -77,7 +94,8 @@ def run_turns(
 ) -> FleetRun:
     """Simulate the fleet that has these ``costs``, for a month or for the trial's days.
 
-    The run ends early after so many ``steps``, or so many ``seconds`` of CPU time.
+    The run ends early after so many ``steps``, or before it would exceed so many ``seconds`` of CPU
+    time.
 
     Raises:
         TaskError, TrainError: the task fails on a vehicle, or no version has a value.
@@ -106,6 +124,7 @@ def run_turns(
         last=last,
         model=best_model,
         by_vehicle={node: each.value(name) for node, each in selection.best.items()},
+        last_by_vehicle={each.node: each.value(name) for each in results},
         training=loop.log.curves(),
         updates=loop.job.updates,
         batch_norm=loop.job.batch_norm,
@@ -114,6 +133,18 @@ def run_turns(
         is_in_turns=True,
         arrived=loop.share if work.first_examples < work.examples else 1.0,
     )
+
+
+def _spending(seconds_max: float) -> Iterator[float]:
+    """Yield the share of so much CPU time that is spent, plus the longest interval between two
+    calls. Work that stops at a share of 1 thus has time left for a last evaluation.
+    """
+    began = before = process_time()
+    longest = 0.0
+    while True:
+        now = process_time()
+        longest, before = max(longest, now - before), now
+        yield (now - began + longest) / seconds_max
 
 
 class TurnLoop:
@@ -168,7 +199,8 @@ class TurnLoop:
             TaskError, TrainError: the task fails on a vehicle.
             StrategyError: the job's strategy fails.
         """
-        began, owed, shown = process_time(), 0.0, 0
+        spent, owed, shown = _spending(seconds_max), 0.0, 0
+        next(spent)
         planned = min(vehicles * sum(day.turn_steps for day in days), steps_max) or 1
         average, averaged, queue = Average(), self.job.model, list[int]()
         self.job.expect(vehicles)
@@ -180,13 +212,10 @@ class TurnLoop:
                 queue = queue or self._rng.sample(range(vehicles), min(vehicles, steps_max))
                 if self._take_turn(vehicle := queue.pop(), day):
                     averaged = average.add(self.job.model, [str(vehicle)], number * DAY_SECONDS)
-                at, spent = (
-                    (number + done / count) * DAY_SECONDS,
-                    (process_time() - began) / seconds_max,
-                )
+                at, share = (number + done / count) * DAY_SECONDS, next(spent)
                 self.log.place(at - DAY_SECONDS / count, at)
-                on_progress(min(max(self.num_steps / planned, spent), 1.0))
-                if self.num_steps >= steps_max or spent >= 1:
+                on_progress(min(max(self.num_steps / planned, share), 1.0))
+                if self.num_steps >= steps_max or share >= 1:
                     yield at, averaged
                     return
                 if (due := int(EVALUATIONS * self.num_steps / planned)) > shown and done < count:

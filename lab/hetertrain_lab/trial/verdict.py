@@ -28,6 +28,8 @@ class Verdict:
     """Why the run or its comparison is too short, or empty."""
     pooled: float | None
     """The pooled model's headline metric, or None if the fleet cannot be compared with it."""
+    pooled_last: float | None
+    """The same for its last model."""
     is_behind: bool | None
     """Whether the fleet is clearly behind the pooled model, or None if that is not known."""
     is_interrupted: bool
@@ -45,6 +47,19 @@ class Verdict:
         if self.pooled is None:
             return None
         return gap_percent(self.run.headline, self.run.figure, self.pooled)
+
+    @property
+    def last_values(self) -> tuple[float, float] | None:
+        """The headline metric of the fleet's and the pooled last model, if they can be compared."""
+        fleet = self.run.last.metrics.get(self.run.headline.name)
+        if fleet is None or self.pooled is None or self.pooled_last is None:
+            return None
+        return fleet, self.pooled_last
+
+    @property
+    def last_gap_percent(self) -> float | None:
+        """The ``gap_percent`` between the last models."""
+        return None if (pair := self.last_values) is None else gap_percent(self.run.headline, *pair)
 
     @property
     def advice(self) -> tuple[str, ...]:
@@ -68,6 +83,8 @@ class Verdict:
             found.append("The baselines were interrupted, so the fleet is compared with nothing.")
         elif self.pooled is not None:
             found.append(gap_text(run.headline, run.figure, self.pooled))
+        if (pair := self.last_values) is not None:
+            found.append(gap_text(run.headline, *pair, whose="Among the last models, the fleet's"))
         return tuple(found)
 
     def next_trial(self, asked: TrialSettings) -> TrialSettings | None:
@@ -107,6 +124,7 @@ def try_command(settings: TrialSettings) -> str:
         "equal_hardware": settings.equal_hardware,
         "explain": settings.explains,
         "skip_export": not settings.exports,
+        "skip_forecast": not settings.forecasts,
         "accept": settings.accept,
         "seed": settings.seed != usual.seed and str(settings.seed),
         "output": settings.directory != usual.directory and settings.directory,

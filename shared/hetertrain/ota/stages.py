@@ -23,6 +23,7 @@ from typing import IO, Any, NoReturn
 
 from hetertrain.errors import TaskError
 from hetertrain.ota.sandbox import Sandbox, explain, imitate, python_command
+from hetertrain.ota.spare import Spare, take_spare
 from hetertrain.startup import preload
 from hetertrain.task.failures import describe, place_of
 
@@ -33,6 +34,7 @@ GRACE_SECONDS = 30.0
 STAGES_MAX = 16
 """So that foreign code cannot extend its time without end."""
 REPLY_BYTES_MAX, TAIL_BYTES = 1 << 24, 500
+type _Process = subprocess.Popen[bytes] | Spare
 
 
 @dataclass(slots=True)
@@ -73,15 +75,13 @@ def run(
         asked.write(json.dumps({**question, "code": code, "seconds": seconds}).encode())
         asked.seek(0)
         command = python_command(sandbox, *["hetertrain.startup"] * needs_torch, module)
-        with subprocess.Popen(  # noqa: S603  # our own program
-            command, stdin=asked, stdout=subprocess.PIPE, stderr=printed
-        ) as process:
+        with _start(command, asked, printed, may_fork=sandbox is not None) as process:
             try:
                 is_complete = _follow(process, outcome, on_stage, seconds + GRACE_SECONDS)
                 with suppress(subprocess.TimeoutExpired):  # The task may have left a thread.
                     process.wait(GRACE_SECONDS)
                 if not is_complete:
-                    outcome.failure = _last_words(printed, process.returncode)
+                    outcome.failure = _last_words(printed, process.poll())
             except TimeoutError:
                 outcome.failure = f"it took longer than {seconds:g} s"
             except ValueError, LookupError, TypeError:
@@ -89,6 +89,12 @@ def run(
             finally:
                 process.kill()
     return outcome
+
+
+def _start(command: list[str], asked: IO[bytes], printed: IO[bytes], *, may_fork: bool) -> _Process:
+    if may_fork and (spare := take_spare()) is not None:
+        return spare.start(command, asked, printed)
+    return subprocess.Popen(command, stdin=asked, stdout=subprocess.PIPE, stderr=printed)  # noqa: S603  # our own program
 
 
 def installed_path() -> list[str]:
@@ -99,7 +105,7 @@ def installed_path() -> list[str]:
 
 
 def _follow(
-    process: subprocess.Popen[bytes],
+    process: _Process,
     outcome: Outcome,
     on_stage: Callable[[str], object],
     seconds: float,
@@ -123,7 +129,7 @@ def _follow(
     return False
 
 
-def _read(process: subprocess.Popen[bytes], give_up_at: float) -> bytes:
+def _read(process: _Process, give_up_at: float) -> bytes:
     """Wait for what a process writes; empty: it has ended. Raises ``TimeoutError``."""
     assert process.stdout is not None, "it is a pipe"
     poller = select.poll()

@@ -33,8 +33,7 @@ PAGES = (
     *sorted(page for folder in FOLDERS for page in folder.rglob("*.md")),
 )
 SHORTENED = {
-    # With this strategy, the forecast does not train the language model for 16 further turns.
-    "--steps 150": "--steps 3 --vehicles 2 --option strategy=fedadam",
+    "--steps 150": "--steps 3 --vehicles 2 --skip-forecast",
     "--steps 50 --vehicles 4": "--steps 3 --vehicles 2",
     "--vehicles 40 --steps 100": "--vehicles 8 --steps 3 --skip-export",
     "--fuzz 20": "--fuzz 1",

@@ -1,5 +1,6 @@
 """The example notebook runs in a real kernel, and leaves that kernel as it found it."""
 
+import re
 from pathlib import Path
 
 import nbformat
@@ -53,4 +54,6 @@ def test_the_notebook_shows_tables_and_plots_of_a_task_that_a_cell_defines(tmp_p
     assert "Calibration in 3 vehicles" in shown.data["text/html"]
     text = "".join(each.text for each in streams)
     assert "Training the fleet" in text
+    text, num_comparisons = re.subn(r"val_mae: the fleet .*\n", "", text)
+    assert num_comparisons == 1
     assert text.count("\n") < 4, text  # Progress takes one line, and Lightning prints no banner.

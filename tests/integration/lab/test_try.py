@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +14,7 @@ import pandas as pd
 import pytest
 
 from hetertrain.errors import SettingsError, TaskError
+from hetertrain.ota.sandbox import weaknesses
 from hetertrain.task import find_task
 from hetertrain_lab.sim.dealing import deal_table
 from tests.support.waiting import WAIT_SECONDS
@@ -93,6 +96,46 @@ def test_a_file_and_a_table_are_enough_to_see_what_a_fleet_brings(
     assert results["pooled"] > 0.9
     assert 0 < results["megabytes_per_node_month"] < 1000
     assert "the fleet" in Path(results["report"]).read_text(encoding="utf-8")
+
+
+NEEDS_NEIGHBOUR = """
+import torch
+from hetertrain import Task
+
+
+class Needy(Task):
+    def model(self): return torch.nn.Linear(1, 1)
+    def examples(self, node): return 1
+    def optimizer(self, model): return torch.optim.SGD(model.parameters(), 0.1)
+    def loss(self, model, x): return model(x).square().mean()
+    def evaluate(self, model, node): return {{"mse": self.loss(model, torch.ones(1, 1))}}
+
+    def train_batches(self, node):
+        open({file!r}).close()
+        return [torch.ones(1, 1)]
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
+def test_a_forked_dry_run_cannot_read_the_folder_of_the_command(tmp_path: Path) -> None:
+    (file := tmp_path / "beside.txt").touch()
+    (tmp_path / "needy.py").write_text(NEEDS_NEIGHBOUR.format(file=str(file)))
+    command = [sys.executable, "-m", "hetertrain", "try", "needy.py", "--vehicles=2", "--steps=2"]
+    done = subprocess.run(
+        [*command, "--skip-export", "--skip-forecast"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPROFILEIMPORTTIME": "1"},
+        capture_output=True,
+        text=True,
+        timeout=WAIT_SECONDS,
+        check=False,
+    )
+    assert "works only outside a sandbox" in done.stderr
+    assert "pooled" in done.stdout
+    # The baselines' workers write to the same standard error.
+    imported = re.findall(r"(?m)\| +(torch._tensor|torch._dynamo|sqlalchemy)$", done.stderr)
+    assert imported == ["torch._tensor"]
 
 
 def test_each_row_goes_to_one_vehicle_and_all_of_a_vehicle_stay_together(

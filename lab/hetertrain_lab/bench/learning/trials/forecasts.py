@@ -23,6 +23,7 @@ from hetertrain_lab.trial.fleet import FleetRun, run_fleet
 from hetertrain_lab.trial.forecast import forecast
 from hetertrain_lab.trial.probe import probe_task
 from hetertrain_lab.trial.settings import TrialSettings
+from hetertrain_lab.trial.sizing import plan_size
 from hetertrain_lab.trial.timing import plan_timing
 
 SAMPLE, STEPS, STEP_SECONDS = 6, 600, 1.0
@@ -115,7 +116,8 @@ def _simulated(run: FleetRun) -> Results:
 
 def _forecast(run: FleetRun, vehicles: int) -> Results:
     began = process_time()
-    found = forecast(run, vehicles)
+    sizing = plan_size([run], vehicles)
+    found = forecast(run, vehicles, sizing.simulate(run) if sizing.turn_steps else run)
     return {
         "megabytes": found.costs.first_megabytes,
         "days": found.duration.days,
