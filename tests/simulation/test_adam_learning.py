@@ -84,6 +84,20 @@ def test_the_only_car_in_the_frost_teaches_the_fleet_and_is_not_suspended():
 
 
 @pytest.mark.slow
+def test_a_loaded_model_learns_the_frost_under_its_ceiling_in_three_times_the_time(monkeypatch):
+    def model(_task, _node):
+        made = nn.Linear(2, 1)
+        made.load_state_dict({"weight": torch.tensor([[1.0, 0.0]]), "bias": torch.zeros(1)})
+        return made
+
+    monkeypatch.setattr(Consumption, "model", model)
+    cloud = trained({"frost": "3"}, 120, sync={"evaluate_on_nodes": True}, outliers="suspend")
+    assert cloud.machine.fleet.ceiling
+    assert cloud.machine.checkpoint.vector == pytest.approx([1, 1, 0], abs=0.15)
+    assert not cloud.evaluation.on_nodes.watch.suspended
+
+
+@pytest.mark.slow
 def test_the_fleet_goes_on_learning_after_its_loss_has_shrunk_a_thousandfold(monkeypatch):
     def local_step(task, model, optimizer, batches, step):
         (inputs, targets), is_late = next(batches), step.version > 10
