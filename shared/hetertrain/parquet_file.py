@@ -82,6 +82,14 @@ def _column(cells: Any) -> Column:
     return TypedColumn(cells)
 
 
+def shortest_decimals(stored: Any) -> Floats:
+    """Return a column of numbers, with NaN for a null, and 3.3 for a narrow float's 3.29999995."""
+    if str(stored.type) == "float":
+        stored = stored.cast("string").cast("double")
+    values = stored.to_numpy()
+    return np.asarray(values.astype(str) if values.dtype == np.float16 else values, np.float64)
+
+
 class TypedColumn(Column):
     """A column that is not text, such as one of dates. It has no labels and no decimal mark."""
 

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any, Literal
 
@@ -24,6 +25,7 @@ from hetertrain.parquet_file import (
     is_parquet,
     python_values,
     read_parquet,
+    shortest_decimals,
     survey_parquet,
 )
 from hetertrain.recent_files import RecentFiles
@@ -76,6 +78,17 @@ def read_columns(
     check_options(path := Path(path), decimal, header_line, trailing_separator, summaries)
     options = (decimal, header_line, trailing_separator, summaries)
     source = _recent.get(path, options, partial(_read, path, *options))
+    report(Skipped(str(path), source.num_skipped))
+    return Table(source, source.rows)
+
+
+def read_data_columns(path: Path) -> Table:
+    """Return the rows of ``iter_data_rows`` as a ``Table``, which this process does not keep.
+
+    Raises:
+        TableError: as ``read_columns``.
+    """
+    source = _read(path, None, None, False, None, is_data_only=True)  # its options
     report(Skipped(str(path), source.num_skipped))
     return Table(source, source.rows)
 
@@ -226,8 +239,15 @@ class _Source:
     """A parsed file with its summary rows. All tables from it share it, and change none of it."""
 
     def __init__(
-        self, columns: Columns, survey: Survey, summaries: Choice, num_skipped: int
+        self,
+        columns: Columns,
+        survey: Survey,
+        summaries: Choice,
+        num_skipped: int,
+        *,
+        as_decimals: bool = False,
     ) -> None:
+        self._as_decimals = as_decimals
         self.columns, self.lines, self._cells = columns, survey.lines, survey.columns
         left_out = set() if summaries == "keep" else survey.summary_rows(columns.path, summaries)
         self.rows = np.delete(np.arange(len(self.lines)), list(left_out)) if left_out else None
@@ -244,7 +264,9 @@ class _Source:
         """Return a column's numbers, with NaN for a missing one and infinity for an error."""
         if index not in self._numbers:
             column, rule = self._cells[index], partial(self._number, index)
-            if isinstance(column, TypedColumn) and not isinstance(column, StoredNumbers):
+            if isinstance(column, StoredNumbers) and self._as_decimals:
+                self._numbers[index] = shortest_decimals(column.stored)
+            elif isinstance(column, TypedColumn) and not isinstance(column, StoredNumbers):
                 self._numbers[index] = np.fromiter(map(rule, self._values(index)), float)
             else:
                 self._numbers[index] = column.numbers(rule) if len(column) else np.empty(0)
@@ -309,11 +331,13 @@ def _read(
     header_line: int | None,
     trailing_separator: bool,
     summaries: Choice,
+    *,
+    is_data_only: bool = False,
 ) -> _Source:
     if is_parquet(path):
         survey = survey_parquet(table := read_parquet(path), decimal)
         columns = Columns(path, table.column_names, decimal, survey.marks)
-        return _Source(columns, survey, summaries, 0)
+        return _Source(columns, survey, summaries, 0, as_decimals=is_data_only)
     try:
         file = CsvFile(
             path,
@@ -322,7 +346,10 @@ def _read(
             header_line=header_line,
             trailing_separator=trailing_separator,
         )
-        survey = _survey_regular(file, decimal) or file.survey(decimal)
+        if is_data_only and file.rows_of_units:
+            survey = file.survey(decimal, islice(file.rows(), len(file.rows_of_units), None))
+        else:
+            survey = _survey_regular(file, decimal) or file.survey(decimal)
     except OSError as error:
         raise TableError(f"cannot read the table {path}: {error}") from error
     columns = Columns(path, file.columns, decimal, survey.marks, survey.rewritten)

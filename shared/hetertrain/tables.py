@@ -17,7 +17,13 @@ from hetertrain.csv_file.names import is_same_column
 from hetertrain.csv_file.numbers import AmbiguousNumberError, number_in_column, parse_number
 from hetertrain.csv_file.survey import Choice, Survey, without
 from hetertrain.errors import ColumnError, TableError
-from hetertrain.parquet_file import is_parquet, python_values, read_parquet, survey_parquet
+from hetertrain.parquet_file import (
+    is_parquet,
+    python_values,
+    read_parquet,
+    shortest_decimals,
+    survey_parquet,
+)
 from hetertrain.skipped import Skipped, report
 from hetertrain.text import closest, first_of, printable, suggestion
 
@@ -287,7 +293,10 @@ def _parquet_rows(
             values = python_values(path, columns.names[index], stored)
         except TableError as error:  # The other columns remain of use.
             columns.unreadable[index], values = error, [None] * len(table)
-        cells.append(_decimals(values, stored.type) if as_decimals else values)
+        if as_decimals and str(stored.type) in ("float", "halffloat"):
+            decimals = zip(values, shortest_decimals(stored).tolist(), strict=True)
+            values = [None if value is None else short for value, short in decimals]
+        cells.append(values)
     return _data_rows(columns, enumerate(zip(*cells, strict=True), 1), survey, summaries, 0)
 
 
@@ -301,15 +310,6 @@ def _data_rows(
     left_out = set() if summaries == "keep" else survey.summary_rows(columns.path, summaries)
     yield from (Row(columns, line, cells) for line, cells in without(rows, left_out))
     report(Skipped(str(columns.path), num_skipped + len(left_out)))
-
-
-def _decimals(values: list[Any], kind: Any) -> Iterable[Any]:
-    if str(kind) not in ("float", "halffloat"):
-        return values
-    import numpy as np
-
-    narrow = np.dtype(f"float{kind.bit_width}").type
-    return (None if value is None else float(str(narrow(value))) for value in values)
 
 
 def _fold(name: str) -> str:

@@ -12,8 +12,7 @@ import signal
 import sys
 import time
 from array import array
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -38,7 +37,8 @@ from hetertrain.privacy.statistics import (
     why_unanswerable,
 )
 from hetertrain.skipped import Skipped, listening
-from hetertrain.tables import Columns, Row, iter_data_rows
+from hetertrain.table_arrays import Table, read_data_columns
+from hetertrain.tables import Columns
 from hetertrain_vehicle.statistics.patterns import expand, is_listed, overlaps
 
 FILE_BYTES_MAX = 32 << 20
@@ -243,41 +243,28 @@ def _read_log(path: Path, names: Sequence[str] | None, dbc: Sequence[Path] = ())
 
 def _read_table(path: Path, names: Sequence[str] | None) -> Numbers:
     """Return one table's numbers, without the cells that hold none."""
-    found, usable, texts = Numbers(), None, Counter[str]()
-    for row in _rows(path, found):
-        if usable is None:
-            usable = [name for name in names or list(row) if _is_unique(row, name)]
-            found.columns = {name: array("d") for name in usable}
-            if not usable:
-                break
-        for name in usable:
-            try:
-                if not math.isnan(value := row.number(name, math.nan)):
-                    found.columns[name].append(value)
-            except TableError:
-                texts[name] += 1
-                if split_quantity(str(row[name]))[1]:
-                    found.suffixed.add(name)
-                if AMBIGUOUS_NUMBER.fullmatch(str(row[name]).strip().lstrip("\N{MINUS SIGN}")):
-                    found.ambiguous.add(name)
-                    usable = [each for each in usable if each != name]
-    found.skipped_cells = sum(count for name, count in texts.items() if found.columns[name])
+    reports: list[Skipped] = []
+    with listening(reports.append):
+        table = read_data_columns(path)
+    found, columns = Numbers(skipped_rows=sum(r.rows for r in reports)), Columns(path, table.names)
+    for name in (names or table.names) if len(table) else ():
+        if len(columns.find(name)) == 1:
+            with suppress(TableError):  # Parquet's cells of some types cannot be converted.
+                _add_column(found, table, name)
     return found
 
 
-def _rows(path: Path, counts: Numbers) -> Iterator[Row]:
-    reports: list[Skipped] = []
-    with listening(reports.append):
-        yield from iter_data_rows(path)
-    counts.skipped_rows = sum(each.rows for each in reports)
-
-
-def _is_unique(row: Row, name: str) -> bool:
-    try:
-        row[name]
-    except TableError:
-        return False
-    return True
+def _add_column(found: Numbers, table: Table, name: str) -> None:
+    is_sound, texts = table.has_numbers(name, math.nan), set[str]()
+    if not is_sound.all():
+        table, texts = table[is_sound], set(table[~is_sound].texts(name).tolist())
+    values = table.numbers(name, math.nan)
+    found.columns[name] = array("d", values[~np.isnan(values)].tobytes())
+    found.skipped_cells += len(is_sound) - len(table) if found.columns[name] else 0
+    if any(split_quantity(text)[1] for text in texts):
+        found.suffixed.add(name)
+    if any(AMBIGUOUS_NUMBER.fullmatch(text.strip().lstrip("\N{MINUS SIGN}")) for text in texts):
+        found.ambiguous.add(name)
 
 
 def read_vector(
