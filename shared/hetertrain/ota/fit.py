@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
 
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
@@ -31,6 +32,11 @@ class _Runnable(Declared):
 
     feeds: dict[str, list[int | None]] = Field({})
     reads: list[str] = Field([])
+
+
+@cache
+def _runnables() -> TypeAdapter[list[_Runnable]]:
+    return TypeAdapter(list[_Runnable])
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +63,7 @@ class Accepted:
         if not content.strip():
             return cls()
         try:
-            parsed = TypeAdapter(list[_Runnable]).validate_json(content, strict=True)
+            parsed = _runnables().validate_json(content, strict=True)
         except ValidationError as error:
             first = error.errors()[0]
             place = ".".join(map(str, first["loc"][:4]))

@@ -7,7 +7,7 @@ writers wait for each other instead of failing; PostgreSQL locks the rows that a
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -48,6 +48,18 @@ MIGRATION_IDLE_SECONDS = 60.0
 MIGRATION_LOCK, LEADER_LOCK = 0x48540001, 0x48540002
 """The first half of the keys of PostgreSQL's advisory locks."""
 _POSTGRES = "postgresql+psycopg"
+_REMEMBERED = "remembered"
+
+
+def once[T](transaction: Transaction, key: Hashable, query: Callable[[], T]) -> T:
+    """Run a query once in a transaction of ``Database.read``, and each time in one that writes.
+
+    Callers share the result, and must not change it.
+    """
+    remembered: dict[Hashable, T] = transaction.info.get(_REMEMBERED, {})
+    if key not in remembered:
+        remembered[key] = query()
+    return remembered[key]
 
 
 class Database:
@@ -133,7 +145,7 @@ class Database:
     @contextmanager
     def read(self) -> Iterator[Transaction]:
         """Read one moment of the database; waits for no writer."""
-        with self._transactions(bind=self._reader) as transaction:
+        with self._transactions(bind=self._reader, info={_REMEMBERED: {}}) as transaction:
             yield transaction
 
     def find[Row: Table](self, table: type[Row], key: str) -> Row:

@@ -83,8 +83,7 @@ def story(
             *cautions.warnings(transaction, release),
         ]
         if release.state in (Phase.SHADOW, Phase.ROLLING_OUT):
-            rows = verdicts.read(transaction, ReleaseVerdict.release == release.name)
-            records, now = {node: each for _, node, each in rows}, stores.now().timestamp()
+            records, now = verdicts.of_release(transaction, release), stores.now().timestamp()
             warnings += disagreements.lacking_evidence(rules.rollout_of(release), records, now)
         is_back = release.state == Phase.TAKEN_BACK and release.tally is None
         result = [depot_text.who_has_not_confirmed(behind)]
@@ -150,8 +149,8 @@ def vehicles(database: Database, name: str, limit: int, cursor: str | None) -> P
         release = find(transaction, Release, name)
         node, table = ReleaseVerdict.node, ReleaseVerdict.__table__
         query = select(table).where(ReleaseVerdict.release == name, node > (cursor or ""))
-        rows = transaction.execute(query.order_by(node).limit(limit + 1)).mappings().all()
-    found, next_cursor = page_of(rows, limit, lambda row: row["node"])
+        rows = transaction.execute(query.order_by(node).limit(limit + 1)).all()
+    found, next_cursor = page_of(rows, limit, lambda row: row.node)
     items = [_vehicle(release, *verdicts.parse(row)[1:]) for row in found]
     return Page(items=items, next_cursor=next_cursor)
 

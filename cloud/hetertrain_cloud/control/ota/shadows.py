@@ -22,7 +22,7 @@ from hetertrain.ota.release import WatchRule
 from hetertrain.ota.rollout_state import Fleet
 from hetertrain.ota.shadow import Paired, Reference
 from hetertrain.ota.stage_tally import WORSE_SHARE_MAX, is_excused
-from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
+from hetertrain_cloud.control.db.tables import Json, Release
 from hetertrain_cloud.control.ota import disagreements, verdicts
 from hetertrain_cloud.control.ota.field import by_label
 from hetertrain_cloud.control.ota.releases import active_vehicles, rollout_of
@@ -66,8 +66,8 @@ def _fuller(kept: Json | None, present: ShadowStatus | None) -> ShadowStatus | N
 def _present_shadow(transaction: Transaction, release: Release) -> ShadowStatus | None:
     if release.shadow_frame is None:
         return None
-    fleet = _fleet_of(transaction, release)
-    records = {n: each for n, each in _records_of(transaction, release).items() if n in fleet}
+    fleet, stored = _fleet_of(transaction, release), verdicts.of_release(transaction, release)
+    records = {n: each for n, each in stored.items() if n in fleet}
     if _is_about_outputs(release, records):
         status = disagreements.status_of(records, fleet, rollout_of(release))
         return status.model_copy(update={"is_open": release.state == Phase.SHADOW})
@@ -88,7 +88,7 @@ def _present_canary(transaction: Transaction, release: Release) -> ShadowStatus 
     if not release.watch or release.frame is None or release.tally is not None:
         return None
     rule, fleet = WatchRule.parse(release.watch), _fleet_of(transaction, release)
-    stored = _records_of(transaction, release).items()
+    stored = verdicts.of_release(transaction, release).items()
     records = {node: each for node, each in stored if node in fleet or each.is_against}
     tried = {node: each for node, each in records.items() if each.has_tried and each.disagreement}
     if tried and rule.bounds_disagreement:
@@ -138,11 +138,6 @@ def _is_about_outputs(release: Release, records: Mapping[str, Record]) -> bool:
 def _fleet_of(transaction: Transaction, release: Release) -> Fleet:
     fits = rollout_of(release).fits
     return {node: labels for node, labels in active_vehicles(transaction).items() if fits(labels)}
-
-
-def _records_of(transaction: Transaction, release: Release) -> dict[str, Record]:
-    rows = verdicts.read(transaction, ReleaseVerdict.release == release.name)
-    return {node: record for _, node, record in sorted(rows, key=lambda row: row[1])}
 
 
 def _worse(release: Release, metric: str) -> int:

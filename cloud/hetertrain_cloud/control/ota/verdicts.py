@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, datetime
+from operator import itemgetter
+from typing import Any
 
-from sqlalchemy import ColumnElement, RowMapping, delete, func, insert, select
+from sqlalchemy import ColumnElement, delete, func, insert, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.record import Record
 from hetertrain.ota.standing import GONE, ReasonCode
+from hetertrain_cloud.control.db.database import once
 from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
 
 TIMES = ("heard_at", "progress_at", "recent_at")
+_COLUMNS = tuple(str(each.name) for each in ReleaseVerdict.__table__.columns)
 _FIELDS = tuple(each.name for each in fields(Record))
 
 
@@ -22,15 +26,25 @@ def read(
     transaction: Transaction, *which: ColumnElement[bool]
 ) -> Iterator[tuple[str, str, Record]]:
     """Yield records, each after the names of its release and its vehicle."""
-    yield from map(
-        parse, transaction.execute(select(ReleaseVerdict.__table__).where(*which)).mappings()
-    )
+    yield from map(parse, transaction.execute(select(ReleaseVerdict.__table__).where(*which)))
 
 
-def parse(row: RowMapping) -> tuple[str, str, Record]:
+def of_release(transaction: Transaction, release: Release) -> Mapping[str, Record]:
+    """Return a release's records by vehicle, in the order of their names."""
+
+    def query() -> dict[str, Record]:
+        rows = read(transaction, ReleaseVerdict.release == release.name)
+        return {node: record for _, node, record in sorted(rows, key=itemgetter(1))}
+
+    return once(transaction, ("verdicts", release.name), query)
+
+
+def parse(row: Sequence[Any]) -> tuple[str, str, Record]:
     """Return the release, the vehicle and the record in a row of the table."""
-    plain = dict(row) | {name: row[name] and row[name].timestamp() for name in TIMES}
-    plain["codes"] = ReasonCode(row["codes"])
+    plain = dict(zip(_COLUMNS, row, strict=True))
+    for name in TIMES:
+        plain[name] = plain[name] and plain[name].timestamp()
+    plain["codes"] = ReasonCode(plain["codes"])
     return plain.pop("release"), plain.pop("node"), Record(**plain)
 
 
