@@ -59,6 +59,7 @@ class Model:
         self.release, what = release, f"the release of version {release.version}"
         self.interface = Interface({}, {})
         self._num_failed = self._num_answered = 0
+        self._fitting: tuple[object, ...] = ()
         self.target = ""
         """The signal that the release declares as its target."""
         with suppress(SettingsError):
@@ -96,16 +97,33 @@ class Model:
 
     def predict(self, time: float, inputs: Arrays) -> Prediction:
         """Run the model. A failure becomes the status."""
+        status, reason, outputs = self.answer(inputs)
+        return Prediction(time, status, reason, self.release, outputs)
+
+    def answer(self, inputs: Arrays) -> tuple[Status, str, Arrays]:
+        """Run the model; return the status, the reason and the outputs of its ``Prediction``."""
         if not (failure := self.failure):
             try:
-                return Prediction(time, Status.OK, "", self.release, self._run(inputs))
+                return Status.OK, "", self._run(inputs)
             except Exception as error:
                 failure = str(error)[:300]
         self._num_failed += all(map(is_finite, inputs.values()))
-        return Prediction(time, Status.MODEL_FAILED, failure, self.release)
+        return Status.MODEL_FAILED, failure, {}
+
+    def _feed(self, inputs: Arrays) -> tuple[Arrays, bool]:
+        """Fit the inputs, unless one array has the form of the last, which fitted as it was."""
+        if len(inputs) != 1:
+            return self.interface.feed(inputs)
+        ((name, array),) = inputs.items()
+        if (form := (name, array.shape, array.dtype)) == self._fitting:
+            return dict.fromkeys(self.interface.inputs, array), False
+        feed, is_single = self.interface.feed(inputs)
+        if next(iter(feed.values())) is array:
+            self._fitting = form
+        return feed, is_single
 
     def _run(self, inputs: Arrays) -> Arrays:
-        feed, is_single = self.interface.feed(inputs)
+        feed, is_single = self._feed(inputs)
         results = self._session.run(list(self.interface.outputs), feed)
         if self.target and results[0].size != len(next(iter(feed.values()))):
             raise ValueError(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -66,12 +65,12 @@ def _predict(model: Model, trips: Trips, with_target: Trips) -> Generator[Predic
             buffer.add(number / trip.rate, row, truth)
             if buffer.has_new_window:
                 time, window, pairing = buffer.newest()
-                found = model.predict(time, {UNNAMED: window[None]})
-                outputs = model.interface.without_batch(found.outputs)
-                prediction = replace(found, outputs=outputs, window=window)
+                status, reason, batched = model.answer({UNNAMED: window[None]})
+                outputs = model.interface.without_batch(batched)
                 if pairing is not None:
-                    pairing.fill(prediction)
-                yield replace(prediction, outcomes=buffer.outcomes())
+                    pairing.fill(time, outputs)
+                outcomes = buffer.outcomes()
+                yield Prediction(time, status, reason, model.release, outputs, window, outcomes)
         buffer.interrupt()
         if index + 1 < len(trips):
             end, reason = (first + len(trip)) / trip.rate, f"a trip of {trip.path.name} has ended"

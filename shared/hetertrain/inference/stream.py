@@ -207,7 +207,7 @@ class LiveStream:
             outputs = model.interface.without_batch(found.outputs)
             prediction = replace(found, time=at, outputs=outputs, window=window)
             if pairing is not None:
-                pairing.fill(prediction)
+                pairing.fill(at, outputs)
         return prediction and self._with_outcomes(prediction, windows)
 
     def _with_outcomes(self, prediction: Prediction, windows: LiveWindows) -> Prediction:

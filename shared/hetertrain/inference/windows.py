@@ -6,13 +6,14 @@ import math
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.core.rules.eligibility import Value
 from hetertrain.errors import SignalError
-from hetertrain.inference.prediction import Outcome, Prediction, Status
+from hetertrain.inference.prediction import Outcome, Status
 from hetertrain.live.grid import Grid
 from hetertrain.live.table import SignalsHeard, SignalTable, as_number
 from hetertrain.signals.declaration import SignalInput
@@ -31,18 +32,21 @@ class Pairing:
     predicted: float = math.nan
     actual: float = math.nan
 
-    def fill(self, prediction: Prediction) -> None:
-        """Note the prediction that was made."""
-        self.time = prediction.time
-        if prediction.outputs:
-            self.predicted = float(next(iter(prediction.outputs.values())).item())
+    def fill(self, time: float, outputs: Mapping[str, Any]) -> None:
+        """Note the prediction that was made; it has no ``outputs`` if the model has failed."""
+        self.time = time
+        if outputs:
+            self.predicted = float(next(iter(outputs.values())).item())
 
 
 class WindowBuffer:
     """Keeps the last rows of a trip. Neither a window nor a pairing crosses a gap."""
 
     def __init__(self, declared: SignalInput) -> None:
-        self._rows = np.zeros((declared.window, len(declared.signals)), np.float32)
+        self._size = declared.window
+        self._rows = np.zeros((2 * self._size, len(declared.signals)), np.float32)
+        """The newest rows end at ``_end``, so that a window is one slice."""
+        self._end = 0
         self._horizon_rows = declared.horizon_rows
         self.num_rows = 0
         """Counts the rows since the last gap."""
@@ -53,11 +57,14 @@ class WindowBuffer:
     @property
     def has_new_window(self) -> bool:
         """Whether there is a full window that ``newest`` has not returned."""
-        return self._is_new and self.num_rows >= len(self._rows)
+        return self._is_new and self.num_rows >= self._size
 
     def add(self, time: float, values: NDArray[np.float32], truth: float) -> None:
         """Append a row of inputs. ``truth`` is the target's value in it, or NaN."""
-        self._rows[self.num_rows % len(self._rows)] = values
+        if self._end == 2 * self._size:
+            self._rows[: self._size], self._end = self._rows[self._size :], self._size
+        self._rows[self._end] = values
+        self._end += 1
         self.num_rows += 1
         self._time, self._truth, self._is_new = time, truth, True
         self._pair()
@@ -73,8 +80,7 @@ class WindowBuffer:
         if not math.isnan(self._truth):
             self._waiting.append(pairing := Pairing(self.num_rows + self._horizon_rows))
             self._pair()
-        oldest = self.num_rows % len(self._rows)
-        return self._time, np.concatenate([self._rows[oldest:], self._rows[:oldest]]), pairing
+        return self._time, self._rows[self._end - self._size : self._end].copy(), pairing
 
     def truths(self) -> list[tuple[float, float]]:
         """Return the time and truth of the next ``outcomes``, and of failed predictions too."""

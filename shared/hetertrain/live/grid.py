@@ -72,7 +72,8 @@ class Grid:
             self._table.take(SignalsHeard({}, is_whole=True), until)
         self._clock = until
         if values or heard.is_whole:
-            sampled_at = max((heard.times.get(name, until) for name in values), default=until)
+            times = [heard.times.get(name, until) for name in values] if heard.times else ()
+            sampled_at = max(times, default=until)
             self._end_if_silent(sampled_at)
             if any(value is not None for value in values.values()):
                 self._is_confirmed = self.has_own_clock or self._next is not None

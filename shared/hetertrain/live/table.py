@@ -94,7 +94,8 @@ class SignalTable:
         values, arrived_at = self._values, now - heard.late_seconds
         times = heard.times if self.uses_source_clock else {}
         if heard.is_whole:
-            values = {n: s for n, s in values.items() if heard.topic and s[-1] != heard.topic}
+            others = values.items() if heard.topic else ()
+            values = {n: s for n, s in others if s[-1] != heard.topic}
         for name, value in heard.values.items():
             if value is None:
                 values.pop(name, None)
@@ -103,25 +104,30 @@ class SignalTable:
                 values[name] = (value, at, heard.holds.get(name), heard.topic)
         self._values = values  # Last, so that no other thread sees the gap in between.
 
-    def _hold(self, name: str, of_source: float | None) -> float:
+    def _usual_hold(self, of_source: float | None) -> float:
+        """Return the hold time of a signal for which the task declares none."""
         if self.declared_holds is None:
             return self.seconds_max or of_source or math.inf
-        usual = min(of_source or HOLD_SECONDS, self.seconds_max or math.inf)
-        return self.declared_holds.get(name, usual)
+        return min(of_source or HOLD_SECONDS, self.seconds_max or math.inf)
 
     def known(self, now: float, names: Iterable[str] | None = None) -> dict[str, Value]:
         """Return what is known at ``now``, of ``names`` or of all signals."""
         values = self._values
         chosen = values.copy() if names is None else {n: s for n in names if (s := values.get(n))}
+        declared, usual = self.declared_holds or {}, self._usual_hold(None)
         return {
             name: value
             for name, (value, at, hold, _) in chosen.items()
-            if is_fresh(now - at, self._hold(name, hold))
+            if is_fresh(now - at, declared.get(name, self._usual_hold(hold) if hold else usual))
         }
 
     def expiry_times(self) -> list[float]:
         """Return the time at which each value expires, or has expired."""
-        return [at + self._hold(name, hold) for name, (_, at, hold, _) in self._values.items()]
+        declared = self.declared_holds or {}
+        return [
+            at + declared.get(name, self._usual_hold(hold))
+            for name, (_, at, hold, _) in self._values.items()
+        ]
 
 
 def uptime() -> float:

@@ -64,12 +64,25 @@ class Archive:
         self.granted: Mapping[str, int] = {}
         """The ``RecordPlan.instance`` of each job that may read its recordings, by job name."""
         self._number = 0
+        self._scanned: tuple[object, ...] = ()
+        """The names on the disk at the last scan, with the files and links that they gave."""
         self.scan()
 
     def scan(self) -> None:
         """Read which files there are; the owner may have deleted some."""
+        folders = [*self.folder.glob("*/"), *self.folder.glob(f"{WITHHELD}/*/")]
+        names = {folder: _file_names(folder) for folder in folders}
+        if (names, self.files, self.links) != self._scanned:
+            paths = [folder / name for folder in folders for name in names[folder]]
+            self._take(paths)
+            # A file that could not be read is tried again.
+            is_whole = len(paths) == len(self.files) + len(self.links)
+            self._scanned = (names, self.files, self.links) if is_whole else ()
+        newest = (*(each.path for each in self.files[-1:]), *self.open_paths())
+        self._number = max([self._number, *(int(path.name[:8]) for path in newest)])
+
+    def _take(self, paths: Iterable[Path]) -> None:
         known = {each.path: each for each in (*self.files, *self.links)}
-        paths = [*self.folder.glob("*/*.csv.gz"), *self.folder.glob(f"{WITHHELD}/*/*.csv.gz")]
         found = list(filter(None, (known.get(path) or read_recording(path) for path in paths)))
         withheld = {each.path.name for each in found if self.is_withheld(each)}
         files, links = list[Recording](), list[Recording]()
@@ -79,11 +92,9 @@ class Archive:
             is_link = each.origin and is_elsewhere and not self.is_withheld(each)
             (links if is_link else files).append(each)
         self._list(files, links)
-        newest = (*(each.path for each in self.files[-1:]), *self.open_paths())
-        self._number = max([self._number, *(int(path.name[:8]) for path in newest)])
 
     def _list(self, files: Iterable[Recording], links: Iterable[Recording]) -> None:
-        listed = _in_order(files), _in_order(links)
+        listed = self.files if files is self.files else _in_order(files), _in_order(links)
         if listed != (self.files, self.links):
             self.files, self.links = listed
             self._amounts, self._spans = {}, {}
@@ -337,6 +348,12 @@ class Archive:
         for path in (self._settings.directory / "scratch").glob("*"):
             with suppress(FileNotFoundError):
                 remove_path(path)
+
+
+def _file_names(folder: Path) -> list[str]:
+    with suppress(OSError):
+        return [name for name in os.listdir(folder) if name.endswith(".csv.gz")]  # noqa: PTH208  # paths cost ten times as much
+    return []
 
 
 def _in_order(files: Iterable[Recording]) -> tuple[Recording, ...]:

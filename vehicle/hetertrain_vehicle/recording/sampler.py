@@ -18,6 +18,7 @@ from hetertrain_vehicle.rules.permission import unmet
 
 DIGITS = 10
 """The significant digits of a recorded value, enough for a position to the centimetre."""
+_NUMBER = f"%.{DIGITS}g"
 WAITING_SECONDS_MAX = 1200
 """How many seconds of rows may wait for ``drain``, as when the disk hangs. Later rows are lost. The
 limit allows for one report that brings the rows of the longest gap and margin."""
@@ -94,7 +95,7 @@ class Sampler:
         self._last_kept = number
 
     def _line(self, number: int, known: Mapping[str, Value]) -> str:
-        cells = ",".join([_cell(known.get(name)) for name in self.plan.signals])
+        cells = ",".join(map(_cell, map(known.get, self.plan.signals)))
         return f"{round(number / self.plan.rate, 7):.15g},{cells}\n"
 
 
@@ -103,7 +104,7 @@ def _cell(value: Value | None) -> str:
         return quoted(value)
     if value is None:
         return ""
-    return f"{value:.{DIGITS}g}" if abs(value) < 1e9 else repr(value)
+    return _NUMBER % value if -1e9 < value < 1e9 else repr(value)
 
 
 def quoted(text: str) -> str:

@@ -49,9 +49,10 @@ def shared_with(
     own, recipe, wanted = (job, plan.instance), recipe_of(plan), set(plan.signals)
     sources = {each.trip: own for each in files if (each.job, each.instance) == own}
     sources[trip_under_way] = own
-    fitting = (each for each in files if each.recipe == recipe and wanted <= set(each.signals))
+    others = (each for each in files if (each.job, each.instance) != own)
+    fitting = (each for each in others if each.recipe == recipe and wanted <= set(each.signals))
     return [
         each
         for each in fitting
-        if own != (source := (each.job, each.instance)) == sources.setdefault(each.trip, source)
+        if (source := (each.job, each.instance)) == sources.setdefault(each.trip, source)
     ]

@@ -17,6 +17,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from hetertrain.core.rules.recording import RecordPlan
@@ -43,7 +44,7 @@ if _fallocate is not None:
     _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Recording:
     """What a file of the recorder holds."""
 
@@ -65,7 +66,7 @@ class Recording:
     recipe: str = ""
     """The plan's ``sharing.recipe_of``, or an empty text if no other job may read the file."""
 
-    @property
+    @cached_property
     def job(self) -> str:
         """The job whose folder contains the file."""
         return self.path.parent.name
@@ -132,7 +133,8 @@ def _member(content: bytes, comment: str) -> bytes:
 
 def count_complete(lines: Sequence[str]) -> int:
     """Count the lines without an empty cell."""
-    return sum(all(row) for row in csv.reader(lines))
+    doubtful = [line for line in lines if ",," in line or line.endswith((",", ",\n"))]
+    return len(lines) - sum(not all(row) for row in csv.reader(doubtful))
 
 
 def append(path: Path, content: bytes, *, is_new: bool = False, step_bytes: int = 0) -> None:
