@@ -33,13 +33,17 @@ def quantise(values: ArrayLike, clip: float) -> NDArray[np.int64]:
     """
     with np.errstate(all="ignore"):
         vector = np.array(values, np.float64).ravel()  # A copy: a trainer may share the original.
-        peak = float(np.abs(vector).max(initial=0.0))
+        peak = float(np.maximum(vector.max(initial=0.0), -vector.min(initial=0.0)))
         if not 0 < peak < np.inf:
             return np.zeros(vector.size, np.int64)
         # Divided by the peak first, since the squares may overflow.
-        norm = float(np.sqrt(np.square(vector / peak).sum()))
-        vector = vector / peak / norm if peak * norm > clip else vector / clip
-    levels = (vector * LEVELS).astype(np.int64)
+        squares = vector / peak
+        norm = float(np.sqrt(np.square(squares, out=squares).sum()))
+        del squares
+        for divisor in (peak, norm) if peak * norm > clip else (clip,):
+            vector /= divisor
+    vector *= LEVELS
+    levels = vector.astype(np.int64)
     # The guarantee rests on this check in integers, not on the floats above.
     is_bounded = levels.min() >= -LEVELS and levels.max() <= LEVELS and levels @ levels <= LEVELS**2
     return levels if is_bounded else np.zeros_like(levels)
@@ -64,7 +68,8 @@ def make_report(plan: Plan, node: str, number: int, values: ArrayLike) -> Report
         sealed = _suite().encrypt(seed, key, info=_info(plan, node, number))
     except Exception as error:  # A point of low order: the library has no documented error for it.
         raise PrivacyError("malformed", "the plan's public key is unusable") from error
-    masked = (levels.astype(WORD) + mask_of(seed, levels.size)).astype(WORD, copy=False)
+    masked = levels.astype(WORD)
+    masked += mask_of(seed, levels.size)
     envelope = Envelope(node=node, number=number, sealed=sealed)
     return Report(plan=plan.digest, envelope=envelope, masked=masked.tobytes())
 

@@ -53,7 +53,7 @@ class Names:
         """
         pairs = {"signal": (self.signals, old.signals), "class": (self.classes, old.classes)}
         for kind, (now, before) in pairs.items():
-            for name in (n for n in now if n in before and now.index(n) != before.index(n)):
+            for name in moved(before, now):
                 places = f"from position {before.index(name)} to {now.index(name)}"
                 return f"the {kind} {name!r} has moved {places}"
         return self.other_unit(old)
@@ -61,6 +61,20 @@ class Names:
     def metadata(self) -> dict[str, str]:
         """Return them for the metadata of a model's file."""
         return {NAMES_KEY: json.dumps(asdict(self))} if self.signals or self.classes else {}
+
+
+def moved(before: Sequence[str], now: Sequence[str]) -> list[str]:
+    """List the names that two lists have in different positions."""
+    old = positions(before)
+    return [name for name, place in positions(now).items() if old.get(name, place) != place]
+
+
+def positions(names: Sequence[str]) -> dict[str, int]:
+    """Return each name's first position."""
+    found: dict[str, int] = {}
+    for place, name in enumerate(names):
+        found.setdefault(name, place)
+    return found
 
 
 def names_metadata(task: Task) -> dict[str, str]:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from hetertrain.task.conversion.probe import Axis, Owners, Probe, Site, Tensors
 from hetertrain.task.conversion.report import HOOK, refusal
-from hetertrain.task.names import Names
+from hetertrain.task.names import Names, moved, positions
 from hetertrain.text import first_of
 
 Kind = Literal["signals", "classes", "units"]
@@ -131,7 +131,8 @@ class AxisSearch:
             return None
         if before == now:
             return None
-        move = Move(kind, tuple(before.index(n) if n in before else -1 for n in now), len(before))
+        places = positions(before)
+        move = Move(kind, tuple(places.get(name, -1) for name in now), len(before))
         self._moves.notes.append(_describe(kind, before, now))
         exact = [site for site in sites if site.length == len(now)]
         found = {site: axes for site in exact if (axes := self._fitting(site, move))}
@@ -280,10 +281,11 @@ def _spread(move: Move, owners: Tensor, others: int = 0) -> Move:
 
 
 def _describe(kind: Kind, before: Sequence[str], now: Sequence[str]) -> str:
+    old, new = set(before), set(now)
     changes = {
-        "new": [name for name in now if name not in before],
-        "removed": [name for name in before if name not in now],
-        "moved": [name for name in now if name in before and now.index(name) != before.index(name)],
+        "new": [name for name in now if name not in old],
+        "removed": [name for name in before if name not in new],
+        "moved": moved(before, now),
     }
     parts = (f"{what} {first_of(names, NAMES_SHOWN)}" for what, names in changes.items() if names)
     return f"{kind} matched by name: {'; '.join(parts)}"

@@ -253,10 +253,16 @@ def _decode(length: int, gradients: Callable[[Tensor], Tensors]) -> Owners:
 
 def _hits(gradients: Tensors) -> dict[Axis, Tensor]:
     return {
-        (name, axis): each.isnan().movedim(axis, 0).reshape(each.shape[axis], -1).any(1)
+        (name, axis): _has_nan(each, axis)
         for name, each in gradients.items()
         for axis in range(each.dim() if each.numel() else 0)
     }
+
+
+def _has_nan(tensor: Tensor, axis: int) -> Tensor:
+    """Tell for each entry of an axis whether it has a NaN. A maximum finds that without a copy."""
+    others = [each for each in range(tensor.dim()) if each != axis]
+    return (tensor.amax(others) if others else tensor).isnan()
 
 
 def _gradients(total: Tensor, leaves: Tensors) -> Tensors:
