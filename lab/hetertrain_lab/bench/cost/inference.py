@@ -54,7 +54,7 @@ def run(bench: Bench) -> Results:
     with ExitStack() as stack:
         pids = {}
         for source, settings in sources.settings.items():
-            config = _install(folder := directory / source, graph, settings)
+            config = install(folder := directory / source, graph, DECLARED, settings)
             words = "vehicle", "predict", JOB, "--json"
             pids[source] = stack.enter_context(
                 running(folder, *words, config=config, state_directory=None)
@@ -98,11 +98,11 @@ def linear_graph(weights: np.ndarray) -> bytes:
     return bytes(model.SerializeToString())
 
 
-def _install(folder: Path, graph: bytes, settings: dict[str, str]) -> Path:
+def install(folder: Path, graph: bytes, declared: SignalInput, settings: dict[str, str]) -> Path:
     """Write a vehicle's active release and its settings file, and return that file."""
     (release := folder / "car" / FOLDER / JOB / "first").mkdir(parents=True)
     (release / GRAPH).write_bytes(graph)
-    (release / MANIFEST).write_text(json.dumps({"version": 1, "input": DECLARED.model_dump()}))
+    (release / MANIFEST).write_text(json.dumps({"version": 1, "input": declared.model_dump()}))
     (release.parent / CURRENT).symlink_to(release.name)
     own = {"node": "car", "state_directory": str(folder), "predict_signals": ["*"], **settings}
     (config := folder / "settings.toml").write_text(tomlkit.dumps({"vehicle": own}), "utf-8")

@@ -61,5 +61,21 @@ class Case:
         }
 
 
+def with_tenfold(name: str, measure: Callable[[Bench, int], tuple[Cost, Cost]]) -> tuple[Case, ...]:
+    """Return a usual case and one with ten times its input, which ``measure`` gets as a factor.
+
+    Each may take twice its baseline's CPU time.
+    """
+    return (
+        Case(name=name, measure=lambda bench: measure(bench, 1), cpu_ratio_max=2.0),
+        Case(
+            name=f"{name}-tenfold",
+            measure=lambda bench: measure(bench, 10),
+            cpu_ratio_max=2.0,
+            tenfold_of=name,
+        ),
+    )
+
+
 def _ratio(ours: float | None, plain: float | None) -> float | None:
     return round(ours / plain, 2) if ours is not None and plain else None

@@ -61,6 +61,11 @@ def cpu_costs(
     return first, second
 
 
+def cpu_with_children(action: Callable[[], object]) -> Cost:
+    """Call ``action`` once; return the CPU time of this process and of those that it waited for."""
+    return Cost(cpu_seconds=seconds_of(action, lambda: sum(os.times()[:4])))
+
+
 def in_new_process[T](function: Callable[..., T], *arguments: object) -> T:
     """Return ``function(*arguments)`` from a new interpreter, which must be able to import it."""
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:

@@ -8,6 +8,7 @@ import pytest
 from hetertrain.cli import main
 from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain_lab.bench import speed
+from hetertrain_lab.bench.harness import Bench
 from hetertrain_lab.bench.speed import areas, meter
 
 AREA = """
@@ -67,3 +68,24 @@ def test_a_commands_memory_is_its_own_and_includes_its_orphans(tmp_path):
 def test_a_command_that_fails_gives_its_output_and_no_figure(tmp_path):
     with pytest.raises(HetertrainError, match="no such job"):
         meter.cost_of_command(sys.executable, "-c", "exit('no such job')", directory=tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    [
+        "predictions/replay",
+        "predictions/class-calibration",
+        "privacy/long-report",
+        "privacy/batch",
+        "queries/csv",
+        "queries/parquet",
+        "queries/recordings",
+        "recording/archive",
+        "releases/retry",
+        "releases/interface",
+    ],
+)
+def test_a_case_does_its_work_beside_its_baseline(name, tmp_path):
+    costs = speed.select([name])[name].measure(Bench(directory=tmp_path, is_quick=True))
+    assert None not in [each.cpu_seconds for each in costs]
