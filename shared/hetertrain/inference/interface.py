@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,6 +17,8 @@ from hetertrain.ota.fit import UNNAMED as UNNAMED
 from hetertrain.ota.fit import shapes_agree
 
 Arrays = Mapping[str, Any]
+FEW_VALUES = 64
+"""For up to so many values, a loop costs less than NumPy's calls."""
 _DTYPES = {"float": "float32", "string": "object"}
 """The ONNX types that NumPy names differently."""
 _SELECTING = ("NonZero", "NonMaxSuppression", "Compress", "Unique")
@@ -107,10 +110,19 @@ def is_finite(value: Any) -> bool:
     if isinstance(value, list | tuple):
         return all(map(is_finite, value))
     array = np.asarray(value)
-    return array.dtype.kind != "f" or bool(np.isfinite(array).all())
+    if array.dtype.kind != "f":
+        return True
+    if array.size <= FEW_VALUES:
+        return all(map(math.isfinite, array.ravel().tolist()))
+    return bool(np.isfinite(array).all())
 
 
 def copied(values: Arrays) -> Arrays:
     """Copy the tensors among inputs or outputs, since the application may write to its own."""
-    arrays = {name: np.array(each) for name, each in values.items() if not isinstance(each, list)}
+    return tensors_of(values, np.array)
+
+
+def tensors_of(values: Arrays, convert: Callable[[Any], Any] = np.asarray) -> Arrays:
+    """Return the tensors among inputs or outputs, as arrays that hold no objects."""
+    arrays = {name: convert(each) for name, each in values.items() if not isinstance(each, list)}
     return {name: a.astype(str) if a.dtype.hasobject else a for name, a in arrays.items()}

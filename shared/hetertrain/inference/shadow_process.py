@@ -1,25 +1,41 @@
-"""The process that runs a shadow's graph: ``python shadow_process.py GRAPH LIMITS RUNTIME``.
+"""The process that runs a shadow's graph: ``python shadow_process.py GRAPH LIMITS RUNTIME [FD]``.
 
-Its standard input is a socket to the application, which carries msgpack. The process sends None
-once it has its libraries and providers, then the graph's interface, and then the outputs for each
-dict of inputs (none if the graph fails). A string says why it ends. It imports nothing of this
-package, which would double its memory. ``LIMITS`` is the seconds for loading and for an answer,
-with a comma between them. ``RUNTIME`` is the providers and threads, encoded, in hex.
+Its standard input is a socket to the application. The process sends None once it has its libraries
+and providers, then the graph's interface, and then the outputs for each dict of inputs (none if the
+graph fails). A string says why it ends. It imports nothing of this package, which would double its
+memory. ``LIMITS`` is the seconds for loading and for an answer, with a comma between them.
+``RUNTIME`` is the providers and threads, encoded, in hex. ``FD`` is the descriptor of the memory
+that the application shares with it.
+
+A message is the length of its head, the head in msgpack, and then the values of each array. The
+head has only an array's dtype and shape, so that nothing but the kernel copies the values. For an
+input that lies in the shared memory, it also has the offset, and no values follow.
 """
 
 from __future__ import annotations
 
+import math
+import mmap
+import operator
 import os
+import re
 import signal
+import socket
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from io import BufferedIOBase
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import msgpack
 
 NICENESS, LENGTH_BYTES = 10, 8
+HEAD_BYTES_MAX, AXES_MAX = 1 << 26, 64
+JOINED_BYTES_MAX = 1 << 16
+"""A smaller message is sent in one piece, since a copy costs less than waking the reader twice."""
+_DTYPE = re.compile(r"[<>|][biufcU][1-9]\d{0,7}")
+"""Numbers and text. The bytes of an array of objects would be taken for addresses."""
 Tensors = dict[str, tuple[str, tuple[int | None, ...]]]
 """By name, the ONNX element type and the shape, with None for a dynamic axis."""
 Providers = Sequence[tuple[str, dict[str, str]]]
@@ -42,7 +58,7 @@ def decode(content: bytes) -> Any:
 
 
 def _encode_array(array: Any) -> Any:
-    array = array.astype(str) if array.dtype.hasobject else array
+    array = _without_objects(array)
     return msgpack.ExtType(0, msgpack.packb((array.dtype.str, array.shape, array.tobytes())))
 
 
@@ -53,14 +69,69 @@ def _decode_array(_code: int, content: bytes) -> Any:
     return np.frombuffer(values, dtype).reshape(shape).copy()
 
 
-def framed(message: object) -> bytes:
-    """Encode a message for ``receive``."""
-    return len(content := encode(message)).to_bytes(LENGTH_BYTES) + content
+def _without_objects(array: Any) -> Any:
+    return array.astype(str) if array.dtype.hasobject else array
 
 
-def receive(stream: BinaryIO) -> Any:
-    """Read one message; raises ``ValueError`` if the stream has ended."""
-    return decode(stream.read(int.from_bytes(stream.read(LENGTH_BYTES))))
+def send(link: socket.socket, message: object, shared: Any = None) -> None:
+    """Send plain values and NumPy arrays; ``shared`` is an array over the receiver's mapping."""
+    buffers = []
+
+    def announce(array: Any) -> Any:
+        array = _without_objects(array)
+        described = [array.dtype.str, array.shape]
+        may_be_shared = shared is not None and array.nbytes > JOINED_BYTES_MAX
+        offset = array.ctypes.data - shared.ctypes.data if may_be_shared else -1
+        if offset >= 0 and offset < shared.nbytes and array.flags.c_contiguous:
+            described.append(offset)
+        else:
+            buffers.append(array.ravel().view("u1"))
+        return msgpack.ExtType(0, msgpack.packb(described))
+
+    head = msgpack.packb(message, default=announce)
+    parts = [len(head).to_bytes(LENGTH_BYTES) + head, *buffers]
+    is_small = sum(map(len, parts)) <= JOINED_BYTES_MAX
+    for part in [b"".join(parts)] if is_small else filter(len, parts):
+        link.sendall(part, getattr(socket, "MSG_NOSIGNAL", 0))
+
+
+def receive(stream: BufferedIOBase, bytes_max: int = sys.maxsize, shared: Any = None) -> Any:
+    """Read one message of ``send``. An array arrives in its own memory, or lies in ``shared``.
+
+    Raises:
+        EOFError: the stream has ended.
+        ValueError, TypeError: the message is damaged, or its arrays exceed ``bytes_max`` together.
+    """
+    import numpy as np
+
+    arrays = []
+
+    def allocate(_code: int, content: bytes) -> Any:
+        nonlocal bytes_max
+        dtype, shape, *offset = msgpack.unpackb(content)
+        if not _DTYPE.fullmatch(dtype) or len(shape) > AXES_MAX:
+            raise ValueError("an array has an unknown type")
+        if offset and shared is not None:
+            return np.ndarray(shape, dtype, shared, *offset)
+        bytes_max -= np.dtype(dtype).itemsize * math.prod(map(operator.index, shape))
+        if bytes_max < 0:
+            raise ValueError("its arrays are too large")
+        arrays.append(np.empty(shape, dtype))
+        return arrays[-1]
+
+    if (length := int.from_bytes(_fill(bytearray(LENGTH_BYTES), stream))) > HEAD_BYTES_MAX:
+        raise ValueError("its head is too large")
+    head = _fill(bytearray(length), stream)
+    message = msgpack.unpackb(head, ext_hook=allocate, strict_map_key=False)
+    for array in arrays:
+        _fill(array.ravel().view("u1"), stream)
+    return message
+
+
+def _fill(buffer: bytearray, stream: BufferedIOBase) -> bytearray:
+    if stream.readinto(buffer) != len(buffer):
+        raise EOFError
+    return buffer
 
 
 def describe(session: Any) -> list[Any]:
@@ -106,9 +177,11 @@ def try_providers(providers: Providers) -> None:
         open_session(_TRIAL_GRAPH, providers, 1)
 
 
-def main(graph: str, limits: str, providers: Providers, threads: int) -> None:
+def main(link: socket.socket, graph: str, limits: str, runtime: str, descriptor: str = "") -> None:
     """Answer until the input ends. The process dies if loading or an answer exceeds its limit."""
     load_seconds, seconds_max = map(int, limits.split(","))
+    providers, threads = decode(bytes.fromhex(runtime))
+    shared = mmap.mmap(int(descriptor), 0, access=mmap.ACCESS_READ) if descriptor else None
     os.nice(NICENESS - min(os.nice(0), 0))
     with suppress(OSError):  # If memory runs out, the kernel should end this process first.
         Path("/proc/self/oom_score_adj").write_text("1000")
@@ -126,26 +199,23 @@ def main(graph: str, limits: str, providers: Providers, threads: int) -> None:
         for name, given in providers
     ]
     try_providers(providers)
-    _send(None)
+    send(link, None)
     session = open_session(graph, providers, threads)
     answer: object = describe(session)
+    feeds = link.makefile("rb")
     while True:
         signal.alarm(0)
-        _send(answer)
-        feed, answer = receive(sys.stdin.buffer), []
+        send(link, answer)
+        answer = []  # The next outputs can take its memory.
+        feed = receive(feeds, shared=shared)
         signal.alarm(seconds_max)
         with suppress(Exception):  # onnxruntime's errors have no common base.
             answer = session.run(None, feed)
 
 
-def _send(message: object) -> None:
-    content = memoryview(framed(message))
-    while content:
-        content = content[os.write(0, content) :]
-
-
 if __name__ == "__main__":
+    application = socket.socket(fileno=0)
     try:
-        main(sys.argv[1], sys.argv[2], *decode(bytes.fromhex(sys.argv[3])))
+        main(application, *sys.argv[1:])
     except Exception as error:
-        _send(f"{type(error).__name__}: {error}"[:300])
+        send(application, f"{type(error).__name__}: {error}"[:300])

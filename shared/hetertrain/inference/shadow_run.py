@@ -21,19 +21,21 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
+from io import BufferedIOBase
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 from hetertrain.core.retry import retry_seconds
 from hetertrain.export import GRAPH
 from hetertrain.inference.background import Warnings, start_thread
-from hetertrain.inference.interface import Arrays, Interface, copied
+from hetertrain.inference.interface import Arrays, Interface, tensors_of
 from hetertrain.inference.model import target_of
 from hetertrain.inference.runtime import Runtime
 from hetertrain.inference.sequences import Step
-from hetertrain.inference.shadow_process import CPU, encode, framed, receive
+from hetertrain.inference.shadow_process import CPU, encode, receive, send
 from hetertrain.inference.shadow_state import ShadowState
+from hetertrain.inference.shared_inputs import SharedInputs
 from hetertrain.inference.state import State, lacking
 from hetertrain.ota.release import SHADOW
 from hetertrain.ota.released import Shadow
@@ -44,6 +46,8 @@ ANSWER_SECONDS = 120
 BUILD_SECONDS = 3600
 """The limit for loading. On an accelerator it also holds for the first input of each shape, for
 which TensorRT builds an engine. Exceeding it is not the model's fault, and is not tried again."""
+ANSWER_BYTES_MAX = 1 << 30
+"""A shadow with larger outputs for one input counts as crashed too."""
 SHAPES_MAX = 1024
 _NVIDIA_FOLDER = re.compile(r" (/.*)/lib(?:cu(?:da|dnn|blas|fft|rand)|nv)[^/\n]*\n")
 RESTART_SECONDS, RESTART_SECONDS_MAX = 10.0, 600.0
@@ -62,6 +66,7 @@ class ShadowRun:
         self.shadow, self._active, self._warn = shadow, active, warn
         self._queue: deque[tuple[Arrays, Step | None, Answer]] = deque()
         """An input stays here until it is answered."""
+        self._inputs = SharedInputs()
         self._lock, self._wake = threading.Lock(), threading.Event()
         self._is_closed = self._is_behind = self._has_libraries = self._is_building = False
         self._is_accelerated = dict(runtime.providers).keys() != {CPU}
@@ -79,7 +84,8 @@ class ShadowRun:
             self._is_behind = len(self._queue) >= (1 if step and self._is_behind else room)
             if self._is_closed or self._is_behind:
                 return None
-            self._queue.append((copied(inputs), step, answer := Answer()))
+            copies = self._inputs.copy(inputs, is_only=not self._queue)
+            self._queue.append((copies, step, answer := Answer()))
         if 2 * len(self._queue) >= room:
             self._wake.set()
         return answer
@@ -116,6 +122,7 @@ class ShadowRun:
                 self._rest(error, retry_seconds(num_failures, RESTART_SECONDS, RESTART_SECONDS_MAX))
         while self._queue:
             self._queue.popleft()[-1].set_result(None)
+        self._inputs.close()
 
     def _rest(self, error: Exception, seconds: float) -> None:
         """Answer in place of a process that has ended, until its restart is due."""
@@ -139,7 +146,7 @@ class ShadowRun:
         script = Path(__file__).with_name("shadow_process.py")
         limits = f"{BUILD_SECONDS},{BUILD_SECONDS if self._is_accelerated else ANSWER_SECONDS}"
         command = [sys.executable, "-P", script, self.shadow.path / GRAPH, limits]
-        command.append(encode(self._runtime).hex())
+        command += [encode(self._runtime).hex(), *self._inputs.descriptors]
         libraries = os.pathsep.join(map(str, sys.path))
         environment = os.environ | {"OPENBLAS_NUM_THREADS": "1", "PYTHONPATH": libraries}
         if self._is_accelerated and (folders := _library_path()):
@@ -153,6 +160,7 @@ class ShadowRun:
                     stdin=theirs.fileno(),
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
+                    pass_fds=self._inputs.descriptors,
                     env=environment,
                     process_group=0,  # The terminal's Ctrl-C would look like a crash.
                 )
@@ -164,7 +172,7 @@ class ShadowRun:
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(ANSWER_SECONDS)
 
-    def _converse(self, link: socket.socket, answers: BinaryIO) -> None:
+    def _converse(self, link: socket.socket, answers: BufferedIOBase) -> None:
         """Use the process until the run is closed; raises ``OSError`` for a crash."""
         _receive(answers)
         self._has_libraries = True
@@ -189,12 +197,12 @@ class ShadowRun:
                 link.settimeout(seconds)
             if self._is_building:
                 built.add(shapes)
-            link.sendall(framed(feed), getattr(socket, "MSG_NOSIGNAL", 0))
+            send(link, feed, self._inputs.region)
             try:
                 found = interface.named(_receive(answers), is_single=is_single)
             except ValueError:
                 return {}
-            return copied({name: found[name] for name in order})
+            return tensors_of({name: found[name] for name in order})
 
         def answer(inputs: Arrays, step: Step | None) -> Arrays | None:
             try:
@@ -231,11 +239,13 @@ def _library_path() -> str:
     return os.pathsep.join(filter(None, (*own, os.environ.get("LD_LIBRARY_PATH"))))
 
 
-def _receive(answers: BinaryIO) -> Any:
+def _receive(answers: BufferedIOBase) -> Any:
     try:
-        message = receive(answers)
-    except ValueError:
+        message = receive(answers, ANSWER_BYTES_MAX)
+    except EOFError:
         message = "its process ended"
+    except (ValueError, TypeError, MemoryError) as error:
+        message = f"its answer is unusable: {error}"[:300]
     if isinstance(message, str):
         raise ChildProcessError(message)
     return message

@@ -51,6 +51,10 @@ class SharedMemory:
         """Return its descriptor."""
         return self._file.fileno()
 
+    def close(self) -> None:
+        """Close its descriptor. Mappings stay valid."""
+        self._file.close()
+
     def __getitem__(self, run: slice, /) -> Vector:
         """Return a copy of a part."""
         start, stop, _ = run.indices(self.size)
