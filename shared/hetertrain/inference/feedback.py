@@ -148,7 +148,10 @@ def _has_numbers(value: Any, kinds: str = "f") -> bool:
 
 
 def _sample(array: Any, num_ends: int) -> list[float]:
-    return list(_magnitudes(array.flat[_places(array.size, num_ends)]).tolist())
+    values = array.ravel() if array.size <= MARKERS else array.flat[_places(array.size, num_ends)]
+    if values.dtype == np.float32:  # For so few values, each call of NumPy costs more than a loop.
+        return list(map(abs, values.tolist()))
+    return list(_magnitudes(values).tolist())
 
 
 def _magnitudes(array: Any) -> Any:

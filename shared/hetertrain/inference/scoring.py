@@ -14,7 +14,7 @@ from hetertrain.core.results import ambiguities, masks
 from hetertrain.core.results.names import is_placeholder
 from hetertrain.errors import SettingsError
 from hetertrain.inference.background import Warnings
-from hetertrain.inference.interface import Arrays
+from hetertrain.inference.interface import FEW_VALUES, Arrays
 from hetertrain.inference.truth import as_array
 from hetertrain.metrics import Metric, rmse
 from hetertrain.ota.detections import COSTS, COUNTS, Detections, counts_of
@@ -24,6 +24,7 @@ Score = Mapping[str, Any]
 FROM_COUNTS = frozenset(COSTS)
 ADVICE = "give hetertrain.runner a function as metrics"
 VOID_LABELS = frozenset(masks.VOID_LABELS)
+PLANE_VALUES_MIN = 4096
 _REGRESSION = frozenset({"mae", "mse", "rmse"})
 
 
@@ -119,16 +120,51 @@ def _by_class_scores(
 ) -> Score | None:
     shape, order = output.shape, (output.ndim - 1, *range(output.ndim)) if output.ndim else ()
     axes = [axis for axis in order if shape[:axis] + shape[axis + 1 :] == truth.shape]
-    is_labelled = known & ~np.isin(truth, list(VOID_LABELS))
-    fitting = [axis for axis in axes if np.isin(truth[is_labelled], range(shape[axis])).all()]
+    labels = _labels_among(truth, known)
+    named = labels - VOID_LABELS
+    fitting = [axis for axis in axes if all(_is_class(each, shape[axis]) for each in named)]
     # Among sound labels, one for which the model has no class is a wrong prediction.
     if not (fitting := fitting or [axis for axis in axes if axis == history.class_axis]):
         raise (OutputError if axes else ValueError)(misfit)
     history.class_axis = axis = fitting[0]
-    valid = is_labelled | np.isin(truth, range(shape[axis]))
-    pair = output.argmax(axis)[valid], truth[valid]
-    is_binary = shape[axis] == 2 and bool(np.isin(pair[1], (0, 1)).all())
-    return _classified(*pair, is_binary=is_binary) if valid.any() else None
+    void = {each for each in labels - named if not _is_class(each, shape[axis])}
+    if void == labels:
+        return None
+    for label in void:
+        known = known & (truth != label)
+    is_binary = shape[axis] == 2 and labels - void <= {0, 1}
+    return _classified(_best_classes(output, axis)[known], truth[known], is_binary=is_binary)
+
+
+def _labels_among(truth: Any, known: Any) -> set[Any]:
+    """Return the different values among the ``known`` elements of a truth."""
+    values = truth[known]
+    if values.size > FEW_VALUES:
+        is_bytes = values.dtype == np.uint8  # Counting them is faster than sorting them.
+        values = np.bincount(values).nonzero()[0] if is_bytes else np.unique(values)
+    return set(values.tolist())
+
+
+def _is_class(label: Any, num_classes: int) -> bool:
+    return not isinstance(label, str) and 0 <= label < num_classes and label % 1 == 0
+
+
+def _best_classes(scores: Any, axis: int) -> Any:
+    """Return ``scores.argmax(axis)`` for finite scores.
+
+    NumPy would first move the axis to the end, and then search each pixel by itself. For a mask,
+    comparing whole planes is several times as fast.
+    """
+    if axis == scores.ndim - 1 or scores.size < PLANE_VALUES_MIN * scores.shape[axis]:
+        return scores.argmax(axis)
+    planes = np.moveaxis(scores, axis, 0)
+    best = planes.max(0)
+    is_later = np.ones(best.shape, bool)
+    classes = np.zeros(best.shape, np.min_scalar_type(len(planes)))
+    for plane in planes[:-1]:
+        is_later &= plane != best
+        classes += is_later
+    return classes
 
 
 def _void_labels(

@@ -162,6 +162,19 @@ def test_the_default_metrics_fit_the_output(output, truth, watched, expected):
     assert {name: found.get(name) for name in expected} == expected
 
 
+@pytest.mark.parametrize("dtype", [np.uint8, np.int64, np.float32])
+@pytest.mark.parametrize("axis", [0, 1, 2])
+@pytest.mark.parametrize("classes", [3, 300])
+def test_a_large_mask_is_scored_by_the_first_of_its_best_classes(classes, axis, dtype):
+    rng = np.random.default_rng(0)
+    scores = rng.integers(99, size=(classes, 70, 60)).astype(np.float32)  # Many are equal.
+    truth = rng.integers(3, size=(70, 60)).astype(dtype)
+    truth[:9] = 255
+    valid = (truth != 255) | (classes > 255)
+    found = default_score({"y": np.moveaxis(scores, 0, axis)}, truth, [], Warnings("fuel"))
+    assert found == {"accuracy": (scores.argmax(0) == truth)[valid].mean()}
+
+
 def test_a_fast_application_writes_a_line_a_second_and_loses_no_count(car):
     car.install()
     model = car.runner()
