@@ -5,6 +5,7 @@ the web server and the console.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from multiprocessing.connection import Connection
@@ -116,10 +117,15 @@ def run_child(
     capture_libraries()
     end_with_parent()
     try:
-        report.send_bytes((target(argument) or "").encode()[:4096])
+        _tell(report, target(argument) or "")
     except HetertrainError as error:
-        report.send_bytes(f"{error.code}: {error}".encode()[:4096])
+        _tell(report, f"{error.code}: {error}")
         raise SystemExit(error.exit_code) from error
     except Exception as error:  # Else Python prints a traceback in no format.
         get_logger().exception("process_crashed")
         raise SystemExit(1) from error
+
+
+def _tell(report: Connection, reason: str) -> None:
+    with suppress(ConnectionError):  # The supervisor was killed, which is why this child ends.
+        report.send_bytes(reason.encode()[:4096])

@@ -3,9 +3,12 @@
 import json
 import subprocess
 import sys
+from multiprocessing import Pipe
 
 import pytest
 
+from hetertrain.errors import StoreError
+from hetertrain_cloud.server import children
 from tests.support.waiting import WAIT_SECONDS
 
 PROGRAM = """
@@ -48,3 +51,27 @@ def test_a_child_logs_its_events_its_libraries_and_its_crash_as_the_supervisor_d
         assert len([json.loads(line) for line in done.stderr.splitlines()]) == 4
     else:
         assert '"event"' not in done.stderr
+
+
+@pytest.fixture
+def orphaned(monkeypatch):
+    """Yield a child's end of the pipe to a supervisor that was killed."""
+    for name in ("configure", "capture_libraries", "end_with_parent"):
+        monkeypatch.setattr(children, name, lambda: None)
+    theirs, ours = Pipe()
+    theirs.close()
+    with ours:
+        yield ours
+
+
+def test_the_child_of_a_killed_cloud_stops_without_a_crash(orphaned):
+    children.run_child(lambda _: "stopped", None, orphaned, {})
+
+
+def test_the_child_of_a_killed_cloud_keeps_the_exit_code_of_its_own_error(orphaned):
+    def fail(_):
+        raise StoreError("the disk is full")
+
+    with pytest.raises(SystemExit) as raised:
+        children.run_child(fail, None, orphaned, {})
+    assert raised.value.code == StoreError.exit_code
