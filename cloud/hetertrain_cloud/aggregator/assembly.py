@@ -20,6 +20,7 @@ from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
+from hetertrain.storage.spill import Spill
 from hetertrain.wire import topics
 from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
 from hetertrain.wire.server.downlink import Downlink
@@ -52,6 +53,7 @@ class Assembly:
     tiers: Mapping[str, Tier] = field(default_factory=lambda: TIERS)
     heartbeat_seconds: float = HEARTBEAT_SECONDS
     recipe: Recipe = RECIPE
+    spill: Spill | None = None
 
     def plain_driver[D: JobDriver](self, kind: type[D], now: float, **changes: Any) -> D:
         """Recover a plain job. ``changes`` replace arguments of ``kind``, which may raise."""
@@ -73,6 +75,7 @@ class Assembly:
             generation=options.generation,
             max_versions=options.max_versions,
             recipe=self.recipe,
+            spill=self.spill,
             fix_batch_norm=options.fix_batch_norm,
             shares_moments=options.shared_moment != "off",
             offsets_classes=options.class_offset != "off",

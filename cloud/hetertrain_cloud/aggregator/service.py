@@ -26,6 +26,7 @@ from hetertrain.service import BrokerSettings, Mailbox, Stop
 from hetertrain.storage.database import own_directory, store_errors
 from hetertrain.storage.files import takes_writes
 from hetertrain.storage.modes import close_folder
+from hetertrain.storage.spill import Spill
 from hetertrain.storage.writer import Done, WriterThreads
 from hetertrain.transport import mqtt
 from hetertrain.transport.single_instance import SingleInstance
@@ -174,7 +175,9 @@ class AggregatorService:
         self._settings = settings
         self._mailbox: Mailbox[Input] = Mailbox()
         self._log = get_logger(job=settings.job)
+        self._spill = Spill(settings.directory)
         first_model = settings.first_model(self._mailbox.put)
+        first_model = replace(first_model, initial=self._spilled(first_model.initial))
         self._layout, self._evaluator = first_model.layout, first_model.evaluation
         self._start = first_model.start
         if frozen is not None:
@@ -205,6 +208,10 @@ class AggregatorService:
         self.outcome = ""
         """Why the job is complete; empty: it is not."""
 
+    def _spilled(self, initial: Checkpoint) -> Checkpoint:
+        """Move the model that a driver begins with out of memory: the driver keeps it for good."""
+        return replace(initial, vector=self._spill.put(initial.vector))
+
     def _connect(self) -> mqtt.Connection:
         job, claim = self._settings.job, None
         if self._fence is None:
@@ -228,7 +235,7 @@ class AggregatorService:
             job=settings.job,
             setup=self._setup,
             layout=self._layout,
-            initial=initial,
+            initial=self._spilled(initial),
             start=self._start,
             run_id=run_id_at(time.time(), secrets.randbits(16), marked_code),
             directory=settings.directory,
@@ -240,6 +247,7 @@ class AggregatorService:
             code_number=settings.code_number,
             sign=settings.signer(),
             check=settings.verifier(),
+            spill=self._spill,
         )
         if privacy is None:
             return assembly.plain_driver(JobDriver, time.monotonic())

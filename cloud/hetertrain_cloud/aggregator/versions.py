@@ -134,6 +134,7 @@ class JobVersions:
         query = "SELECT version, digest FROM versions WHERE version > ?"
         digests = dict(self.store.read(query, (stored.version,)))
         found, verified, first_wrong = stored, stored, 0
+        del stored  # The replay needs its memory.
         for found in replayed:
             if (digest := digests.get(found.version)) == found.digest():
                 verified, first_wrong = found, 0

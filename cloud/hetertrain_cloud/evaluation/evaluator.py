@@ -18,6 +18,7 @@ from hetertrain.core.batch_norm.layers import is_fixed
 from hetertrain.core.layout import ParameterLayout, Vector
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain.logging import get_logger
+from hetertrain.storage.spill import Spill
 from hetertrain.task import Task, evaluate, write_tensors
 from hetertrain.wire.topics import CLOUD_CELL
 
@@ -99,6 +100,12 @@ class Average:
             mean *= np.float32(weight)
             self._vector = np.subtract(self._vector, mean, out=mean)
         return replace(checkpoint, vector=self._vector)
+
+    def spill(self, spill: Spill) -> Vector:
+        """Move the average out of memory until the next version, and return its vector."""
+        assert self._vector is not None, "a version was added"
+        self._vector = spill.put(self._vector)
+        return self._vector
 
 
 class Evaluator(threading.Thread):

@@ -42,6 +42,10 @@ class ServerOptimizer:
             self.state = {}
         self.config = config
 
+    def replaces_plain_step(self, phase: Phase) -> bool:
+        """Tell whether ``step`` writes every parameter in this phase; otherwise it writes none."""
+        return phase is not None if self.config.name == AUTO else self.config.has_optimizer
+
     def step(
         self,
         before: Vector,
@@ -52,6 +56,7 @@ class ServerOptimizer:
     ) -> None:
         """Write the next parameters ``into`` a model, and leave its buffers alone. Only the
         strategy ``auto`` reads ``phase`` and ``recipe``; without a phase, it keeps the plain step.
+        With one, it takes ``delta`` for its state.
 
         Raises:
             StrategyError: the strategy failed, or its result is unusable; nothing has changed.
@@ -108,16 +113,20 @@ def server_step(
     Raises:
         StrategyError: as ``ServerOptimizer.step``.
     """
-    vector = np.empty_like(before)
-    delta = np.empty_like(before) if optimizer and optimizer.config.has_optimizer else None
+    # Pages take memory only once they are written, so each array is written only where it is
+    # needed. The sums behind ``mean`` are then gone before both are full.
+    vector, delta = np.empty_like(before), np.empty_like(before)
+    is_replaced = optimizer is not None and optimizer.replaces_plain_step(phase)
+    buffers = None if optimizer is None else optimizer.buffers
     for run, block in mean:
         step = server_rate * block
-        if delta is not None:
+        if is_replaced:
             delta[run] = step
-        step += before[run]
-        vector[run] = step
+        if not is_replaced or (buffers is not None and buffers[run].any()):
+            step += before[run]
+            vector[run] = step
         del block, step  # Freed before the next ones are computed.
-    if optimizer is not None and delta is not None:
+    if optimizer is not None and optimizer.config.has_optimizer:
         optimizer.step(before, delta, vector, phase, recipe)
     return vector
 

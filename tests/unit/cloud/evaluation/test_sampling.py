@@ -3,6 +3,7 @@
 import random
 from collections import Counter, defaultdict
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -90,7 +91,7 @@ class Road:
                 self.version += 1
                 model = replace(self.driver.machine.checkpoint, version=self.version)
                 on_nodes.count([SimpleNamespace(node=car.node) for car in cars], self.version)
-                on_nodes.propose(Subject(model, "{}"), self.now, ends_sync=False)
+                on_nodes.propose(partial(Subject, model, "{}"), self.now, ends_sync=False)
             if self.gateway:
                 online["depot"] = replace(self.gateway, votes=(len(cars), 0))
             else:

@@ -1,0 +1,61 @@
+"""Keeps large vectors that are rarely read on the disk instead of in memory.
+
+A spilled vector is an ordinary read-only array, mapped from a file without a name. The kernel can
+evict its pages whenever memory is short. The file ends with the array or with the process, so no
+recovery and no backup ever sees it. In a tmpfs, such a file is still memory.
+"""
+
+from __future__ import annotations
+
+import mmap
+import shutil
+import tempfile
+from pathlib import Path
+from weakref import WeakSet
+
+import numpy as np
+from numpy.typing import NDArray
+
+SPILL_BYTES_MIN = 32 << 20
+"""A smaller vector saves too little memory to be worth a write."""
+ROOM_VECTORS = 8
+"""The disk must have room for this many such vectors, so that journals and checkpoints fit."""
+
+
+class Spill:
+    """The spilled vectors of one owner. Any thread may read them, but only one may call this."""
+
+    def __init__(self, directory: Path | None = None) -> None:
+        """Without a ``directory`` for the files, every vector stays in memory."""
+        self._directory = directory
+        self._maps: WeakSet[mmap.mmap] = WeakSet()
+
+    def put[T: np.generic](self, vector: NDArray[T]) -> NDArray[T]:
+        """Return a read-only copy on the disk of a vector of shape ``(size,)``.
+
+        The vector itself is returned if it is small or already spilled, or if the disk is nearly
+        full or fails. Nobody may write to it afterwards.
+        """
+        if self._directory is None or vector.nbytes < SPILL_BYTES_MIN or self._has(vector):
+            return vector
+        self.release()
+        try:
+            if shutil.disk_usage(self._directory).free < ROOM_VECTORS * vector.nbytes:
+                return vector
+            with tempfile.TemporaryFile(dir=self._directory) as file:
+                file.write(np.ascontiguousarray(vector).data)
+                file.flush()
+                mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        except OSError:
+            return vector
+        self._maps.add(mapped)
+        return np.ndarray(vector.shape, vector.dtype, mapped)
+
+    def release(self) -> None:
+        """Hand the pages that were read back to the kernel's cache. The vectors stay valid."""
+        if hasattr(mmap, "MADV_DONTNEED"):  # Windows lacks it.
+            for mapped in self._maps:
+                mapped.madvise(mmap.MADV_DONTNEED)
+
+    def _has(self, vector: NDArray[np.generic]) -> bool:
+        return any(vector.base is mapped for mapped in self._maps)
