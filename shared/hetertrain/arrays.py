@@ -133,7 +133,7 @@ def write_initial(
         from safetensors.numpy import save_file
     except ImportError as error:
         raise SettingsError("a model file needs safetensors: pip install safetensors") from error
-    plain = {name: np.array(array, order="C") for name, array in arrays.items()}
+    plain = {name: np.asarray(array, order="C") for name, array in arrays.items()}
     save_file(plain, path, {LAYOUT_KEY: json.dumps(layout.to_plain()), **(metadata or {})})
     _sort_metadata(path)
 

@@ -325,15 +325,21 @@ def _strip(model: ir.Model) -> None:
 
 def _refer(graph: ir.Model, weights: Path) -> None:
     """Let a graph find its weights in the other file, where they are the same there."""
-    content = weights.read_bytes()
-    start = 8 + int.from_bytes(content[:8], "little")
-    places = json.loads(content[8:start])
+
+    def read(offset: int, length: int) -> bytes:
+        with weights.open("rb") as file:
+            file.seek(offset)
+            return file.read(length)
+
+    start = 8 + int.from_bytes(read(0, 8), "little")
+    places = json.loads(read(8, start - 8))
     for name, value in graph.graph.initializers.items():
         place, tensor = places.get(name.replace(COMPILED, "")), value.const_value
         if place is None or tensor is None:
             continue
         begin, end = (start + offset for offset in place["data_offsets"])
-        if list(tensor.shape.numpy()) == place["shape"] and tensor.tobytes() == content[begin:end]:
+        has_shape = list(tensor.shape.numpy()) == place["shape"]
+        if has_shape and tensor.tobytes() == read(begin, end - begin):
             value.const_value = ir.ExternalTensor(
                 weights.name,
                 offset=begin,

@@ -14,7 +14,7 @@ from typing import Any
 
 from hetertrain.arrays import HEADLINE_KEY, write_initial
 from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.layout import ParameterLayout, Role
+from hetertrain.core.layout import Array, ParameterLayout, Role
 from hetertrain.logs.signal_task import declared_input
 from hetertrain.ota.task_declaration import check_declaration
 from hetertrain.task import (
@@ -112,20 +112,29 @@ class Built:
 
         ``start`` is given if the weights are those of an initial model.
         """
+        metadata = {**self.metadata(start), **(metadata or {})}
+        write_shared(self.layout, read_tensors(self.model), file, metadata)
+
+    def metadata(self, start: Start | None = None) -> dict[str, str]:
+        """Return what an initial model's file says of this model; ``start`` is as for ``write``."""
         import torch
 
-        task, tensors = self.task, read_tensors(self.model)
-        names = [p.name for p in self.layout.places if p.role is not Role.LOCAL and not p.tied_to]
-        own = {
+        task = self.task
+        return {
             HEADLINE_KEY: json.dumps([task.headline_metric, task.headline_direction]),
             FROZEN_KEY: json.dumps(frozen_of(task, self.model)),
             TORCH_KEY: str(torch.__version__),
             START_KEY: str(start or start_of(task, self.model)),
             **names_metadata(task),
         }
-        write_initial(
-            file, self.layout, {n: tensors[n] for n in names}, {**own, **(metadata or {})}
-        )
+
+
+def write_shared(
+    layout: ParameterLayout, tensors: Mapping[str, Array], file: Path, metadata: Mapping[str, str]
+) -> None:
+    """Write an initial model's file, with those of the ``tensors`` that all nodes have alike."""
+    names = [p.name for p in layout.places if p.role is not Role.LOCAL and not p.tied_to]
+    write_initial(file, layout, {name: tensors[name] for name in names}, metadata)
 
 
 def recorded_start(metadata: Mapping[str, str]) -> Start:

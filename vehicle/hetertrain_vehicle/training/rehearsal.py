@@ -1,6 +1,7 @@
 """The process of a rehearsal: takes a task through what cloud and vehicle will do with it.
 
-``hetertrain.ota.rehearsal`` starts it, and says what it is asked.
+``hetertrain.ota.rehearsal`` starts it, and says what it is asked. A large model is in memory about
+three times: the trainer's, its gradients and one vector. Versions wait in the scratch folder.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from time import monotonic, process_time
 import numpy as np
 import torch
 
-from hetertrain import skipped
+from hetertrain import codec, skipped
 from hetertrain.acceptance import Finding, suspicion
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.description import differing
@@ -31,10 +32,11 @@ from hetertrain.export.check import InputsError
 from hetertrain.export.verdict import Verdict
 from hetertrain.export.verification import Verification
 from hetertrain.ota import hub_files
-from hetertrain.ota.built_model import ORIGIN_KEY, Built, origin_mark
+from hetertrain.ota.built_model import ORIGIN_KEY, Built, origin_mark, write_shared
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import InconclusiveError, Stages, serve
 from hetertrain.ota.task_process import INITIAL_MODEL, export, judge_export, personal_warning
+from hetertrain.storage.spill import SPILL_BYTES_MIN, Spill
 from hetertrain.task import (
     Node,
     Task,
@@ -44,12 +46,12 @@ from hetertrain.task import (
     load_model,
     make_task,
     read_tensors,
-    write_tensors,
 )
 from hetertrain.task.device import called_from_processor
 from hetertrain.task.failures import causes, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
 from hetertrain_vehicle.training import inspection
+from hetertrain_vehicle.training.allocator import return_freed_memory
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
 from hetertrain_vehicle.training.inspection.rebuilt import NOT_COMPARED, Located, placed
 from hetertrain_vehicle.training.orders import train_order
@@ -103,6 +105,7 @@ class _Rehearsal:
         self._rates: list[list[list[float]]] = []
         """The optimiser's learning rates, by stage and step."""
         self._real = RealCalls()
+        self._spill, self._is_large = Spill(self._scratch), False
         self._begin(Stage.BUILD)
         sys.path[:0] = self._asked["path"]
         self._scratch.mkdir(parents=True, exist_ok=True)
@@ -117,7 +120,10 @@ class _Rehearsal:
             has_own = self._class.convert_weights is not Task.convert_weights
             self._begin(Stage.CONVERT, self._class.convert_weights if has_own else None)
             self._conversion, self._trained = cloud.convert(Path(file))
-        self._initial = self._evaluated = cloud.layout.flatten(read_tensors(cloud.model))
+        vector, integers = cloud.layout.flatten(read_tensors(cloud.model))
+        self._is_large = vector.nbytes >= SPILL_BYTES_MIN
+        self._initial = self._evaluated = self._spill.put(vector), integers
+        self._frozen = frozen_of(cloud.task, cloud.model)
         if text := personal_warning(cloud.task, cloud.model):
             self._findings.append(suspicion("tensors_local", text))
 
@@ -129,9 +135,11 @@ class _Rehearsal:
         node, trainer, metadata = self._node(), None, {}
         frozen = inspection.inspect_frozen(self._cloud.task, self._cloud.model, self._new_task)
         self._add(frozen, self._class.model)
+        self._metadata = self._cloud.metadata(self._trained)
         if node is None:
             self._check_direction(self._cloud.task, [])
         else:
+            self._drop_built_model()
             try:
                 trainer = self._live(node)
             except TaskError as error:
@@ -146,13 +154,15 @@ class _Rehearsal:
             metadata[SUITABILITY_KEY] = replace(found, origin=origin).to_json()
         if self._asked["origin"]:
             metadata[ORIGIN_KEY] = origin_mark(self._cloud.name, self._asked["origin"])
-        # A task that caches its model has had this one trained: the sample must not be sent.
+        # Not from the model: a task that caches it has had it trained on the sample.
         file = self._write(INITIAL_MODEL, self._initial, metadata)
         self._answer()
         if trainer is not None and self._asked["exports"]:  # Before the inspection's steps.
             file = self._write("version.safetensors", self._evaluated)
         self._inspect(trainer, is_private=origin is not None)
         self._answer()
+        self._drop_built_model()
+        self._free(trainer)
         exported = self._export(file) if self._asked["exports"] else None
         if trainer is not None or (exported and self._class.export is not Task.export):
             self._compare(trainer, exported)
@@ -176,6 +186,23 @@ class _Rehearsal:
     def _begin(self, stage: Stage, method: object = None) -> None:
         self._stages.begin(stage, method, REMEDIES.get(stage, ""))
 
+    def _drop_built_model(self) -> None:
+        self._cloud = replace(self._cloud, model=None)
+        self._free(None)
+
+    def _free(self, trainer: Trainer | None) -> None:
+        """Free what the work so far has left of a large model, such as a trainer's gradients."""
+        if self._is_large:
+            if trainer is not None:
+                trainer.model.zero_grad(set_to_none=True)
+            self._spill.release()
+            return_freed_memory()
+
+    def _load_evaluated(self, trainer: Trainer) -> None:
+        self._free(trainer)
+        trainer.load(*self._evaluated)
+        self._spill.release()
+
     def _answer(self) -> None:
         of_data = skipped.findings(list(self._read.values()))
         found = {
@@ -191,10 +218,11 @@ class _Rehearsal:
     def _write(
         self, name: str, version: tuple[Vector, Integers], metadata: dict[str, str] | None = None
     ) -> Path:
-        cloud = self._cloud
-        write_tensors(cloud.model, cloud.layout.unflatten(*version))
-        cloud.write(self._scratch / name, metadata, start=self._trained)
-        return self._scratch / name
+        layout, file = self._cloud.layout, self._scratch / name
+        tensors = layout.unflatten(*version) | dict(layout.constants)
+        write_shared(layout, tensors, file, self._metadata | (metadata or {}))
+        self._spill.release()
+        return file
 
     def _new_task(self) -> Task:
         return make_task(self._class, self._asked["parameters"])
@@ -220,11 +248,12 @@ class _Rehearsal:
         state.save_progress(trainer.progress, is_last=True)
         self._check_state(trainer)
         del trainer
+        self._free(None)
         trainer = self._start(node, TrainerState(self._scratch / "trainer"))
         self._evaluated = self._train(trainer, 1, version)
         self._check_state(trainer)
         self._begin(Stage.EVALUATE, self._class.evaluate)
-        trainer.load(*self._evaluated)
+        self._load_evaluated(trainer)
         self._evaluate(trainer)
         self._values = inspection.TaskValues(trainer.task)
         return trainer
@@ -253,6 +282,7 @@ class _Rehearsal:
         has_own_step = self._class.local_step is not Task.local_step
         self._stages.method = self._class.local_step if has_own_step else self._class.loss
         trained, integers = version[0].copy(), plain_integers(version[1])
+        self._free(trainer)
         command = TrainCommand(
             steps=1,
             is_fresh=True,
@@ -267,11 +297,13 @@ class _Rehearsal:
                 report = train_order(trainer, command, trained, skips=False)
                 command = replace(command, is_fresh=False, has_start=False)
                 self._rates[-1].append(trainer.schedules.rates)
-        trained -= (trained - version[0]) / 2
-        return trained, np.asarray(report.integers, np.int64)
+        self._free(trainer)
+        for run in codec.runs(trained.size):
+            trained[run] -= (trained[run] - version[0][run]) / 2
+        return self._spill.put(trained), np.asarray(report.integers, np.int64)
 
     def _evaluate(self, trainer: Trainer) -> None:
-        task, cloud, began = trainer.task, self._cloud, monotonic()
+        task, began = trainer.task, monotonic()
         schedules = trainer.schedules.state
         with (
             called_from_processor(trainer.model),
@@ -301,7 +333,7 @@ class _Rehearsal:
             self._add(
                 [suspicion("metric_not_finite", text, "Check the held-out data")], task.evaluate
             )
-        if names := differing(trainer.frozen, frozen_of(cloud.task, cloud.model)):
+        if names := differing(trainer.frozen, self._frozen):
             text = (
                 f"model(node) builds other frozen tensors than model(None), which a release has: "
                 f"{', '.join(names)}. Such a vehicle's results do not count"
@@ -328,9 +360,11 @@ class _Rehearsal:
                 found = inspection.inspect_optimizer(self._cloud.task, self._cloud.model)
                 self._add(found, self._class.optimizer)
             return
-        trainer.load(*self._evaluated)  # A task that caches its model has had it overwritten.
+        self._load_evaluated(trainer)  # An examination may have trained a cached model.
         of_evaluation = inspection.inspect_evaluation(trainer, self._to_inspect)
+        self._free(trainer)
         of_steps = inspection.inspect_steps(trainer, is_private=is_private)
+        self._free(trainer)
         if of_evaluation:
             # Until an epoch's end has fitted a threshold, all weights may raise the same alarms.
             with suppress(Exception, SystemExit):
@@ -358,10 +392,12 @@ class _Rehearsal:
         self._begin(Stage.EXPORT, self._class.model)
         task = self._new_task()
         model, verification = load_model(task, file, {}), Verification(self._real.calls)
+        self._free(None)
         try:
             with verification.applied():
                 folder = export(self._stages, task, model)
             del model
+            self._free(None)
             verdict = judge_export(
                 task, lambda: load_model(self._new_task(), file, {}), folder, verification
             )
@@ -397,12 +433,13 @@ class _Rehearsal:
         rebuilt, of_model = None, list[Located]()
         if trainer is not None:
             try:
-                trainer.load(*self._evaluated)
+                self._load_evaluated(trainer)
                 if error := inspection.finish_epoch(trainer, self._epoch_seconds()):
                     cause = describe(error, code=self._stages.code)
                     # The epoch was cut short, which may be the cause.
                     text = f"training fails at the end of an epoch: {cause}"
                     self._findings.append(suspicion("epoch_failed", text))
+                self._free(trainer)
                 rebuilt = inspection.Rebuilt(
                     trainer,
                     self._new_task(),
@@ -412,6 +449,7 @@ class _Rehearsal:
                 )
                 of_model = rebuilt.inspect(self._values.learnt(self._new_task()))
                 rebuilt.load(*self._evaluated)
+                self._spill.release()
                 self._notes += rebuilt.notes
             except Exception as failure:  # The inspection's steps may have broken the model.
                 self._notes.append(f"{NOT_COMPARED}: {describe(failure, code=self._stages.code)}")

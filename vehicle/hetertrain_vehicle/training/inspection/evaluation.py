@@ -80,7 +80,7 @@ def _remembered(
 
     ``first`` is the result for ``version``. The trainer has just evaluated other weights.
     """
-    other, began = trainer.vector(), monotonic()
+    began = monotonic()
 
     def results(*models: tuple[Vector, Integers]) -> list[dict[str, float]]:
         found = []
@@ -99,6 +99,7 @@ def _remembered(
         names = [n for n in names if not {_sign(a[n], b[n]) for a, b in pairwise(alone)} >= {-1, 1}]
     if not names:
         return []
+    other = disturbed(trainer.layout, version[0], NOISES[0], np.random.default_rng(0)), version[1]
     results(*[other] * repeats)
     mixed = results(*[other, version] * repeats)[1::2]
     changes, is_proven = [], False
