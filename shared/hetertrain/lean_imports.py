@@ -1,5 +1,5 @@
-"""Keeps a library from loading modules that a process never uses. Each function works for the time
-of a ``with`` block around the library's import, and does nothing where the module is loaded.
+"""Keeps a library from loading or building what a process never uses. Each function works for the
+time of a ``with`` block around an import, and does nothing where the module is loaded.
 """
 
 from __future__ import annotations
@@ -20,6 +20,22 @@ def hidden(name: str) -> AbstractContextManager[None]:
 def deferred(name: str) -> AbstractContextManager[None]:
     """Put off the import of a top-level module until one of its attributes is used."""
     return _standing_in(name, _Deferred(name))
+
+
+@contextmanager
+def unbuilt_models() -> Iterator[None]:
+    """Let the pydantic models that are defined in the block build their validators on first use.
+
+    Only one thread may define models meanwhile.
+    """
+    from pydantic import BaseModel
+
+    usual = BaseModel.model_config
+    BaseModel.model_config = usual | {"defer_build": True}
+    try:
+        yield
+    finally:
+        BaseModel.model_config = usual
 
 
 class _Deferred(ModuleType):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
+from hetertrain.lean_imports import unbuilt_models
+
 if TYPE_CHECKING:
     from hetertrain.identity.control import ControlClient
     from hetertrain_cloud.client.request import Request
@@ -37,7 +39,8 @@ class Client:
             headers=None if etag is None else {"If-Match": etag},
             work_seconds=request.route.work_seconds,
         )
-        return request.parse(response.json() if response.content else None)
+        with unbuilt_models():  # A response is not validated.
+            return request.parse(response.json() if response.content else None)
 
     def change[T](self, request: Request[T]) -> T:
         """Send a PUT or PATCH for the resource's current revision; see ``send``."""

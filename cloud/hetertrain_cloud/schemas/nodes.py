@@ -7,7 +7,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from hetertrain.identity.security import KeyStore
+from hetertrain.identity.key_store import KeyStore
 from hetertrain.wire.inventory import Machine
 from hetertrain_cloud.schemas.fields import Body, EnrolmentState, Role
 from hetertrain_cloud.schemas.pages import CountedPage

@@ -7,11 +7,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from hetertrain.labels import label
-from hetertrain.ota.default_rule import for_pairs
-from hetertrain.ota.fleet_comparison import describe_interval
 from hetertrain.ota.interface import FILE
 from hetertrain.ota.lifecycle import OFFERED, Phase
-from hetertrain.ota.release import WatchRule
 from hetertrain.ota.standing import Standing
 from hetertrain.text import first_of, many
 from hetertrain_cloud.client.parsing import time_as_sent
@@ -202,6 +199,9 @@ def verdict(vehicle: VehicleShown) -> State | None:
 
 def rule(release: ReleaseStory) -> str:
     """Write a release's rule, and what a stage needs to end."""
+    from hetertrain.ota.default_rule import for_pairs
+    from hetertrain.ota.release import WatchRule
+
     if not release.watch:
         return NO_RULE
     least = f"{many(release.reports_min, 'report')} per vehicle, from half of a stage's vehicles"
@@ -245,6 +245,8 @@ def vehicle_disagreement(vehicle: VehicleShown) -> str:
 
 def interval(found: DifferenceShown) -> str:
     """Write the confidence interval of a ratio."""
+    from hetertrain.ota.fleet_comparison import describe_interval
+
     return describe_interval(*found.interval or ())
 
 
@@ -389,6 +391,9 @@ def notes(status: ShadowStatus) -> Iterator[str]:
 
 def canary_notes(release: ReleaseStory) -> Iterator[str]:
     """Explain where a canary's result seems to contradict the release's state or its rule."""
+    from hetertrain.ota.default_rule import for_pairs
+    from hetertrain.ota.release import WatchRule
+
     canary, field = release.canary, release.field
     if canary is None or canary.is_disagreement or canary.ratio is None:
         return

@@ -25,6 +25,7 @@ from hetertrain.cli.parser import build_parser
 from hetertrain.cli.parts import all_commands, installed_commands
 from hetertrain.cli.portable import check_system
 from hetertrain.errors import HetertrainError
+from hetertrain.lean_imports import unbuilt_models
 from hetertrain.startup import large_imports
 from hetertrain.text import printable
 
@@ -128,7 +129,7 @@ def _commands_for(words: list[str]) -> dict[str, Command]:
 @cache
 def _import_parts() -> None:
     """Import all parts. It runs once, because ``large_imports`` keeps whatever exists for good."""
-    with large_imports():
+    with large_imports(), unbuilt_models():
         installed_commands()
 
 

@@ -22,7 +22,6 @@ import httpx2
 
 from hetertrain.errors import ControlError, SettingsError
 from hetertrain.identity.api_trust import api_context
-from hetertrain.identity.issued import pinned_authority
 from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.transport.http_proxy import URL_ADVICE, proxy_for
 from hetertrain.url_paths import check_path, url_path
@@ -235,6 +234,8 @@ def fetch_authority(url: str, expected: str) -> str:
         CredentialError: it is another one: this is not the control plane that was meant.
         ControlError: nobody answers there.
     """
+    from hetertrain.identity.issued import pinned_authority  # No other call needs cryptography.
+
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:

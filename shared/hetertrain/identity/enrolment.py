@@ -42,9 +42,9 @@ from hetertrain.identity.issued import (
     verify_enrolment,
     verify_renewal,
 )
+from hetertrain.identity.key_store import KeyStore
 from hetertrain.identity.known_brokers import BrokerAddress, KnownBrokers, brokers_file
 from hetertrain.identity.security import (
-    KeyStore,
     load_or_make_key,
     make_request,
     read_key,

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -24,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import AttributeOID, ExtendedKeyUsageOID, NameOID
 
 from hetertrain.errors import CredentialError, FrameError, StoreError
+from hetertrain.identity.key_store import KeyStore
 from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.transport.endpoint import is_in_tpm
 
@@ -38,7 +38,6 @@ _SIGNS_VERDICTS = b"signs its verdicts"
 _REPLACES = b"replaces "
 """Begins the challenge password of a relayed renewal. The held certificate's expiry follows, in
 seconds since 1970."""
-KeyStore = Literal["file", "tpm"]
 
 
 def utc_now() -> datetime.datetime:

@@ -58,6 +58,21 @@ def test_an_agent_loads_large_libraries_only_when_it_uses_them(tmp_path: Path) -
     subprocess.run([sys.executable, "-c", code, settings], check=True, timeout=300)
 
 
+def test_a_command_that_reads_loads_no_cryptography_and_builds_no_validator() -> None:
+    code = (
+        "import sys, types, hetertrain.cli, hetertrain.identity.control\n"
+        "hetertrain.cli.main(['--help'])\n"
+        "from hetertrain_cloud.client import routes\n"
+        "from hetertrain_cloud.operator.transport import Client\n"
+        "answer = types.SimpleNamespace(content=b'{}', json=dict)\n"
+        "client = Client(types.SimpleNamespace(ask=lambda *_, **__: answer))\n"
+        "found = client.send(routes.show_job('fuel')), client.send(routes.list_nodes())\n"
+        "assert not any(each.__pydantic_complete__ for each in found)\n"
+        "assert not {'cryptography', 'hetertrain.ota.fleet_comparison'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=300)
+
+
 def test_an_agent_and_a_gateway_never_import_torch_or_what_draws_tables() -> None:
     code = (
         "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent, "
