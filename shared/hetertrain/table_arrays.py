@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -34,8 +34,8 @@ from hetertrain.tables import Columns, Row, check_options
 
 KEPT_BYTES_MAX = 256 << 20
 """The memory for tables that a process has read, and may read again."""
-_DERIVED_MAX = 8
-"""So many columns of a table keep their distinct cells and their split between calls."""
+_SPLITS_MAX = 8
+"""A table keeps so many masks of ``is_held_out`` between calls."""
 
 Names = str | Iterable[str]
 Default = float | Mapping[str, float] | None
@@ -135,7 +135,7 @@ class Table:
         if not np.issubdtype(dtype, np.floating):
             raise TableError(f"dtype must be a floating-point type, not {np.dtype(dtype)}")
         wanted = _with_defaults(names, default)
-        result, faults = np.empty((len(self), len(wanted)), dtype, order="F"), []
+        result, faults = np.empty((len(self), len(wanted)), dtype), []
         for place, (name, value) in enumerate(wanted):
             values, is_bad = self._column(name, value)
             if is_bad.any():
@@ -149,7 +149,7 @@ class Table:
         if faults:
             row, place = min(faults)
             self._source.explain(row if self._rows is None else self._rows[row], *wanted[place])
-        return result[:, 0] if isinstance(names, str) else np.ascontiguousarray(result)
+        return result[:, 0] if isinstance(names, str) else result
 
     def has_numbers(
         self, names: str | Iterable[str], default: float | Mapping[str, float] | None = None
@@ -179,7 +179,8 @@ class Table:
             no decimals.
         """
         coded = self._source.coded(self._source.columns.index(name))
-        return np.array(coded.distinct, np.dtypes.StringDType())[self._of_rows(coded.codes)]
+        distinct: NDArray[Any] = np.array(coded.distinct, np.dtypes.StringDType())
+        return distinct.take(self._of_rows(coded.codes))
 
     def is_held_out(self, name: str, share: float = 0.2) -> NDArray[np.bool_]:
         """Tell for each row whether its trip, day or other group is held out from training.
@@ -200,8 +201,9 @@ class Table:
             columns.check_absent(name, stacklevel=4)
             return np.full(len(self), default, float), np.zeros(len(self), bool)
         values = self._of_rows(self._source.numbers(columns.index(name)))
-        if default is None:
-            return values, ~np.isfinite(values)
+        is_bad = ~np.isfinite(values)
+        if default is None or not is_bad.any():
+            return values, is_bad
         return np.where(np.isnan(values), default, values), np.isinf(values)
 
     def _of_rows(self, values: NDArray[Any]) -> NDArray[Any]:
@@ -254,7 +256,8 @@ class _Source:
         """The positions of the data rows, or None for all."""
         self.num_skipped = num_skipped + len(left_out)
         self._numbers: dict[int, Floats] = {}
-        self._derived: dict[Hashable, Any] = {}
+        self._labels: dict[int, Coded] = {}
+        self._splits: dict[tuple[int, float], NDArray[np.bool_]] = {}
 
     def size_bytes(self) -> int:
         """Estimate its memory once each column has been used."""
@@ -293,7 +296,10 @@ class _Source:
 
     def coded(self, index: int) -> Coded:
         """Return a column's cells as text."""
-        return self._kept(index, partial(self._coded, index))
+        coded = self._labels.get(index) or self._coded(index)
+        if coded.size_bytes <= 8 * len(self.lines):  # ``size_bytes`` allows for no more.
+            self._labels[index] = coded
+        return coded
 
     def _coded(self, index: int) -> Coded:
         if isinstance(column := self._cells[index], StoredNumbers):
@@ -308,15 +314,10 @@ class _Source:
 
     def split(self, index: int, share: float) -> NDArray[np.bool_]:
         """Tell for each row whether its key in a column is held out."""
-        test = partial(is_held_out, share=share)
-        return self._kept((index, share), lambda: self.coded(index).map(test, bool))
-
-    def _kept[T](self, key: Hashable, derive: Callable[[], T]) -> T:
-        found: T | None = self._derived.get(key)
-        if found is None:
-            found = derive()
-            self._derived = dict([*self._derived.items(), (key, found)][-_DERIVED_MAX:])
-        return found
+        if (mask := self._splits.get((index, share))) is None:
+            mask = self.coded(index).map(partial(is_held_out, share=share), bool)
+            self._splits = dict([*self._splits.items(), ((index, share), mask)][-_SPLITS_MAX:])
+        return mask
 
 
 def _text(cell: object) -> str:
@@ -338,30 +339,29 @@ def _read(
         survey = survey_parquet(table := read_parquet(path), decimal)
         columns = Columns(path, table.column_names, decimal, survey.marks)
         return _Source(columns, survey, summaries, 0, as_decimals=is_data_only)
+    open_file = partial(
+        CsvFile,
+        path,
+        keeps_numbers=decimal is not None,
+        header_line=header_line,
+        trailing_separator=trailing_separator,
+    )
     try:
-        file = CsvFile(
-            path,
-            is_streamed=True,
-            keeps_numbers=decimal is not None,
-            header_line=header_line,
-            trailing_separator=trailing_separator,
-        )
-        if is_data_only and file.rows_of_units:
-            survey = file.survey(decimal, islice(file.rows(), len(file.rows_of_units), None))
-        else:
-            survey = _survey_regular(file, decimal) or file.survey(decimal)
-    except OSError as error:
-        raise TableError(f"cannot read the table {path}: {error}") from error
+        survey = _survey(file := open_file(is_streamed=True), decimal, is_data_only)
+    except OSError:  # It was replaced meanwhile, which cannot happen to a copy in memory.
+        survey = _survey(file := open_file(), decimal, is_data_only)
     columns = Columns(path, file.columns, decimal, survey.marks, survey.rewritten)
     return _Source(columns, survey, summaries, file.rows_skipped)
 
 
-def _survey_regular(file: CsvFile, decimal: Mark | None) -> Survey | None:
+def _survey(file: CsvFile, decimal: Mark | None, is_data_only: bool) -> Survey:
+    if is_data_only and file.rows_of_units:
+        return file.survey(decimal, islice(file.rows(), len(file.rows_of_units), None))
     try:
         from hetertrain.csv_file.regular import read_regular
     except ImportError:
-        return None
-    return read_regular(file, decimal)
+        return file.survey(decimal)
+    return read_regular(file, decimal) or file.survey(decimal)
 
 
 _recent = RecentFiles(KEPT_BYTES_MAX, _Source.size_bytes)

@@ -27,6 +27,7 @@ STYLES = [
     lambda r, n: r.choice(["850", "990", "1.250", "2.125"]),
     lambda r, n: r.choice(["1.250", "-12.500", "+3.125"]) if n < 210 else "0.5",
     lambda r, n: r.choice(["7", "8"]) if n < 210 else "1.250",
+    lambda r, n: r.choice([" 1.250", "7-", " 12.500"]),
     lambda r, n: r.choice(["car-7", "car-12", "Max", "été"]),
     lambda r, n: f"2024-01-{n % 28 + 1:02} 10:00:{n % 60:02}",
 ]
@@ -73,6 +74,7 @@ def parquet_table(r):
     kinds = [
         (pa.float64(), lambda: r.choice([r.gauss(0, 9)] * 20 + [1.25, np.nan, np.inf, -0.0])),
         (pa.float32(), lambda: r.gauss(0, 9)),
+        (pa.float16(), lambda: r.gauss(0, 9)),
         (pa.int64(), lambda: r.choice([r.randint(0, 9), 2**62 + 1])),
         (pa.uint8(), lambda: r.randint(0, 255)),
         (pa.bool_(), lambda: r.random() < 0.5),
@@ -118,8 +120,10 @@ def assert_alike(path, options):
         cells = (outcome(row.number, name, default) for row in rows for name in table.names)
         if error := next((each for each in cells if isinstance(each, str)), None):
             assert outcome(table.numbers, table.names, default) == error
-    for name in table.names if path.suffix == ".csv" else ():
-        assert table.texts(name).tolist() == [row[name] for row in rows]
+    for name in table.names:
+        texts = table.texts(name).tolist()
+        for text, row in zip(texts, rows, strict=True):
+            assert text == row[name] or not isinstance(row[name], str)
 
 
 def options_for(r):

@@ -19,7 +19,7 @@ from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
-from hetertrain.csv_file.body import SAMPLE_ROWS, Body, Record, check_width, width_of
+from hetertrain.csv_file.body import SAMPLE_ROWS, Body, Record, are_all_kept, check_width, width_of
 from hetertrain.csv_file.cells import Mark, kind_of, with_decimal_point
 from hetertrain.csv_file.content import (
     Content,
@@ -72,6 +72,7 @@ class CsvFile:
         self.content: Content | PlainFile = content or plain or read_content(path, bytes_max)
         check_lines(path, self.content)
         csv.field_size_limit(max(csv.field_size_limit(), min(len(self.content), 2**31 - 1)))
+        self._samples: dict[tuple[str, int], list[Record]] = {}
         self._header = self._find_header(header_line)
         self.columns = tuple(cell.strip() for cell in self._header.cells)
         self.header_cells = self._header.cells
@@ -127,7 +128,19 @@ class CsvFile:
     @cached_property
     def first_rows(self) -> list[Record]:
         """A sample of the rows as they are written, without a pass over the file."""
-        return list(islice(self._body(), SAMPLE_ROWS))
+        return self._short_rows or list(islice(self._body(), SAMPLE_ROWS))
+
+    @cached_property
+    def _short_rows(self) -> list[Record]:
+        """All rows of a short and flawless file, which the search for its header has parsed."""
+        sample, content = self._samples.get((self.separator, 0), []), self.content
+        if not isinstance(content, Content) or not 1 < len(sample) < SAMPLE_ROWS:
+            return []
+        if content.has(b'"') or content.has(b"\0") or not content.utf8.endswith(b"\n"):
+            return []
+        (line, header), *rows = sample
+        is_first = (line, header) == (self.header_line, self.header_cells)
+        return rows if is_first and are_all_kept([cells for _, cells in rows], header) else []
 
     @cached_property
     def rows_below_header(self) -> list[Record]:
@@ -142,6 +155,8 @@ class CsvFile:
 
     def units_above_header(self) -> list[str] | None:
         """Return a cell for each column, if the line above the header is a row of units."""
+        if self.header_line == 1:
+            return None
         near = self._sample(self.separator, max(0, self.header_line - 3), 2)
         if not (above := [cells for line, cells in near if line < self.header_line]):
             return None
@@ -186,15 +201,14 @@ class CsvFile:
         return range(start, end)
 
     def _sample(self, separator: str, after: int, count: int = SAMPLE_ROWS) -> list[Record]:
-        lines = (
-            "" if "\0" in line else line
-            for line in islice(_lines(self.content.open()), after, None)
-        )
+        lines: Iterable[str] = islice(_lines(self.content.open()), after, None)
+        if self.content.has(b"\0"):
+            lines = ("" if "\0" in line else line for line in lines)
         reader = csv.reader(lines, delimiter=separator)
         records = []
         for cells in reader:
             check_width(self._path, line := after + reader.line_num, len(cells))
-            if any(map(str.strip, cells)):
+            if "".join(cells).strip():
                 records.append((line, cells))
             if len(records) == count:
                 break
@@ -205,10 +219,11 @@ class CsvFile:
         if "\0" in first.rstrip("\0"):
             raise not_text(self._path)
         declared = _SEPARATOR_LINE.fullmatch(first)
-        samples = {
-            each: self._sample(each, given - 1 if given else bool(declared))
-            for each in (declared[1] if declared else SEPARATORS)
-        }
+        # One that the file lacks gives no table. The comma then stands for a single column.
+        present = (each for each in SEPARATORS if each == "," or self.content.may_have(each))
+        after = given - 1 if given else int(bool(declared))
+        separators = declared[1] if declared else present
+        samples = {each: self._sample(each, after) for each in separators}
         if given and not any(line == given for rows in samples.values() for line, _ in rows[:1]):
             raise self._error(given, "header_line names it, but it has no names")
         if not all(samples.values()):
@@ -223,6 +238,7 @@ class CsvFile:
             both = " or by ".join(SEPARATORS[header.separator] for header in headers[:2])
             fix = "name the separator in a first line such as sep=;"
             raise self._error(headers[0].line, f"columns may be separated by {both}: {fix}")
+        self._samples = {(headers[0].separator, after): samples[headers[0].separator]}
         return headers[0]
 
     def _body(self, utf8: bytes | None = None) -> Body:
@@ -239,9 +255,10 @@ class CsvFile:
 
     @cached_property
     def _shifts(self) -> Shifts | None:
-        if self._trailing_separator:
+        if self._trailing_separator or self._short_rows:
             return None
-        (_, header), *sample = self._sample(self.separator, self.header_line - 1)
+        place = self.separator, self.header_line - 1
+        (_, header), *sample = self._samples.get(place) or self._sample(*place)
         shifts = Shifts(
             header if width_of(header) == len(self.columns) else self._header.cells,
             [cells for _, cells in sample],

@@ -14,7 +14,13 @@ from collections.abc import Iterator
 from itertools import chain, pairwise
 from pathlib import Path
 
-from hetertrain.csv_file.cuts import could_start_row, is_whole_after_nul, looks_cut, looks_joined
+from hetertrain.csv_file.cuts import (
+    PATTERN_ROWS,
+    could_start_row,
+    is_whole_after_nul,
+    looks_cut,
+    looks_joined,
+)
 from hetertrain.csv_file.shifts import Shifts
 from hetertrain.errors import TableError
 
@@ -63,7 +69,7 @@ class Body:
                 self.rows_skipped, damaged = self.rows_skipped + 1, damaged + 1
                 if len(cells) < width or not is_whole_after_nul(self._above, cells, text):
                     continue
-            if width > 1 and cells[0].endswith(header[0]) and cells[1:width] == header[1:]:
+            if repeats_header(cells, header):
                 self.rows_skipped += cells[0] != header[0]  # Loggers repeat it when they restart.
             elif self._is_unfinished(line, cells, text) or looks_joined(self._above, cells, below):
                 self.rows_skipped += 1
@@ -162,6 +168,25 @@ class Body:
         )
 
 
+def repeats_header(cells: list[str], header: list[str]) -> bool:
+    """Tell whether a row is the header again, which may follow a cut row."""
+    return len(header) > 1 and cells[0].endswith(header[0]) and cells[1 : len(header)] == header[1:]
+
+
+def are_all_kept(rows: list[list[str]], header: list[str]) -> bool:
+    """Tell whether ``Body`` surely yields these rows as they are, if they are whole lines."""
+    if set(map(len, rows)) != {len(header)}:
+        return False
+    firsts = [cells[0] for cells in rows]
+    if header[0] in "".join(firsts) and any(repeats_header(cells, header) for cells in rows):
+        return False
+    longer = (n for n in range(PATTERN_ROWS, len(rows)) if len(firsts[n]) > len(firsts[n - 1]))
+    return not any(
+        looks_joined(rows[n - PATTERN_ROWS : n], rows[n], [*rows[n + 1 : n + 2], []][0])
+        for n in longer
+    )
+
+
 def check_width(path: Path, line: int, width: int) -> None:
     """Raise ``TableError`` if a row has too many cells."""
     if width > COLUMNS_MAX:
@@ -173,4 +198,6 @@ def check_width(path: Path, line: int, width: int) -> None:
 
 def width_of(cells: list[str]) -> int:
     """Count the cells up to the last one with a value."""
+    if cells[-1].strip():
+        return len(cells)
     return next(end for end in range(len(cells), 0, -1) if cells[end - 1].strip())

@@ -18,10 +18,16 @@ _QUANTITY = re.compile(
     r"((?![eE][+-]?\d)(?:[^\W\d_]|[%‰°˚℃℉]|(?<=\s)1/)[^:,;]{,15})"
 )
 _TIME = re.compile(r"\d+(?::|[./-]\d+[./-])\d|.{,30}[ T_-]\d\d?:\d\d:\d\d")
+_TWO_DIGITS = re.compile(r"\s*\d\d")
 _TO_POINT = str.maketrans(",", ".", ". \xa0\u202f")
 _ASCII_BRACKETS = str.maketrans("（）［］【】", "()[][]")  # noqa: RUF001
 
 Mark = Literal[".", ","]
+
+
+def is_blank(cell: str) -> bool:
+    """Tell whether a cell's value is missing."""
+    return cell.strip().lower() in MISSING
 
 
 def kind_of(cell: str) -> str:
@@ -42,7 +48,9 @@ def with_decimal_point(number: str) -> str:
 
 def split_quantity(cell: str) -> tuple[str, str]:
     """Return the number and the suffix of ``13.5 V``. Any other cell has no suffix."""
-    match = _QUANTITY.fullmatch(cell := cell.strip())
+    if (cell := cell.strip()).replace(".", "").isdecimal():
+        return cell, ""
+    match = _QUANTITY.fullmatch(cell)
     return (match[1], match[2]) if match else (cell, "")
 
 
@@ -56,8 +64,10 @@ def is_value(cell: str) -> bool:
 
 def is_units_row(cells: list[str]) -> bool:
     """Tell whether a first row has neither a time nor a number, other than 1 for "no unit"."""
+    if _TWO_DIGITS.match(cells[0]):
+        return False
     units = (cell.strip() for index, cell in enumerate(cells) if cell != "1" or not index)
-    return not re.match(r"\s*\d\d", cells[0]) and not any(
+    return not any(
         _TIME.match(unit) or (unit.lower() not in MISSING and kind_of(unit) != "text")
         for unit in units
     )

@@ -6,6 +6,7 @@ mark. The rules for a cell's number agree with ``float`` on all of them except t
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -14,10 +15,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.csv_file.cells import Mark
-from hetertrain.csv_file.numbers import marks_shown
+from hetertrain.csv_file.cells import is_blank
 
-_SAMPLE_CELLS = 200
+_CELL_CHARACTERS = 64
+_WITHOUT_DIGITS = re.compile(r"\n[^\d\n]*\n")
 _STRING_BYTES = 64
 """What Python needs for a text in a list, beside its characters."""
 
@@ -49,7 +50,8 @@ class Coded:
 
     def map(self, function: Callable[[str], object], dtype: type) -> NDArray[Any]:
         """Return a function's result for each place. It is called once for each distinct cell."""
-        return np.fromiter(map(function, self.distinct), dtype, len(self.distinct))[self.codes]
+        results: NDArray[Any] = np.fromiter(map(function, self.distinct), dtype, len(self.distinct))
+        return results[self.codes]
 
     @property
     def size_bytes(self) -> int:
@@ -84,6 +86,14 @@ class Column(ABC):
         """Return the rows and the cells that are not known to be plain."""
         return np.arange(len(self)), self.coded()
 
+    def blanks(self) -> Positions:
+        """Return the rows whose value is missing."""
+        if not _WITHOUT_DIGITS.search(f"\n{self.words()}\n"):
+            return np.empty(0, np.intp)
+        rows, others = self.others()
+        found: Positions = rows[others.map(is_blank, bool)]
+        return found
+
     def words(self) -> str:
         """Return a line for each of the ``others``, at least once."""
         return "\n".join(cell.replace("\n", " ") for cell in self.others()[1].distinct)
@@ -117,11 +127,16 @@ class TextColumn(Column):
 
     def cells(self, start: int = 0, stop: int | None = None) -> list[str]:  # noqa: D102
         stop = self._count if stop is None else min(stop, self._count)
-        if stop <= (back := self._count - start):
-            found = self.text.split("\n", stop)[start:stop]
+        is_front = stop <= self._count - start
+        count = stop if is_front else self._count - start
+        size = _CELL_CHARACTERS * count + 1  # Splitting would copy the whole rest.
+        part = self.text[:size] if is_front else self.text[-size:]
+        part = part if part.count("\n") >= count else self.text
+        if is_front:
+            found = part.split("\n", count)[start:stop]
         else:
-            found = self.text.rsplit("\n", back)[-back:][: stop - start] if back > 0 else []
-        return [each.replace("\0", "\n") for each in found] if "\0" in self.text else found
+            found = part.rsplit("\n", count)[-count:][: stop - start] if count > 0 else []
+        return [each.replace("\0", "\n") for each in found] if "\0" in part else found
 
     @property
     def size_bytes(self) -> int:  # noqa: D102
@@ -152,66 +167,3 @@ class CodedColumn(Column):
 
     def words(self) -> str:  # noqa: D102
         return TextColumn.joined(self._coded.distinct).replace("\0", " ")
-
-
-class NumberColumn(TextColumn):
-    """A column of a CSV file whose plain cells are already parsed.
-
-    Args:
-        text: a line for each cell.
-        plain: each cell's number, or NaN if it is not plain.
-        others: the cells at those NaNs.
-        point: the decimal mark of the plain cells.
-    """
-
-    def __init__(self, text: str, plain: Floats, others: Coded, point: Mark) -> None:
-        super().__init__(text, len(plain))
-        self._plain, self._others, self._point = plain, others, point
-
-    @property
-    def size_bytes(self) -> int:  # noqa: D102
-        return super().size_bytes + self._plain.nbytes + self._others.size_bytes
-
-    def others(self) -> tuple[Positions, Coded]:  # noqa: D102
-        has_any = len(self._others.codes)
-        return np.flatnonzero(np.isnan(self._plain) if has_any else ()), self._others
-
-    def words(self) -> str:  # noqa: D102
-        return "\n".join(self._others.distinct)
-
-    def evidence(self) -> str:  # noqa: D102
-        point, words = self._point, self.words()
-        if "." in words or "," in words:
-            return self.text
-        if point not in self.text:
-            return ""
-        proof, doubt = f"0{point}5\n1{point}250", f"1{point}250"
-        if marks_shown(["\n".join(self.cells(0, _SAMPLE_CELLS))]):
-            return proof
-        if not (rest := self._without_doubtful()) and not any(map(str.isdigit, words)):
-            return doubt  # Without a whole number, the digits of such cells tell nothing.
-        return proof if marks_shown([rest]) else self.text
-
-    def _without_doubtful(self) -> str:
-        """Return lines for the first plain cells that are unlike ``1.250``, fractions first."""
-        data = np.frombuffer(f"\n{self.text}\n".encode(), np.uint8)
-        ends, sizes = np.flatnonzero(data == ord("\n")), np.abs(self._plain)
-        starts, ends = ends[:-1] + 1, ends[1:]
-        digits = ends - starts - 4 - (data[starts] < ord(",")) - (data[starts] == ord("-"))
-        is_doubtful = (sizes >= 1) & (sizes < 1000) & (digits == 1 + (sizes >= 10) + (sizes >= 100))
-        is_doubtful &= data.take(ends - 4, mode="clip") == ord(self._point)
-        is_doubtful &= data.take(ends - 2, mode="clip") <= ord("9")  # It has no exponent.
-        is_doubtful &= data.take(ends - 3, mode="clip") <= ord("9")
-        rows = np.flatnonzero(~is_doubtful & ~np.isnan(sizes))
-        rows = np.append(rows[sizes[rows] % 1 > 0][:_SAMPLE_CELLS], rows[:_SAMPLE_CELLS])
-        return "\n".join(data[starts[row] : ends[row]].tobytes().decode() for row in rows)
-
-    def numbers(self, rule: Rule) -> Floats:  # noqa: D102
-        if self._point in self.text and rule(f"1{self._point}250") != 1.25:
-            return super().numbers(rule)
-        rows, others = self.others()
-        if not len(rows):
-            return self._plain
-        values = self._plain.copy()
-        values[rows] = others.map(rule, float)
-        return values

@@ -82,8 +82,12 @@ class Content:
         return stream
 
     def has(self, byte: bytes, end: int | None = None) -> bool:
-        """Tell whether a comma or a NUL occurs before an offset."""
+        """Tell whether a byte occurs before an offset."""
         return self.utf8.find(byte, 0, end) >= 0
+
+    def may_have(self, character: str) -> bool:
+        """Tell whether a character occurs."""
+        return character.encode() in self.utf8
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,8 +117,12 @@ class PlainFile:
         return io.BufferedReader(_Range(self, self.start + start), _CHUNK_BYTES)
 
     def has(self, byte: bytes, _end: int | None = None) -> bool:
-        """As in ``Content``."""
+        """As in ``Content``, but only for a comma or a NUL."""
         return byte == b"," and self.has_comma
+
+    def may_have(self, _character: str) -> bool:
+        """As in ``Content``; finding out would cost a pass over the file."""
+        return True
 
     def check(self) -> None:
         """Raise ``OSError`` if the file was replaced or truncated; it may have grown."""

@@ -101,7 +101,10 @@ def header_in(separator: str, sample: list[Record], *, is_first: bool = False) -
     for index, (line, cells) in enumerate(sample[first : 1 if is_first else None], first):
         if (width := width_of(cells)) >= usual:
             has_number = any(POINT_NUMBER.fullmatch(cell.strip()) for cell in cells)
-            fitting = sum(len(row) > 1 and width_of(row) <= width for _, row in sample[index:])
+            fitting = sum(
+                1 < len(row) <= width or (len(row) > 1 and width_of(row) <= width)
+                for _, row in sample[index:]
+            )
             # Below other rows, it may be data that is wider than the real header.
             if index and (has_number or fitting <= max(1, (len(sample) - index) / 2)):
                 return None

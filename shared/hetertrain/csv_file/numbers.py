@@ -54,6 +54,8 @@ def parse_number(text: str, decimal: Mark | None = None) -> float:
     Raises:
         ValueError: it has none, or (``AmbiguousNumberError``) one of two.
     """
+    if decimal != "," and text.replace(".", "", 1).isdecimal():  # Most cells need no rule.
+        return float(text)
     text = text if text.isascii() else text.translate(_ASCII)
     if decimal == "," and POINTED.fullmatch(text):
         text = text.replace(".", "")

@@ -50,9 +50,14 @@ def join_sections(file: CsvFile, lines_max: int | None = None) -> tuple[Content,
 
 
 def _headers(file: CsvFile, lines_max: int | None) -> dict[int, Names]:
-    """Find the lines that begin like the header, have names, and fit the row below them."""
+    """Find the lines that begin like the header, have names, and fit the row below them.
+
+    The result may be empty if there is only one.
+    """
     found, first = {}, file.columns[0]
     if not first or not is_units_row([first]):
+        return {}
+    if isinstance(file.content, Content) and file.content.utf8.count(first.encode()) < 2:
         return {}
     for number, (line, below) in enumerate(pairwise(islice(_lines(file), lines_max))):
         if first in line and (cells := _cells(file, line))[0] == first:

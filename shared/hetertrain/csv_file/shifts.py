@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from functools import cached_property
 from itertools import pairwise
 
 from hetertrain.csv_file.cells import is_units_row
@@ -48,8 +49,14 @@ class Shifts:
         self._is_ragged = len(names) > 1 and len({re.sub(r"\d+$", "0", n) for n in names[-2:]}) == 1
         self.has_surplus = self._length > len(header) and not self._is_ragged
         """Whether the usual row has more cells than the header."""
-        self._filled = min(map(_filled, self._rows), default=len(names))
-        self._splits: set[int] | None = None
+
+    @cached_property
+    def _filled(self) -> int:
+        return min(map(_filled, self._rows))
+
+    @cached_property
+    def _splits(self) -> set[int]:
+        return {index for row in self._rows for index in _splits(row)}
 
     def is_shifted(self, cells: list[str]) -> bool:
         """Tell whether a row is longer than the usual one, and not just by a separator."""
@@ -57,8 +64,6 @@ class Shifts:
             return False
         if self._filled < min(len(self._names), _filled(cells)) and not self._is_ragged:
             return True
-        if self._splits is None:
-            self._splits = {index for row in self._rows for index in _splits(row)}
         return not self._is_ragged and not _splits(cells) <= self._splits
 
     def split_column(self) -> str | None:

@@ -7,6 +7,7 @@ from numpy.typing import NDArray
 
 _TOLERANCE = 1e-6
 """Single precision has six reliable digits."""
+_BLOCK_ROWS = 1 << 14
 
 
 def begins_with_sum(values: NDArray[np.float64]) -> bool:
@@ -19,10 +20,9 @@ def groups_of(column: NDArray[np.float64]) -> list[int]:
 
     The list is empty if that is impossible. NaN counts as 0.
     """
-    is_gap = np.isnan(column)
-    column = np.where(is_gap, 0, column) if is_gap.any() else column
     if len(column) < 4 or not _may_end_in_sum(column):
         return []
+    column = np.where(np.isnan(column), 0, column)
     # Without negative values, a total beyond the largest one meets no sum any more.
     total_max = column.max() * (1 + 2 * _TOLERANCE) if column.min() >= 0 else np.inf
     stops, start, total, values = [], 0, 0.0, column.data
@@ -39,6 +39,13 @@ def groups_of(column: NDArray[np.float64]) -> list[int]:
 
 def _may_end_in_sum(column: NDArray[np.float64]) -> bool:
     """Rule out most columns without a loop. The margin allows for another order of adding."""
-    errors = np.cumsum(column[-2::-1])
-    errors -= column[-1]
-    return bool(column[-1] and np.abs(errors, out=errors).min() <= 2 * _TOLERANCE * abs(column[-1]))
+    last, total, above = column[-1], 0.0, column[-2::-1]
+    for start in range(0, len(above), _BLOCK_ROWS) if abs(last) > 0 else ():
+        sums = total + np.nancumsum(above[start : start + _BLOCK_ROWS])
+        if np.abs(sums - last).min() <= 2 * _TOLERANCE * abs(last):
+            return True
+        total = sums[-1]
+        # It cannot come back if all the negative values are too little for that.
+        if not start and total + above[above < 0].sum() > 2 * abs(last):
+            return False
+    return False

@@ -15,6 +15,7 @@ import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from itertools import pairwise
 from statistics import median_low
@@ -23,7 +24,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.csv_file.cells import MISSING, Mark, split_quantity
+from hetertrain.csv_file.cells import Mark, is_blank, split_quantity
 from hetertrain.csv_file.column import Column, Floats
 from hetertrain.csv_file.numbers import number_in_column
 from hetertrain.csv_file.subtotals import begins_with_sum, groups_of
@@ -48,6 +49,8 @@ _COLUMNS_MAX, _NEAR_ROWS, _TRIED_ROWS = 64, 20, 20
 _SIZE_MAX = 1e100
 """Squares and sums of larger numbers could overflow."""
 _DURATION = re.compile(r"(\d+):(\d\d)(?::(\d\d))?")
+_SIMPLE = re.compile(r"(?:[0-9.-]{1,30}(?:;|\Z))+")
+"""Cells that ``float`` either refuses or reads as the rules do."""
 _DIGITS = re.compile(r"\d+")
 
 
@@ -102,9 +105,10 @@ class Summaries:
             return
         totals = (row for row in self._candidates if self._named[row] and self._is_at_end(row))
         rows = np.flatnonzero(~self._mask(totals))
-        for order in (rows, rows[::-1]):
+        for step in (1, -1):
             for column in self._numbers:
-                ends_of_groups = groups_of(column[order])
+                order, kept = rows[::step], column if len(rows) == len(column) else column[rows]
+                ends_of_groups = groups_of(kept[::step])
                 score = sum(
                     _evidence("sum", values[-1], values[:-1], is_beside_summary=False)
                     for start, stop in pairwise([0, *ends_of_groups[:_TRIED_ROWS]])
@@ -117,10 +121,12 @@ class Summaries:
     def _classify(self, index: int) -> None:
         size, column = _NEAR_ROWS + 3, self._columns[index]
         ends = column.sample(0, size), column.sample(max(0, self._count - size), self._count)
-        first, last = ([_number(cell, self._marks[index]) for cell in end] for end in ends)
-        filled = sum(not (isinstance(c, str) and _is_blank(c)) for end in ends for c in end)
-        if 2 * np.isfinite(first + last).sum() >= filled > 0:
-            self._ends[index] = np.array(first), np.array(last)
+        first, last = (_sample_numbers(end, self._marks[index]) for end in ends)
+        filled = count = int(np.isfinite([first, last]).sum())
+        if count < len(first) + len(last):
+            filled = sum(not (isinstance(c, str) and is_blank(c)) for end in ends for c in end)
+        if 2 * count >= filled > 0:
+            self._ends[index] = first, last
         elif index and filled > len(first):
             self._labelling.append(index)
 
@@ -129,13 +135,12 @@ class Summaries:
         for index, column in enumerate(self._columns):
             if labels := labels_in(column.words()):
                 places, others = column.others()
-                named = others.map(lambda c, known=labels: known.get(c.replace("\n", " ")), object)
+                named = others.map(partial(_label_of, labels), object)
                 for place in np.flatnonzero(np.not_equal(named, None)).tolist():
                     if (row := int(places[place])) not in found or found[row][1].rest:
                         found[row] = index, named[place]
         for index in self._labelling[:_COLUMNS_MAX]:
-            places, others = self._columns[index].others()
-            blanks = places[others.map(_is_blank, bool)]
+            blanks = self._columns[index].blanks()
             if 2 * len(blanks) < self._count:
                 rows = blanks.tolist()
                 self._gaps.update(rows if found.keys() >= set(rows) else ())
@@ -334,8 +339,12 @@ class Summaries:
     def _values(self, rows: Any) -> Floats:
         """Return the numbers of one row or of several, with the columns as the last axis."""
         if not self._numbers:
-            return np.empty((self._count, 0))[rows]
+            return np.asarray(np.empty((self._count, 0))[rows])
         return np.array([each[rows] for each in self._numbers]).T
+
+
+def _label_of(labels: dict[str, Label], cell: str) -> Label | None:
+    return labels.get(cell.replace("\n", " "))
 
 
 def _bits_for(kind: str) -> tuple[int, int]:
@@ -387,13 +396,18 @@ def _at(values: Floats, back: int) -> tuple[float, Floats]:
 
 def _is_large(value: float, neighbours: Floats) -> bool:
     """Tell whether a value may be the sum of its neighbours, and of further rows."""
-    sizes = np.abs(neighbours[~np.isnan(neighbours)])
-    is_beyond = np.count_nonzero(sizes) > 2 and abs(value) > 2 * sizes.max()
+    sizes = [abs(each) for each in neighbours.tolist() if abs(each) > 0]
+    is_beyond = len(sizes) > 2 and abs(value) > 2 * max(sizes)
     return bool(is_beyond and abs(value) > 0.9 * abs(np.nansum(neighbours)))
 
 
-def _is_blank(cell: str) -> bool:
-    return cell.strip().lower() in MISSING
+def _sample_numbers(cells: Sequence[str | float], mark: Mark | None) -> Floats:
+    """Return the ``_number`` of each cell."""
+    texts = [cell for cell in cells if isinstance(cell, str)]
+    if mark == "." and len(texts) == len(cells) and _SIMPLE.fullmatch(";".join(texts)):
+        with suppress(ValueError):
+            return np.array(list(map(float, cells)))
+    return np.array([_number(cell, mark) for cell in cells])
 
 
 def _number(cell: str | float, mark: Mark | None) -> float:
@@ -411,6 +425,6 @@ def _number(cell: str | float, mark: Mark | None) -> float:
 
 def _in_range(values: Floats) -> Floats:
     """Apply the limits of ``_number`` to a column."""
-    sizes = np.abs(values)
-    is_beyond = (sizes >= _SIZE_MAX) | ((sizes <= 1 / _SIZE_MAX) & (sizes > 0))
+    is_beyond = (values >= _SIZE_MAX) | (values <= -_SIZE_MAX)
+    is_beyond |= (values <= 1 / _SIZE_MAX) & (values >= -1 / _SIZE_MAX) & (values != 0)
     return np.where(is_beyond, np.nan, values) if is_beyond.any() else values

@@ -71,5 +71,7 @@ def _distinct_words(column: str) -> str:
     """Shorten a column for ``_TOKEN``, which takes many times as long for each character."""
     if "%" in column:
         return column
-    words = set(column.encode(errors="replace").translate(_TO_SPACES).split())
+    if not (letters := column.encode(errors="replace").translate(_TO_SPACES)).strip():
+        return ""
+    words = set(letters.split())
     return b" ".join(words).decode()

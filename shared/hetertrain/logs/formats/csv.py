@@ -191,7 +191,7 @@ class _Table:
             has_commas = self._decimal == ","
         elif file.may_have_decimal_commas and not has_commas:
             return None  # Only the whole file tells what 1.234 means.
-        kinds: dict[str, Any] = {}
+        kinds: dict[int, Any] = {}
         needed, labels = layout.needed(), layout.labels()
         for index in needed:
             kind, cell = pa.dictionary(pa.int32(), pa.string()), next(iter(sample[index]), "0")
@@ -202,7 +202,7 @@ class _Table:
                 kind = pa.float64()
             elif has_commas and any(map(AMBIGUOUS_NUMBER.fullmatch, sample[index])):
                 return None
-            kinds[str(index)] = kind
+            kinds[index] = kind
         with suppress(pa.ArrowInvalid):
             columns = self._parse_arrow(lines, kinds, has_commas)
             return (
@@ -219,30 +219,25 @@ class _Table:
         import pyarrow as pa
 
         if doubtful := self._doubtful(columns):
-            as_text = dict.fromkeys(map(str, doubtful), pa.dictionary(pa.int32(), pa.string()))
+            as_text = dict.fromkeys(doubtful, pa.dictionary(pa.int32(), pa.string()))
             self._without_thousands(self._parse_arrow(lines, as_text), doubtful * has_commas)
         return columns | self._without_thousands(columns, ())
 
     def _parse_arrow(
-        self, lines: range, kinds: dict[str, Any], has_commas: bool = False
+        self, lines: range, kinds: dict[int, Any], has_commas: bool = False
     ) -> dict[int, Column]:
-        from pyarrow import csv
+        from hetertrain.csv_file.regular import parse
 
-        file = self._file
-        with _arrow_stream(file.content, lines) as stream:
-            table = csv.read_csv(
+        with _arrow_stream(self._file.content, lines) as stream:
+            table = parse(
                 stream,
-                csv.ReadOptions(column_names=[str(index) for index in range(len(file.columns))]),
-                csv.ParseOptions(delimiter=file.separator),
-                csv.ConvertOptions(
-                    column_types=kinds,
-                    include_columns=list(kinds),
-                    null_values=["", "-", "NA", "null"],
-                    decimal_point="," if has_commas else ".",
-                ),
+                self._file,
+                kinds,
+                null_values=["", "-", "NA", "null"],
+                decimal_point="," if has_commas else ".",
             )
         check_size(num_samples=len(table) * max(1, len(kinds) - 1 - len(self._layout.labels())))
-        return {int(name): from_arrow(table.column(name)) for name in kinds}
+        return {index: from_arrow(table.column(str(index))) for index in kinds}
 
 
 def _is_number(cell: str) -> bool:
