@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from hetertrain import Task, read_table
+from hetertrain import Task, read_columns
 
 # Each input's typical value and scale: round figures for a car in town, not fleet statistics.
 INPUTS = {"weight_kg": (1500, 1000), "litres": (2, 2), "minute": (5, 10), "temperature": (15, 20)}
@@ -49,12 +49,13 @@ class Energy(Task):
 
 def split(node):
     """Return the car's training and held-out minutes: the inputs, then the target."""
-    rows = [row for file in sorted(node.data_directory.glob("*.csv")) for row in read_table(file)]
-    if not rows:
+    files = sorted(node.data_directory.glob("*.csv"))
+    if not (tables := [table for table in map(read_columns, files) if table]):
         raise FileNotFoundError(f"no CSV file with rows in {node.data_directory}")
-    names = [*INPUTS, "fuel_ml" if "fuel_ml" in rows[0] else "energy_wh"]
-    minutes = torch.tensor([[row.number(n, DEFAULTS.get(n)) for n in names] for row in rows])
-    minutes[:, names.index("hybrid")] = torch.tensor(["HEV" in row["kind"] for row in rows])
-    is_held_out = torch.tensor([row.number("trip") % 5 == 0 for row in rows])
+    names = [*INPUTS, "fuel_ml" if "fuel_ml" in tables[0] else "energy_wh"]
+    minutes = torch.cat([torch.tensor(t.numbers(names, DEFAULTS)).float() for t in tables])
+    is_hybrid = ["HEV" in kind for t in tables for kind in t.texts("kind")]
+    minutes[:, names.index("hybrid")] = torch.tensor(is_hybrid)
+    is_held_out = torch.cat([torch.tensor(t.numbers("trip") % 5 == 0) for t in tables])
     is_held_out &= ~is_held_out.all()  # A car always keeps something to train on.
     return minutes[~is_held_out], minutes[is_held_out]

@@ -7,12 +7,13 @@ own climate: only the fleet knows them all.
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 from pydantic import BaseModel, Field
 from torch import nn
 
-from hetertrain import Node, Task, read_table
-from hetertrain.tables import Row
+from hetertrain import Node, Task, read_columns
+from hetertrain.table_arrays import Table
 
 KINDS = {"compact": 25, "family": 35, "van": 50, "lorry": 120, "bus": 160}
 """What each takes in a minute, roughly, in Wh: light vehicles count as much as heavy ones."""
@@ -50,17 +51,17 @@ class Range(Task):
 
     def label(self, node: Node) -> str:
         """Name the vehicle's kind."""
-        return read_rows(node)[0]["kind"]
+        return str(read_columns(node.data_directory / "trips.csv").texts("kind")[0])
 
     def train_batches(self, node: Node) -> tuple[torch.Tensor, ...]:
         """Return the vehicle's minutes in batches."""
-        minutes = tensor_of([row for row in read_rows(node) if not is_held_out(row)])
+        minutes = tensor_of(read_rows(node, held_out=False))
         order = torch.randperm(len(minutes))
         return minutes[order].split(self.parameters.batch_size)
 
     def examples(self, node: Node) -> int:
         """Count the minutes that it trains on."""
-        return sum(not is_held_out(row) for row in read_rows(node))
+        return len(read_rows(node, held_out=False))
 
     def loss(self, model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
         """Compare estimates with what the battery gave."""
@@ -68,15 +69,15 @@ class Range(Task):
 
     def evaluate(self, model: nn.Module, node: Node | None) -> dict[str, float]:
         """Measure how far off the energy of whole trips is: 0.95 means by 5 % on average."""
-        rows = [row for row in read_rows(node) if is_held_out(row)]
+        rows = read_rows(node, held_out=True)
         if not rows:
             return {"examples": 0}
         minutes = tensor_of(rows)
         with torch.no_grad():
             estimates = model(minutes[:, :-1])[:, 0]
-        errors = []
-        for trip in {row["trip"] for row in rows}:
-            is_trip = torch.tensor([row["trip"] == trip for row in rows])
+        errors, trips = [], torch.from_numpy(rows.numbers("trip"))
+        for trip in trips.unique():
+            is_trip = trips == trip
             energy = minutes[is_trip, -1].sum()
             errors.append(float((estimates[is_trip].sum() - energy).abs() / energy.clamp(min=0.1)))
         return {"accuracy": 1 - sum(errors) / len(errors), "examples": len(errors)}
@@ -86,26 +87,19 @@ class Range(Task):
         return torch.optim.Adam(model.parameters(), lr=self.parameters.learning_rate)
 
 
-def read_rows(node: Node | None) -> list[Row]:
-    """Read the vehicle's own trips, a row for each minute."""
-    return read_table(node.data_directory / "trips.csv")
+def read_rows(node: Node | None, *, held_out: bool) -> Table:
+    """Read the vehicle's trips to train on or to measure on, a row for each minute."""
+    table = read_columns(node.data_directory / "trips.csv")
+    return table[(table.numbers("trip") % HELD_OUT_ONE_IN == 0) == held_out]
 
 
-def is_held_out(row: Row) -> bool:
-    """Tell whether a minute is of a trip to measure on."""
-    return int(row["trip"]) % HELD_OUT_ONE_IN == 0
-
-
-def tensor_of(rows: list[Row]) -> torch.Tensor:
+def tensor_of(rows: Table) -> torch.Tensor:
     """Return (minutes, 12): what a planner knows of each, and last the energy that it took."""
-    return torch.tensor(
-        [
-            [
-                *(float(row["kind"] == kind) for kind in KINDS),
-                *(float(row[name]) / scale for name, scale in SCALES.items()),
-                (float(row["temperature"]) - 10) / 20,
-                float(row["energy_wh"]) / KINDS[row["kind"]],
-            ]
-            for row in rows
-        ]
-    )
+    kinds = rows.texts("kind")
+    columns = [
+        *(kinds == kind for kind in KINDS),
+        rows.numbers(list(SCALES)) / list(SCALES.values()),
+        (rows.numbers("temperature") - 10) / 20,
+        rows.numbers("energy_wh") / [KINDS[kind] for kind in kinds],
+    ]
+    return torch.from_numpy(np.column_stack(columns)).float()

@@ -4,7 +4,7 @@ import torch
 from pydantic import BaseModel, Field
 from torch import nn
 
-from hetertrain import Task, read_table
+from hetertrain import Task, read_columns, read_table
 from hetertrain.errors import TaskError
 
 PAST, FUTURE, INTERVAL_MINUTES, DAY_MINUTES = 12, 12, 5, 1440
@@ -46,13 +46,13 @@ class Area:
     """A gateway's data, as windows of PAST + FUTURE readings. The latest are held out."""
 
     def __init__(self, folder):
-        rows = read_table(folder / "speeds.csv")
-        sensors = [name for row in rows[:1] for name in row if name != "minute"]
+        rows = read_columns(folder / "speeds.csv")
+        sensors = [name for name in rows.names if name != "minute"]
         length, split = PAST + FUTURE, round(TRAINING_SHARE * len(rows))
         if not sensors or split < length:
             raise TaskError(f"{folder / 'speeds.csv'} needs a sensor and three hours of readings")
-        self.minutes = torch.tensor([row.number("minute") for row in rows], dtype=torch.float64)
-        speeds = torch.tensor([[row.number(name, 0.0) for name in sensors] for row in rows])
+        self.minutes = torch.from_numpy(rows.numbers("minute"))
+        speeds = torch.from_numpy(rows.numbers(sensors, 0.0, dtype="float32"))
         # An empty cell or 0 is no reading: as an input, the reading before it stands in.
         latest = (torch.arange(len(rows))[:, None] * (speeds > 0)).cummax(0).values
         filled = speeds.gather(0, latest)

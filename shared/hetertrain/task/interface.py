@@ -98,12 +98,12 @@ class Task(ABC):
     Example::
 
         import torch
-        from hetertrain import Task, is_held_out, read_table
+        from hetertrain import Task, read_columns
 
         def rows(node, held_out=False):
-            table = read_table(node.data_directory / "trips.csv")
-            kept = [row for row in table if is_held_out(row["trip"]) == held_out]
-            return torch.tensor([[row.number("slope"), row.number("litres")] for row in kept])
+            table = read_columns(node.data_directory / "trips.csv")
+            kept = table[table.is_held_out("trip") == held_out]
+            return torch.from_numpy(kept.numbers(["slope", "litres"], dtype="float32"))
 
         class Consumption(Task):
             def model(self, node):

@@ -25,7 +25,15 @@ from tests.support.logs.camera import START, write_images
 
 DEFINITIONS = public.definitions()
 DOCTESTS = ("hetertrain.metrics", "is_held_out", "read_frames", "read_log", "read_trips")
-SCRIPTS = ("SignalTask", "Strategy", "Task", "load_model", "read_table", "save_initial")
+SCRIPTS = (
+    "SignalTask",
+    "Strategy",
+    "Task",
+    "load_model",
+    "read_columns",
+    "read_table",
+    "save_initial",
+)
 NEED_A_MODULE = ("LightningTask",)
 NEED_A_FLEET = ("hetertrain", "join", "predictions", "release", "runner")
 NEED_A_SITE = ("site.data_parallel", "site.join", "site.pipeline")
@@ -109,7 +117,7 @@ def test_an_example_prints_what_it_shows(name: str) -> None:
 
 
 def test_the_examples_read_a_table_and_write_an_initial_model(folder: Path) -> None:
-    assert run("read_table").litres == [8.0]
+    assert run("read_table").litres == run("read_columns").litres.tolist() == [8.0]
     run("save_initial")
     assert load_initial(folder / "initial.safetensors")[0]["w"].shape == (3,)
 
