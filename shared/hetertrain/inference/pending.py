@@ -50,10 +50,14 @@ class Entry:
         """An estimate of the memory that both models' outputs take."""
         return ENTRY_BYTES + 2 * sum(int(each.nbytes) for each in self.outputs.values())
 
+    @property
+    def other(self) -> Arrays | None:
+        """The shadow's outputs, if it has answered."""
+        return self.answer.result() if self.answer and self.answer.done() else None
+
     def to_bytes(self) -> bytes:
         """Encode the entry. zlib adds the checksum that SQLite lacks."""
-        other = self.answer.result() if self.answer and self.answer.done() else None
-        return zlib.compress(encode((self.subject, self.is_reported, self.outputs, other)), 1)
+        return zlib.compress(encode((self.subject, self.is_reported, self.outputs, self.other)), 1)
 
     @classmethod
     def from_bytes(cls, content: bytes) -> Entry:
@@ -82,6 +86,8 @@ class Pending:
         self.is_shared = file is not None
         """Whether other processes can add entries."""
         self._size_bytes, self._allowance_bytes, self._saved_at = 0, 0.0, -math.inf
+        self._hopeless_bytes = math.inf
+        """Outputs of this size were too large even when compressed, which takes seconds."""
 
     def __bool__(self) -> bool:
         return bool(self._entries or (self._file and self._file.has_rows))
@@ -166,13 +172,24 @@ class Pending:
     def _encoded(self, entries: dict[str, Entry]) -> dict[str, bytes]:
         rows = {}
         for key, entry in entries.items():
-            if self._allowance_bytes > 0 and len(content := entry.to_bytes()) <= BURST_BYTES:
+            if (content := self._allowed(entry)) is not None:
                 rows[key] = content
                 self._allowance_bytes -= len(content)
             else:
                 reason = "so many outputs would wear the disk: give fewer predictions a key"
                 self._warn("predictions_not_saved", reason, "allowance")
         return rows
+
+    def _allowed(self, entry: Entry) -> bytes | None:
+        """Encode an entry; return None if it may not be written."""
+        arrays = (*entry.outputs.values(), *(entry.other or {}).values())
+        num_bytes = sum(each.nbytes for each in arrays)
+        if self._allowance_bytes <= 0 or num_bytes >= self._hopeless_bytes:
+            return None
+        if len(content := entry.to_bytes()) <= BURST_BYTES:
+            return content
+        self._hopeless_bytes = num_bytes
+        return None
 
     def _forget(self, key: str) -> None:
         self._unsaved.pop(key, None)

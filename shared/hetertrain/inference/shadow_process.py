@@ -128,7 +128,8 @@ def receive(stream: BufferedIOBase, bytes_max: int = sys.maxsize, shared: Any = 
     return message
 
 
-def _fill(buffer: bytearray, stream: BufferedIOBase) -> bytearray:
+def _fill(buffer: Any, stream: BufferedIOBase) -> Any:
+    """Read as many bytes as a one-dimensional buffer holds, and return it."""
     if stream.readinto(buffer) != len(buffer):
         raise EOFError
     return buffer

@@ -234,6 +234,20 @@ def test_the_file_the_writes_and_the_memory_are_bounded(car, monkeypatch):
     assert model.lost_truths == {"prediction_dropped": 2}
 
 
+def test_outputs_too_large_to_save_are_compressed_only_once(car, monkeypatch):
+    compressed, to_bytes = [], pending.Entry.to_bytes
+    monkeypatch.setattr(pending, "BURST_BYTES", 20_000)
+    monkeypatch.setattr(pending.Entry, "to_bytes", lambda e: compressed.append(e) or to_bytes(e))
+    car.install()
+    values = np.random.default_rng(0).random((10_000, 1))
+    with car.runner() as model:
+        for key, rows in enumerate([values, values, values, values[:9]]):
+            model.predict(rows, key=key)
+            model.flush()
+    assert [len(each.outputs["y"]) for each in compressed] == [10_000, 9]
+    assert car.runner().observe(3, values[:9])
+
+
 def test_an_application_that_cannot_create_files_recovers_from_a_cut_during_a_write():
     code = """import os, pathlib, sys, fcntl
 from hetertrain.inference.pending_file import PendingFile
