@@ -22,6 +22,7 @@ TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))
 _HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
 _SCALARS = frozenset((bool, int, float, str, type(None)))
 _CONTAINERS = (dict, list, tuple, set, deque)
+_SEARCHED = (dict, UserDict, list, tuple)
 _MUTABLE = (dict, OrderedDict, defaultdict, Counter, list, set, deque)
 """Other subclasses may refuse changes, as Hugging Face's model outputs do."""
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, Generator)
@@ -42,9 +43,9 @@ class AttributeCopy:
         for owner in owners:
             attributes = vars(owner)
             self._hooks += [attributes[name] for name in _HOOKS if name in attributes]
-            self._contents.append((attributes, dict(attributes)))
+            self._contents.append((attributes, attributes.copy()))
             if isinstance(buffers := attributes.get("_buffers"), dict):
-                self._contents.append((buffers, dict(buffers)))
+                self._contents.append((buffers, buffers.copy()))
             for name in attributes.keys() - TORCH_ATTRIBUTES:
                 if type(value := attributes[name]) not in _SCALARS:  # This runs before each step.
                     self._record(value, DEPTH_MAX)
@@ -96,7 +97,7 @@ def give_copies(owner: object) -> None:
 
 def leaves_of(value: object, depth: int = DEPTH_MAX) -> Iterator[Any]:
     """Yield a value, or all that it contains if it is a dict, list or tuple of limited size."""
-    if not isinstance(value, dict | UserDict | list | tuple):
+    if not isinstance(value, _SEARCHED):
         yield value
     elif depth and len(value) <= ITEMS_MAX:
         for each in value.values() if isinstance(value, dict | UserDict) else value:

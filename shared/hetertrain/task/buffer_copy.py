@@ -23,11 +23,13 @@ class BufferCopy:
     """A model's buffers and plain attributes as they were before one step."""
 
     def __init__(self, model: nn.Module, room_bytes: int = COPIED_BYTES_MAX) -> None:
-        modules = list(model.modules())
+        modules = _modules_of(model)
         self._attributes = AttributeCopy(modules)
         buffers = [(m, name, each) for m in modules for name, each in m._buffers.items()]
         self._copies: dict[Tensor, Tensor] = {}
         for tensors in ([each for _, _, each in buffers], self._attributes.tensors):
+            if not tensors:
+                continue
             for each in sorted(filter(_is_copyable, tensors), key=lambda each: each.nbytes):
                 if each not in self._copies and each.nbytes <= room_bytes:
                     room_bytes -= each.nbytes
@@ -38,6 +40,8 @@ class BufferCopy:
 
     def spoiled(self) -> str:
         """Name a copied buffer that was finite and no longer is; empty: there is none."""
+        if not self._buffers:
+            return ""
         now = finite_flags([getattr(module, name, None) for module, name, _ in self._buffers])
         suspects = [
             each for each, is_finite in zip(self._buffers, now, strict=True) if not is_finite
@@ -56,6 +60,17 @@ class BufferCopy:
         for module, name, buffer in self._buffers:
             if name not in module._non_persistent_buffers_set:  # A cache goes with the attributes.
                 module._buffers[name] = buffer
+
+
+def _modules_of(model: nn.Module) -> list[nn.Module]:
+    """List what ``model.modules()`` yields, without the cost of naming each module."""
+    found: dict[nn.Module, None] = {}
+    waiting: list[nn.Module | None] = [model]
+    while waiting:
+        if (module := waiting.pop()) is not None and module not in found:
+            found[module] = None
+            waiting += [*module._modules.values()][::-1]
+    return list(found)
 
 
 def _is_copyable(tensor: Tensor | None) -> TypeGuard[Tensor]:

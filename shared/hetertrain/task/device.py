@@ -24,6 +24,7 @@ from hetertrain.errors import TrainError
 
 AUTO = "auto"
 NUMPY_SEEDS = 1 << 32
+_CPU = torch.device("cpu"), "cpu"
 _thread = threading.local()
 """Has ``stays_on_device``. Compiled code traces hooks, and could not read a ``ContextVar``."""
 
@@ -51,8 +52,9 @@ def device_of(model: nn.Module) -> torch.device:
 
 def move(value: Any, device: torch.device | str) -> Any:
     """Return a batch with its tensors on a device; what holds them may be nested."""
-    # A copy to the processor that does not block may be read before it has arrived.
-    return map_tensors(lambda each: each.to(device, non_blocking=str(device) != "cpu"), value)
+    if device in _CPU:  # A copy to it that does not block may be read before it has arrived.
+        return map_tensors(lambda each: each if each.is_cpu else each.to(device), value)
+    return map_tensors(lambda each: each.to(device, non_blocking=True), value)
 
 
 def map_tensors(
@@ -66,6 +68,11 @@ def map_tensors(
     match value:
         case torch.Tensor():
             return change(value)
+        case list():
+            return [map_tensors(change, each, other) for each in value]
+        case tuple():
+            changed = [map_tensors(change, each, other) for each in value]
+            return type(value)(*changed) if hasattr(value, "_fields") else tuple(changed)
         case dict() | UserDict():  # Hugging Face's batches and outputs are read by attribute, too.
             same = {} if type(value) is dict else copy(value)  # Compiled code cannot trace a copy.
             for key, each in value.items():
@@ -73,11 +80,6 @@ def map_tensors(
             return same
         case Mapping():
             return {key: map_tensors(change, each, other) for key, each in value.items()}
-        case list():
-            return [map_tensors(change, each, other) for each in value]
-        case tuple():
-            changed = [map_tensors(change, each, other) for each in value]
-            return type(value)(*changed) if hasattr(value, "_fields") else tuple(changed)
         case _:
             return other(value)
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from torch import Tensor
 
-from hetertrain_vehicle.training.bad_batches.libraries import wrapped
+from hetertrain_vehicle.training.bad_batches.libraries import Wrapped
 
 
 class AccelerateState:
@@ -38,7 +38,7 @@ class AccelerateState:
             prepared.append((accelerator, optimizer := own(accelerator, *arguments, **options)))
             return optimizer
 
-        with wrapped(kind, "prepare_optimizer", prepare):
+        with Wrapped(kind, "prepare_optimizer", prepare):
             yield
         if not prepared:  # The task keeps its first optimiser.
             return
@@ -49,14 +49,17 @@ class AccelerateState:
             ]
         self._prepared = prepared
 
-    @contextmanager
-    def applied(self, optimizer: object, parameters: Sequence[Tensor]) -> Iterator[None]:
+    def applied(
+        self, optimizer: object, parameters: Sequence[Tensor]
+    ) -> AbstractContextManager[None]:
         """Give one step this trainer's open loaders, and its unfinished accumulation."""
         kind = getattr(sys.modules.get("accelerate.state"), "GradientState", None)
         if kind is None or not kind._shared_state:
-            yield
-            return
-        state = kind()
+            return nullcontext()
+        return self._lent(kind(), optimizer, parameters)
+
+    @contextmanager
+    def _lent(self, state: Any, optimizer: object, parameters: Sequence[Tensor]) -> Iterator[None]:
         others, state.dataloader_references = state.dataloader_references, self._loaders
         state.sync_gradients = not self.gradients
         for parameter, gradient in zip(parameters, self.gradients, strict=False):

@@ -39,6 +39,7 @@ Repeat = Callable[[Observers], bool]
 Repeating = Callable[[], AbstractContextManager[Repeat]]
 """Returns a context in which a step can be repeated after it has succeeded."""
 
+_TRACED = FakeTensor, FunctionalTensor
 _active: ContextVar[tuple[Observers, ...]] = ContextVar("observers", default=())
 """Other threads have their own value, and so go unobserved."""
 
@@ -112,7 +113,7 @@ def _wrapper(function: Function, own: Callable[..., Any]) -> Callable[..., Any]:
 def _is_real(result: Tensor | None) -> bool:
     """Tell a step's own call from one that is traced, transformed, or part of ``backward``."""
     return not (
-        isinstance(result, FakeTensor | FunctionalTensor)
+        isinstance(result, _TRACED)
         or torch._C._current_graph_task_id() != -1
         or torch._C._are_functorch_transforms_active()
         or torch._C._is_tracing()

@@ -16,6 +16,9 @@ from hetertrain_vehicle.training.batch_norm.holding import holding
 from hetertrain_vehicle.training.repeating import repeating
 from hetertrain_vehicle.training.trainer import Trainer
 
+LOOK_SECONDS = 0.02
+"""Steps run this long between two looks for an interruption, each of which calls the kernel."""
+
 
 def train_order(
     trainer: Trainer,
@@ -37,7 +40,8 @@ def train_order(
         anchor: the global model for FedProx's term, or None to leave that term as it is.
         skips: whether rare bad batches are skipped. Otherwise the first one raises its error.
         share_log: whether the cause of a skipped batch may quote data.
-        is_interrupted: is called before each step, and ends the order by returning true.
+        is_interrupted: ends the order by returning true. It is called before the first step, and
+            before each later one unless it has returned within the last ``LOOK_SECONDS``.
 
     Raises:
         TaskError, TrainError: the task cannot train. Its own exceptions pass through as well.
@@ -55,8 +59,13 @@ def train_order(
     repeats = partial(repeating, trainer)
     held = holding(trainer.model, list(norms.modules.values()), plain, norms.rules)
     with held if norms.are_fixed else nullcontext(plain) as step:
-        while len(losses) < command.steps and not is_interrupted():
-            losses.append(norms.observe(partial(trainer.classes.observe, step, repeats), repeats))
+        offset_step, look_at = partial(trainer.classes.observe, step, repeats), started
+        while len(losses) < command.steps:
+            if time.monotonic() >= look_at:
+                if is_interrupted():
+                    break
+                look_at = time.monotonic() + LOOK_SECONDS
+            losses.append(norms.observe(offset_step, repeats))
             loss += losses[-1]
     seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
     integers = trainer.write(vector)

@@ -19,7 +19,7 @@ from hetertrain.task.attributes import give_copies
 from hetertrain.task.buffer_copy import BufferCopy
 from hetertrain.task.device import uncompiled
 from hetertrain_vehicle.training.bad_batches.guard import StepGuard
-from hetertrain_vehicle.training.bad_batches.libraries import wrapped
+from hetertrain_vehicle.training.bad_batches.libraries import Wrapped
 from hetertrain_vehicle.training.bad_batches.replay import copy_if_possible
 from hetertrain_vehicle.training.observing import Observed, Observers, Repeat
 from hetertrain_vehicle.training.trainer import Trainer
@@ -49,7 +49,7 @@ def _repeat(trainer: Trainer, batches: list[Batch], observers: Observers) -> boo
             give_copies(owner)
         with (
             suppress(_Ended),
-            wrapped(torch.autograd, "backward", _end),
+            Wrapped(torch.autograd, "backward", _end),
             trainer.skipping.given(map(copy_if_possible, cycle(batches))),
             uncompiled(),
             Observed(observers, is_alone=True),

@@ -167,7 +167,8 @@ class Schedules:
 
     def note_step(self) -> None:
         """Record the learning rate after a step, and drop what has turned out to be a helper."""
-        self._found = {n: each for n, each in self._found.items() if not _is_helper(each.scheduler)}
+        if found := self._found:
+            self._found = {n: each for n, each in found.items() if not _is_helper(each.scheduler)}
         self._rates.note_step()
 
     def restart_spent(self) -> None:
@@ -187,6 +188,8 @@ class Schedules:
             for each in self._found.values():  # These come first, as two may share an optimiser.
                 each.rewind()
             self._rates.resume(pending.get(RATES))
+        if not self._found:
+            return
         # A replay must begin at the first rates, which the other schedules may overwrite.
         for name, each in sorted(
             self._found.items(), key=lambda i: not _is_scheduler(i[1].scheduler)
@@ -208,6 +211,8 @@ class _Rates:
         self._first_rates = [_base_rate(each) for each in self._groups]
         self._steps, self._collapsed_steps, self._peak = 0, 0, 0.0
         self._num_keys, self._has_stepped = sum(map(len, self._groups)), False
+        self._shared_rates: list[float] = []
+        self._latest_share = 0.0
 
     @property
     def _groups(self) -> list[Values]:
@@ -220,13 +225,16 @@ class _Rates:
     def read(self) -> list[float]:
         return [_rate(each.get("lr")) for each in self._groups]
 
-    def _share(self) -> float:
+    def _share(self, rates: list[float]) -> float:
         """Return the rate as a share of the base rate, which a job may lower on purpose."""
-        groups = zip_longest(self.read(), self._first_rates, fillvalue=0.0)
-        return max((rate / (first or 1.0) for rate, first in groups), default=0.0)
+        if rates != self._shared_rates:  # Most steps leave them as they are.
+            groups = zip_longest(rates, self._first_rates, fillvalue=0.0)
+            share = max((rate / (first or 1.0) for rate, first in groups), default=0.0)
+            self._shared_rates, self._latest_share = rates, share
+        return self._latest_share
 
     def note_step(self) -> None:
-        share, self._has_stepped = self._share(), True
+        share, self._has_stepped = self._share(self.read()), True
         self._steps, self._peak = self._steps + 1, max(self._peak, share)
         is_low = share < COLLAPSED_SHARE * self._peak
         self._collapsed_steps = self._collapsed_steps + 1 if is_low else 0
@@ -234,9 +242,10 @@ class _Rates:
     def state(self) -> SchedulerState:
         # A warm-up may rely on the new optimiser's rate, and so may a task that notes its base rate
         # in the groups.
-        is_decay = self._share() < self._peak and sum(map(len, self._groups)) == self._num_keys
+        is_lower = self._share(rates := self.read()) < self._peak
+        is_decay = is_lower and sum(map(len, self._groups)) == self._num_keys
         is_carried = self._is_manual and (self._keeps_any or (is_decay and not self.has_scheduler))
-        groups = zip(self.read(), self._first_rates, strict=False)
+        groups = zip(rates, self._first_rates, strict=False)
         changes = [{"lr": rate if is_carried else first, "own": rate} for rate, first in groups]
         own = {"peak": self._peak, "collapsed": self._collapsed_steps}
         return SchedulerState(self._steps, False, 0, self._first_rates, [*changes, own])
@@ -405,6 +414,8 @@ def _base_rate(group: Values) -> float:
 
 def _rate(value: object) -> float:
     """Return a group's rate as a number, or 0 if the optimiser chooses its own."""
+    if type(value) is float:
+        return value
     return float(plain) if isinstance(plain := _plain(value), int | float) else 0.0
 
 

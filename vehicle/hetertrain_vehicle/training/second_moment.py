@@ -9,7 +9,9 @@ state.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import lru_cache
 from inspect import unwrap
 from math import inf, isfinite, isnan, sqrt
 from typing import Any
@@ -220,7 +222,12 @@ def _is_supported(optimizer: Optimizer) -> bool:
     optimiser's own hooks run after ours, and may still change the gradients.
     """
     has_hooks = getattr(optimizer, "_optimizer_step_pre_hooks", None)
-    return unwrap(type(optimizer).step) in _STEPS and not has_hooks
+    return _is_own_step(type(optimizer).step) and not has_hooks
+
+
+@lru_cache(maxsize=64)
+def _is_own_step(step: Callable[..., Any]) -> bool:
+    return unwrap(step) in _STEPS
 
 
 def _takes_moment(group: Entries, parameter: Tensor) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from math import isfinite
 from typing import Any, TypeGuard
@@ -24,7 +24,7 @@ from hetertrain.task.attributes import AttributeCopy
 from hetertrain.task.buffer_copy import BufferCopy, are_finite
 from hetertrain.task.device import forked_rng
 from hetertrain.task.interface import MODEL_SEED
-from hetertrain_vehicle.training.bad_batches.libraries import LibraryState, wrapped
+from hetertrain_vehicle.training.bad_batches.libraries import LibraryState, Wrapped
 from hetertrain_vehicle.training.bad_batches.task_attributes import TaskAttributes
 
 ADVICE = "lower the learning rate, or check the data"
@@ -42,8 +42,8 @@ class StepGuard:
         self._task, self._model = task, model
         self._buffers = BufferCopy(model)
         self.attributes = TaskAttributes(task)
-        has_own_step = type(task).local_step is not Task.local_step
-        self._unfrozen = list(self._trained()) if has_own_step else []
+        self._has_own_step = type(task).local_step is not Task.local_step
+        self._unfrozen = list(self._trained()) if self._has_own_step else []
         self._weights: list[tuple[Tensor, Tensor]] = []
         self._is_probe, self._passes_max = False, 0
         self.num_passes = 0
@@ -61,7 +61,8 @@ class StepGuard:
         Raises:
             TrainError: a loss, a buffer or a gradient is not finite.
         """
-        find_fault = _never_compiled() if "torch._dynamo" in sys.modules else _find_fault
+        may_be_compiled = self._has_own_step and "torch._dynamo" in sys.modules
+        find_fault = _never_compiled() if may_be_compiled else _find_fault
 
         def checked(backward: Any, tensors: Any, *arguments: Any, **options: Any) -> None:
             fault = find_fault(tensors, self._buffers)
@@ -69,17 +70,14 @@ class StepGuard:
                 backward(tensors, *arguments, **options)
             if fault:
                 raise TrainError(f"{fault}: {ADVICE}").data_free()
-            self.num_passes += _is_loss(tensors)
-            if self._is_probe and _is_loss(tensors):
+            self.num_passes += (is_loss := _is_loss(tensors))
+            if self._is_probe and is_loss:
                 _check_gradients(self._trained())
                 if self.num_passes == self._passes_max:
                     raise _ProbePassed
 
-        with ExitStack() as stack:
-            stack.enter_context(wrapped(torch.autograd, "backward", checked))
-            stack.enter_context(self.libraries.watched(scales_by_zero=self._is_probe))
-            if not self.is_compiled:
-                stack.enter_context(register_optimizer_step_pre_hook(self._before_step))
+        hook = None if self.is_compiled else register_optimizer_step_pre_hook(self._before_step)
+        with hook or nullcontext(), Wrapped(torch.autograd, "backward", checked), self.libraries:
             yield
 
     @contextmanager
@@ -90,6 +88,7 @@ class StepGuard:
             TrainError: a loss, a buffer or a gradient is not finite.
         """
         self._is_probe, attributes = True, AttributeCopy([self._task])
+        self.libraries = LibraryState(scales_by_zero=True)
         self._passes_max = num_batches + 1  # A step that prefetches uses each one pass later.
         self.copy_weights()
         try:
@@ -142,7 +141,7 @@ class StepGuard:
 
     def _permit(self, optimizer: Optimizer) -> None:
         if not hasattr(optimizer, "found_inf"):  # Else a GradScaler has checked, and may skip it.
-            _check_gradients(p for group in optimizer.param_groups for p in group["params"])
+            _check_gradients([p for group in optimizer.param_groups for p in group["params"]])
             self.has_stepped = True
         if self._is_probe:
             raise _ProbePassed
@@ -170,17 +169,21 @@ def _never_compiled() -> Any:
 
 def _check_gradients(parameters: Iterable[Tensor]) -> None:
     """Check the norm, which also overflows where Adam's second moment would."""
+    on_cpu: list[Tensor] = []
     alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for parameter in parameters:
         if (gradient := parameter.grad) is not None:
             values = gradient._values() if gradient.is_sparse else gradient
-            alike.setdefault((values.device, values.dtype), []).append(values)
-    for (device, dtype), gradients in alike.items():
+            if values.is_cpu and values.dtype is not torch.float16:
+                on_cpu.append(values)
+            else:
+                alike.setdefault((values.device, values.dtype), []).append(values)
+    totals = list(torch._foreach_norm(on_cpu)) if on_cpu else []
+    for (_, dtype), gradients in alike.items():
         if dtype is torch.float16:  # Its own range is too small for a sound norm.
             norms = [torch.linalg.vector_norm(each, dtype=torch.float32) for each in gradients]
         else:
             norms = list(torch._foreach_norm(gradients))
-        if device.type != "cpu":  # Each ``item`` waits for the device.
-            norms = [torch.stack(norms).sum()]
-        if not isfinite(sum(each.item() for each in norms)):
-            raise TrainError(BAD_GRADIENT).data_free()
+        totals.append(torch.stack(norms).sum())  # Each ``item`` waits for the device.
+    if not isfinite(sum(map(Tensor.item, totals))):
+        raise TrainError(BAD_GRADIENT).data_free()

@@ -122,12 +122,15 @@ class Skipping:
         Raises:
             TrainError: bad batches are frequent. What is no batch's fault passes as it is.
         """
-        with self._watching(is_private=is_private):
+        self._begin(is_private=is_private)
+        try:
             number = 1
             while (loss := self._attempt(trainer, number)) is None and not is_private:
                 number += 1
                 if number > ATTEMPTS_UNSCREENED:
                     self._screen(trainer)
+        finally:
+            self._end()
         return loss or 0.0
 
     def step_strictly(self, trainer: Stepping) -> float:
@@ -138,11 +141,14 @@ class Skipping:
         """
         if not self._has_own_step:
             return trainer.step()
-        with self._watching(is_private=False):
-            with (libraries := LibraryState()).watched():
+        self._begin(is_private=False)
+        try:
+            with LibraryState() as libraries:
                 loss = trainer.step()
             if libraries.lowered_scale() is not None and self._probe(trainer, *self._replay.used):
                 raise TrainError(BAD_GRADIENT).data_free()
+        finally:
+            self._end()
         return loss
 
     def pop_report(self, *, share_log: bool) -> tuple[int, str]:
@@ -169,15 +175,13 @@ class Skipping:
         finally:
             self._given = None
 
-    @contextmanager
-    def _watching(self, *, is_private: bool) -> Iterator[None]:
+    def _begin(self, *, is_private: bool) -> None:
         self._is_private, self._probe_seconds = is_private, 0.0
         self._keeps = self._has_own_step and not (is_private or self._is_compiled)
-        try:
-            yield
-        finally:
-            self._guard, self._keeps = None, False
-            self._replay.pop_used()
+
+    def _end(self) -> None:
+        self._guard, self._keeps = None, False
+        self._replay.pop_used()
 
     def _attempt(self, trainer: Stepping, number: int) -> float | None:
         """Return the loss of one attempt, or None after it has failed and was rolled back."""
@@ -310,7 +314,7 @@ class Skipping:
         self._credit, self._has_trained = min(CREDIT_MAX, self._credit + earned), True
         if len(self._harmless) + len(self._harmful) > PATTERNS_MAX:
             self._harmless, self._harmful = {()}, Counter()
-        self._harmless.update(each.pattern for each in used)
+        self._harmless.update([each.pattern for each in used])
         self._data.clear([index for each in used for index in each.indices])
 
     def _skip(

@@ -24,9 +24,9 @@ class TaskAttributes:
     def __init__(self, task: object) -> None:
         held = list(vars(task).values())
         held += [each for value in held if isinstance(value, dict) for each in leaves_of(value, 1)]
-        small = (each for each in held if type(each) is Tensor and each.numel() <= VALUES_MAX)
+        small = [each for each in held if type(each) is Tensor and each.numel() <= VALUES_MAX]
         self._copies = [(each, each.detach().clone()) for each in small]
-        meters = (each for each in held if hasattr(type(each), "update"))
+        meters = [each for each in held if hasattr(type(each), "update")]
         owners = [getattr(each, "__dict__", {}) for each in (task, *meters)]
         self._owners = [(own, {k: _shallow(each) for k, each in own.items()}) for own in owners]
 

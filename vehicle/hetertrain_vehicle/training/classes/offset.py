@@ -142,8 +142,9 @@ class ClassOffset:
     def _make(self, step: Callable[[], float], others: Observers) -> float:
         with Observed({**self._observers(self._adjust), **others}):
             loss = step()
-        for head, known in self._counts.items():
-            self._counts[head] = sum(self._uses.get(head, _Use()).counts, known)
+        for head, use in self._uses.items():
+            if head in self._counts:
+                self._counts[head] = sum(use.counts, self._counts[head])
         if self._confirmed:
             self._has_missed = bool(self._confirmed - self._others - self._counts.keys())
         return loss

@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from hetertrain_vehicle.training.bad_batches.libraries import wrapped
+from hetertrain_vehicle.training.bad_batches.libraries import Wrapped
 
 GENERATORS_MAX = 64
 _PASSING = {"contextlib", "numpy", "random", "secrets", "uuid", "hetertrain_vehicle"}
@@ -56,7 +56,7 @@ class EntropyWatch:
             ):
                 stack.callback(setattr, owner, name, own := getattr(owner, name))
                 setattr(owner, name, _Watched(own, watcher))
-            stack.enter_context(wrapped(random.Random, "seed", self._seed_object))
+            stack.enter_context(Wrapped(random.Random, "seed", self._seed_object))
             yield
 
     def _generator(self, own: Callable[..., np.random.Generator], seed: Any = None) -> Any:
