@@ -4,7 +4,6 @@ soon after its start it is there. And what does it cost to hand a model to the t
 A real ``hetertrain vehicle`` process is started against the embedded broker, with a job that has no
 aggregator. Figures are of the agent's own process: the trainer, with torch, is another. A round
 trip is an order of no steps with a start, and its report, to and from a real trainer process.
-``turn_step.py`` adds what a step costs in turns.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain.transport.shared_memory import new_memory
 from hetertrain_lab.bench.cost.codec import RESNET18_PARAMETERS
-from hetertrain_lab.bench.cost.turn_step import turn_step_ratios
 from hetertrain_lab.bench.harness import Bench, Results, running, seconds_of
 from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.monitor import Monitor, await_condition
@@ -89,7 +87,6 @@ def run(bench: Bench) -> Results:
         "idle_rss_mib": round(rss_mib, 1),
         "idle_cpu_percent": round(100 * busy / idle_seconds, 2),
         **_time_vectors(directory),
-        **turn_step_ratios(),
     }
 
 
