@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -15,7 +15,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from hetertrain.csv_file import CsvFile
 from hetertrain.csv_file.cells import Mark
-from hetertrain.csv_file.column import Coded, Floats, Positions
+from hetertrain.csv_file.column import Coded, Floats, Positions, TextColumn
 from hetertrain.csv_file.survey import Choice, Survey
 from hetertrain.errors import TableError
 from hetertrain.logs.split import is_held_out
@@ -36,6 +36,9 @@ KEPT_BYTES_MAX = 256 << 20
 """The memory for tables that a process has read, and may read again."""
 _SPLITS_MAX = 8
 """A table keeps so many masks of ``is_held_out`` between calls."""
+_PARSED_CELLS_MAX = 12_000_000
+"""pyarrow parses every column. With more cells, ``iter_data_columns`` keeps the text instead, which
+takes less memory, and parses only the wanted ones."""
 
 Names = str | Iterable[str]
 Default = float | Mapping[str, float] | None
@@ -82,15 +85,26 @@ def read_columns(
     return Table(source, source.rows)
 
 
-def read_data_columns(path: Path) -> Table:
-    """Return the rows of ``iter_data_rows`` as a ``Table``, which this process does not keep.
+def iter_data_columns(path: Path, names: Sequence[str] | None) -> Iterator[tuple[str, Table]]:
+    """Yield each name that exactly one column has, with the rows of ``iter_data_rows``.
+
+    This is for a process with little memory, so a column can be read only until the next one is
+    yielded. Without ``names``, all columns are. A table without rows yields nothing.
 
     Raises:
         TableError: as ``read_columns``.
     """
-    source = _read(path, None, None, False, None, is_data_only=True)  # its options
+    source = _read(path, None, None, False, None, is_data_only=True)
     report(Skipped(str(path), source.num_skipped))
-    return Table(source, source.rows)
+    table, wanted = Table(source, source.rows), dict[int, list[str]]()
+    for name in (names or table.names) if len(table) else ():
+        if len(found := source.columns.find(name)) == 1:
+            wanted.setdefault(found[0], []).append(name)
+    for index in set(range(len(table.names))) - wanted.keys():
+        source.drop(index)
+    for index, spellings in wanted.items():
+        yield from ((name, table) for name in spellings)
+        source.drop(index)
 
 
 class Table:
@@ -250,7 +264,7 @@ class _Source:
         as_decimals: bool = False,
     ) -> None:
         self._as_decimals = as_decimals
-        self.columns, self.lines, self._cells = columns, survey.lines, survey.columns
+        self.columns, self.lines, self._cells = columns, survey.lines, list(survey.columns)
         left_out = set() if summaries == "keep" else survey.summary_rows(columns.path, summaries)
         self.rows = np.delete(np.arange(len(self.lines)), list(left_out)) if left_out else None
         """The positions of the data rows, or None for all."""
@@ -258,6 +272,12 @@ class _Source:
         self._numbers: dict[int, Floats] = {}
         self._labels: dict[int, Coded] = {}
         self._splits: dict[tuple[int, float], NDArray[np.bool_]] = {}
+
+    def drop(self, index: int) -> None:
+        """Free a column's memory. Only a source that is not shared may do so."""
+        self._cells[index] = TextColumn("", 0)
+        self._labels.pop(index, None)
+        self._numbers.pop(index, None)
 
     def size_bytes(self) -> int:
         """Estimate its memory once each column has been used."""
@@ -354,8 +374,14 @@ def _read(
     return _Source(columns, survey, summaries, file.rows_skipped)
 
 
+def _num_cells(file: CsvFile) -> float:
+    """Estimate a file's cells from its first rows. Each row takes the memory of four more."""
+    sizes = [len(cell) + 1 for _, cells in file.first_rows for cell in cells]
+    return len(file.content) * (len(sizes) + 4 * len(file.first_rows)) / max(1, sum(sizes))
+
+
 def _survey(file: CsvFile, decimal: Mark | None, is_data_only: bool) -> Survey:
-    if is_data_only and file.rows_of_units:
+    if is_data_only and (file.rows_of_units or _num_cells(file) > _PARSED_CELLS_MAX):
         return file.survey(decimal, islice(file.rows(), len(file.rows_of_units), None))
     try:
         from hetertrain.csv_file.regular import read_regular

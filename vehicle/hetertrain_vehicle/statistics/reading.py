@@ -37,7 +37,7 @@ from hetertrain.privacy.statistics import (
     why_unanswerable,
 )
 from hetertrain.skipped import Skipped, listening
-from hetertrain.table_arrays import Table, read_data_columns
+from hetertrain.table_arrays import Table, iter_data_columns
 from hetertrain.tables import Columns
 from hetertrain_vehicle.statistics.patterns import expand, is_listed, overlaps
 
@@ -243,14 +243,12 @@ def _read_log(path: Path, names: Sequence[str] | None, dbc: Sequence[Path] = ())
 
 def _read_table(path: Path, names: Sequence[str] | None) -> Numbers:
     """Return one table's numbers, without the cells that hold none."""
-    reports: list[Skipped] = []
+    found, reports = Numbers(), list[Skipped]()
     with listening(reports.append):
-        table = read_data_columns(path)
-    found, columns = Numbers(skipped_rows=sum(r.rows for r in reports)), Columns(path, table.names)
-    for name in (names or table.names) if len(table) else ():
-        if len(columns.find(name)) == 1:
+        for name, table in iter_data_columns(path, names):
             with suppress(TableError):  # Parquet's cells of some types cannot be converted.
                 _add_column(found, table, name)
+    found.skipped_rows = sum(each.rows for each in reports)
     return found
 
 
