@@ -12,7 +12,7 @@ import json
 import tarfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import IO, Literal
+from typing import IO, Literal, cast
 
 from pydantic import AwareDatetime, BaseModel
 
@@ -65,7 +65,7 @@ class _Tally:
         self.digests: dict[str, str] = {}
         self._num_bytes = 0
 
-    def blocks(self, name: str, file: IO[bytes], size: int) -> Iterator[bytes]:
+    def blocks(self, name: str, file: io.Reader[bytes], size: int) -> Iterator[bytes]:
         hasher = hashlib.sha256()
         while size:
             if not (block := file.read(min(size, BLOCK_BYTES))):
@@ -115,6 +115,45 @@ class ArchiveWriter:
         self._stream.write(bytes(-size % tarfile.BLOCKSIZE))
 
 
+class _Forward:
+    """A stream in which ``tarfile`` may seek ahead. Its own mode for pipes would copy each byte of
+    a member three more times.
+    """
+
+    def __init__(self, stream: IO[bytes]) -> None:
+        self._stream, self._position = stream, 0
+
+    def read(self, size: int, /) -> bytes:
+        content = self._stream.read(size)
+        while len(content) < size and (more := self._stream.read(size - len(content))):
+            content += more
+        self._position += len(content)
+        return content
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, position: int) -> None:
+        while position > self._position and self.read(min(position - self._position, BLOCK_BYTES)):
+            pass
+        if position != self._position:
+            raise tarfile.ReadError("unexpected end of data")
+
+
+class _Content:
+    """The next ``size`` bytes of an archive; raises ``tarfile.ReadError`` if it ends before."""
+
+    def __init__(self, stream: _Forward, size: int) -> None:
+        self._stream, self._rest = stream, size
+
+    def read(self, size: int = -1, /) -> bytes:
+        size = self._rest if size < 0 else min(size, self._rest)
+        if len(content := self._stream.read(size)) < size:
+            raise tarfile.ReadError("unexpected end of data")
+        self._rest -= size
+        return content
+
+
 class ArchiveReader:
     """Reads one archive. Nothing of it is verified until ``read`` has returned."""
 
@@ -124,10 +163,10 @@ class ArchiveReader:
         Raises:
             BackupError: the archive is foreign, newer, truncated or damaged.
         """
-        self.name, self._stream, self._tally = name, stream, _Tally(progress)
+        self.name, self._stream, self._tally = name, _Forward(stream), _Tally(progress)
         foreign = BackupError("foreign", f"{name} is not an archive of hetertrain backup")
         try:
-            self._tar = tarfile.open(fileobj=stream, mode="r|", encoding="utf-8")  # noqa: SIM115  # the stream is the caller's
+            self._tar = tarfile.TarFile(fileobj=cast("IO[bytes]", self._stream), encoding="utf-8")
             first = self._tar.next()
         except tarfile.TarError as error:
             raise foreign from error
@@ -174,12 +213,13 @@ class ArchiveReader:
             "newer", f"{self.name} has {what} of a newer software version: upgrade first"
         )
 
-    def _open(self, member: tarfile.TarInfo) -> IO[bytes]:
-        if not member.isreg() or (file := self._tar.extractfile(member)) is None:
+    def _open(self, member: tarfile.TarInfo) -> _Content:
+        if not member.isreg() or member.issparse():
             raise self.damaged(f"{member.name!r} is not a plain file")
-        return file
+        self._stream.seek(member.offset_data)
+        return _Content(self._stream, member.size)
 
-    def _verify(self, checksums: IO[bytes]) -> None:
+    def _verify(self, checksums: _Content) -> None:
         for name, line in self._tally.lines().items():
             if checksums.read(len(line)) != line:
                 raise self.damaged(f"{name} does not match its checksum")

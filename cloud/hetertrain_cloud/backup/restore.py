@@ -16,7 +16,7 @@ import errno
 import filecmp
 import secrets
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from datetime import datetime
 from itertools import chain
@@ -178,8 +178,7 @@ class _Restore:
             moves = self._prepare_files()
             write_private(self._mark, self._id.encode())
             self._load(is_loaded=is_loaded)
-            for source, target in moves:
-                _move(source, target)
+            _move_all(moves)
         except BackupError:
             if not self._is_resumed:  # Every refusal comes before anything is in place.
                 self._mark.unlink()
@@ -281,7 +280,7 @@ class _Restore:
             self._amend(Change(transaction, ACTOR, self._now))
         if log_of(staged).exists():  # Closing reports no failure to merge the log.
             raise OSError(errno.EIO, "the database was not written completely", str(staged))
-        _move(staged, self._file)
+        _move_all([(staged, self._file)])
 
     def _amend(self, change: Change) -> None:
         backup = change.transaction.connection()
@@ -319,8 +318,15 @@ def _make_private(folder: Path) -> None:
         sync(folder.parent)
 
 
+def _move_all(moves: Sequence[tuple[Path, Path]]) -> None:
+    """Put each source at its target, private, durable and whole, also on another file system."""
+    for source, target in moves:
+        _move(source, target)
+    for folder in {target.parent for _, target in moves}:
+        sync(folder)
+
+
 def _move(source: Path, target: Path) -> None:
-    """Put a file in place, private, durable and whole, also on another file system."""
     _make_private(target.parent)
     source.chmod(0o600)
     sync(source)
@@ -332,4 +338,3 @@ def _move(source: Path, target: Path) -> None:
         with source.open("rb") as file:
             blocks = iter(lambda: file.read(BLOCK_BYTES), b"")
             write_whole(target, blocks, reserved_temporary(target), mode=0o600)
-    sync(target.parent)
