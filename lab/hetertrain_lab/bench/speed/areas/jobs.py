@@ -6,6 +6,7 @@ is a script that imports PyTorch, as the task's process does.
 
 from __future__ import annotations
 
+import math
 import sys
 from pathlib import Path
 
@@ -57,6 +58,9 @@ class Perceptron(Task):
 
     def loss(self, model, batch):
         return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    def optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), 0.01)
 
     def evaluate(self, model, node):
         return dict(loss=self.loss(model, batch()).item(), examples=32)
@@ -125,7 +129,7 @@ def _create(bench: Bench, factor: int, *, grows: bool) -> tuple[Cost, Cost]:
 
 def _write_programs(bench: Bench, factor: int, work: str) -> int:
     """Write ``task.py`` and ``plain.py``; return the width of the model's layers."""
-    units = round(bench.choose(UNITS, 30) * factor**0.5)
+    units = round(bench.choose(UNITS, 30) * math.sqrt(factor))
     sizes = {"signals": SIGNALS, "classes": CLASSES, "units": units}
     network = _NETWORK.format(**sizes)
     (bench.directory / "task.py").write_text(network + _TASK.format(**sizes), "utf-8")

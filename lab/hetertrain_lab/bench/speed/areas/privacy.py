@@ -82,7 +82,7 @@ def _report(bench: Bench, factor: int, steps: int) -> tuple[Cost, Cost]:
         optimizer = torch.optim.SGD(model.parameters(), RATE)
         for batch in islice(cycle(task.batches), steps):
             optimizer.zero_grad()
-            task.loss(model, batch).backward()
+            torch.autograd.backward(task.loss(model, batch))
             if bound is not None:
                 nn.utils.clip_grad_norm_(model.parameters(), bound / RATE)
             optimizer.step()
