@@ -193,8 +193,8 @@ class Table:
             no decimals.
         """
         coded = self._source.coded(self._source.columns.index(name))
-        distinct: NDArray[Any] = np.array(coded.distinct, np.dtypes.StringDType())
-        return distinct.take(self._of_rows(coded.codes))
+        distinct = np.array(coded.distinct, np.dtypes.StringDType())
+        return np.asarray(distinct[self._of_rows(coded.codes)])
 
     def is_held_out(self, name: str, share: float = 0.2) -> NDArray[np.bool_]:
         """Tell for each row whether its trip, day or other group is held out from training.

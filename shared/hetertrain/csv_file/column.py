@@ -50,8 +50,8 @@ class Coded:
 
     def map(self, function: Callable[[str], object], dtype: type) -> NDArray[Any]:
         """Return a function's result for each place. It is called once for each distinct cell."""
-        results: NDArray[Any] = np.fromiter(map(function, self.distinct), dtype, len(self.distinct))
-        return results[self.codes]
+        results = np.fromiter(map(function, self.distinct), dtype, len(self.distinct))
+        return np.asarray(results[self.codes])
 
     @property
     def size_bytes(self) -> int:

@@ -122,7 +122,7 @@ class Summaries:
         size, column = _NEAR_ROWS + 3, self._columns[index]
         ends = column.sample(0, size), column.sample(max(0, self._count - size), self._count)
         first, last = (_sample_numbers(end, self._marks[index]) for end in ends)
-        filled = count = int(np.isfinite([first, last]).sum())
+        filled = count = int(np.isfinite(first).sum() + np.isfinite(last).sum())
         if count < len(first) + len(last):
             filled = sum(not (isinstance(c, str) and is_blank(c)) for end in ends for c in end)
         if 2 * count >= filled > 0:
