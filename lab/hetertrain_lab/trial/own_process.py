@@ -6,6 +6,7 @@ task has run by then, so they inherit none of its modules, threads or GPU state.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -16,6 +17,8 @@ from hetertrain.transport.mosquitto import raise_open_files_limit
 
 OPEN_FILES = 10_240
 """Each simulated vehicle keeps files open. macOS starts with 256, and may refuse more than this."""
+OBJECTS_PER_COLLECTION = 20_000
+"""With Python's default, an export spends much of its time collecting garbage."""
 
 
 @contextmanager
@@ -29,6 +32,7 @@ def prepared_process() -> Iterator[None]:
     # macOS's system libraries, which torch loads, are not safe to use after a fork.
     forks = sys.platform == "linux"
     raise_open_files_limit(OPEN_FILES)
+    gc.set_threshold(OBJECTS_PER_COLLECTION)
     with ExitStack() as processes:
         preload("torch", "hetertrain_vehicle.training.rehearsal")
         from hetertrain_vehicle.training.eager_optimizers import defer_compiler
@@ -36,7 +40,8 @@ def prepared_process() -> Iterator[None]:
         defer_compiler()
         if forks:
             processes.enter_context(spare_process())
-        preload("hetertrain_lab.trial.run")
+        # Each worker would otherwise import the libraries of tables for itself.
+        preload("hetertrain_lab.trial.run", "pandas")
         from hetertrain_lab.demo.baseline_workers import forked_workers
 
         if forks:
