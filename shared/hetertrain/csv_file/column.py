@@ -50,7 +50,7 @@ class Coded:
 
     def map(self, function: Callable[[str], object], dtype: type) -> NDArray[Any]:
         """Return a function's result for each place. It is called once for each distinct cell."""
-        results = np.fromiter(map(function, self.distinct), dtype, len(self.distinct))
+        results: NDArray[Any] = np.fromiter(map(function, self.distinct), dtype, len(self.distinct))
         return np.asarray(results[self.codes])
 
     @property
