@@ -7,10 +7,13 @@ recovery and no backup ever sees it. In a tmpfs, such a file is still memory.
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import shutil
+import sys
 import tempfile
 from pathlib import Path
+from typing import Any
 from weakref import WeakSet
 
 import numpy as np
@@ -20,6 +23,8 @@ SPILL_BYTES_MIN = 32 << 20
 """A smaller vector saves too little memory to be worth a write."""
 ROOM_VECTORS = 8
 """The disk must have room for this many such vectors, so that journals and checkpoints fit."""
+_UNTRACKED: dict[str, Any] = {} if sys.platform == "win32" else {"trackfd": False}
+"""Otherwise each map keeps a descriptor, of which a process has 1,024."""
 
 
 class Spill:
@@ -30,22 +35,24 @@ class Spill:
         self._directory = directory
         self._maps: WeakSet[mmap.mmap] = WeakSet()
 
-    def put[T: np.generic](self, vector: NDArray[T]) -> NDArray[T]:
+    def put[T: np.generic](self, vector: NDArray[T], bytes_min: int | None = None) -> NDArray[T]:
         """Return a read-only copy on the disk of a vector of shape ``(size,)``.
 
-        The vector itself is returned if it is small or already spilled, or if the disk is nearly
-        full or fails. Nobody may write to it afterwards.
+        The vector itself is returned if it is below ``bytes_min``, by default ``SPILL_BYTES_MIN``,
+        or already spilled, or if the disk is nearly full or fails. Nobody may write to it later.
         """
-        if self._directory is None or vector.nbytes < SPILL_BYTES_MIN or self._has(vector):
+        is_small = vector.nbytes < (bytes_min or SPILL_BYTES_MIN)
+        if self._directory is None or is_small or self._has(vector):
             return vector
         self.release()
+        trim_heap()  # The work that made this vector has left blocks there.
         try:
             if shutil.disk_usage(self._directory).free < ROOM_VECTORS * vector.nbytes:
                 return vector
             with tempfile.TemporaryFile(dir=self._directory) as file:
                 file.write(np.ascontiguousarray(vector).data)
                 file.flush()
-                mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+                mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ, **_UNTRACKED)
         except OSError:
             return vector
         self._maps.add(mapped)
@@ -58,4 +65,11 @@ class Spill:
                 mapped.madvise(mmap.MADV_DONTNEED)
 
     def _has(self, vector: NDArray[np.generic]) -> bool:
-        return any(vector.base is mapped for mapped in self._maps)
+        owner: object = vector.base
+        return any(owner is mapped for mapped in self._maps)
+
+
+def trim_heap() -> None:
+    """Give the free parts of glibc's heap back to the kernel; elsewhere, do nothing."""
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(0)

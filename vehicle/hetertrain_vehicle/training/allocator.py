@@ -7,7 +7,6 @@ again. For ResNet-18, that is 5,600 page faults in each step, or 5 % of its CPU 
 from __future__ import annotations
 
 import ctypes
-import gc
 import os
 import sys
 
@@ -26,10 +25,3 @@ def keep_freed_memory(num_values: int) -> None:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, BLOCK_BYTES_MAX):
         mallopt(_M_TRIM_THRESHOLD, FREE_BYTES_MAX)
-
-
-def return_freed_memory() -> None:
-    """Collect garbage, and give the free parts of the heap back to the kernel."""
-    gc.collect()
-    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
-        trim(0)

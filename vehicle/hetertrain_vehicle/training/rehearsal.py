@@ -6,6 +6,7 @@ three times: the trainer's, its gradients and one vector. Versions wait in the s
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import re
@@ -36,7 +37,7 @@ from hetertrain.ota.built_model import ORIGIN_KEY, Built, origin_mark, write_sha
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import InconclusiveError, Stages, serve
 from hetertrain.ota.task_process import INITIAL_MODEL, export, judge_export, personal_warning
-from hetertrain.storage.spill import SPILL_BYTES_MIN, Spill
+from hetertrain.storage.spill import SPILL_BYTES_MIN, Spill, trim_heap
 from hetertrain.task import (
     Node,
     Task,
@@ -51,7 +52,6 @@ from hetertrain.task.device import called_from_processor
 from hetertrain.task.failures import causes, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
 from hetertrain_vehicle.training import inspection
-from hetertrain_vehicle.training.allocator import return_freed_memory
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
 from hetertrain_vehicle.training.inspection.rebuilt import NOT_COMPARED, Located, placed
 from hetertrain_vehicle.training.orders import train_order
@@ -196,7 +196,8 @@ class _Rehearsal:
             if trainer is not None:
                 trainer.model.zero_grad(set_to_none=True)
             self._spill.release()
-            return_freed_memory()
+            gc.collect()
+            trim_heap()
 
     def _load_evaluated(self, trainer: Trainer) -> None:
         self._free(trainer)

@@ -1,6 +1,7 @@
 """An aggregator keeps in memory only what merging needs of a large model."""
 
 import tracemalloc
+import weakref
 from dataclasses import replace
 
 import numpy as np
@@ -16,8 +17,10 @@ from hetertrain.core.strategies import AUTO, StrategyConfig
 from hetertrain.logging import silent_logger
 from hetertrain.storage import spill
 from hetertrain.storage.spill import Spill
+from hetertrain.wire.server import broadcast
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.journal import new_machine
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.options import JobOptions
 from tests.support.builders import SilentLink, make_state, make_update
@@ -25,6 +28,7 @@ from tests.support.builders import SilentLink, make_state, make_update
 SIZE = 1 << 19
 INITIAL, STEP = np.random.default_rng(0).standard_normal((2, SIZE), np.float32)
 LAYOUT = ParameterLayout.of({"weight": INITIAL}, {"weight"})
+FIRST = Checkpoint(0, INITIAL, np.zeros(0, np.int64))
 PAYLOAD = codec.encode(STEP / 1000, SIZE // 16).payload
 
 
@@ -36,7 +40,7 @@ def train(directory, disk):
             downlink=Downlink("fleet", "cloud"),
             evaluation=EvaluationSetup(JobOptions(evaluate_on_nodes=True)),
             layout=LAYOUT,
-            initial=Checkpoint(0, INITIAL, np.zeros(0, np.int64)),
+            initial=FIRST,
             policy=SYNC_PRESETS["sap"],
             weights=WeightPolicy(),
             strategy=StrategyConfig(AUTO),
@@ -62,6 +66,9 @@ def train(directory, disk):
             candidate = driver.evaluation.on_nodes._next().checkpoint.digest()
             digests.append((driver.newest[1].digest(), broadcaster.feeds["t4"].digest, candidate))
         assert driver.newest[1].version == 3
+        differences = [each.content for each in broadcaster.feeds["t4"]._differences.values()]
+        digests += [each.digest() for each in differences]
+        assert {isinstance(each.body.obj, bytes) for each in differences} == {disk is None}
         held = tracemalloc.get_traced_memory()[0] / INITIAL.nbytes
         driver.close(300.0)
         return digests, held
@@ -73,11 +80,23 @@ def test_only_the_model_and_its_momentum_stay_in_memory_and_no_result_changes(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(spill, "SPILL_BYTES_MIN", INITIAL.nbytes)
+    monkeypatch.setattr(broadcast, "SPILLED_DIFFERENCE_BYTES_MIN", 1)
     expected, unspilled = train(tmp_path / "plain", None)
     digests, held = train(tmp_path / "spilled", Spill(tmp_path))
 
     assert digests == expected
     assert held < 2.9 < 5 < unspilled
+
+
+def test_the_version_before_is_gone_when_the_next_is_broadcast(monkeypatch):
+    downlink, alive = Downlink("fleet", "cloud"), []
+    machine = new_machine(LAYOUT, FIRST, SYNC_PRESETS["sap"], WeightPolicy(), "run")
+    downlink.announce(replace(machine.model(), checkpoint=replace(FIRST, vector=INITIAL + 1)), 0.0)
+    before = weakref.ref(downlink.broadcaster.model.checkpoint.vector)
+    monkeypatch.setattr(Downlink, "tick", lambda *_: alive.append(before() is not None))
+    downlink.announce(machine.model(), 1.0)
+
+    assert alive == [False]
 
 
 def test_the_server_step_has_the_memory_of_the_sums_and_turns_the_delta_into_momentum(monkeypatch):
@@ -91,7 +110,6 @@ def test_the_server_step_has_the_memory_of_the_sums_and_turns_the_delta_into_mom
 
     monkeypatch.setattr(ServerOptimizer, "step", watched)
     terms = {"mean_discount": 1.0, "max_lag": 4, "phase": Apart(1), "frees_sums": True}
-    first = Checkpoint(0, INITIAL, np.zeros(0, np.int64))
-    cut(first, partial, WeightPolicy(), optimizer=ServerOptimizer(StrategyConfig(AUTO)), **terms)
+    cut(FIRST, partial, WeightPolicy(), optimizer=ServerOptimizer(StrategyConfig(AUTO)), **terms)
 
     assert seen == [(0, True)]
