@@ -11,7 +11,7 @@ from hetertrain import Task
 from hetertrain.acceptance import TASK_REFUSALS
 from hetertrain.cli import main
 from hetertrain.skipped import Skipped, report
-from hetertrain_lab.trial import run
+from hetertrain_lab.trial import run, verdict
 from tests.support.simulation.trials import no_forecast
 from tests.support.tasks.dry_runs import findings_of
 
@@ -127,5 +127,5 @@ def test_try_shows_its_figures_fails_and_names_no_next_step(tmp_path, monkeypatc
 def test_the_next_command_repeats_what_was_accepted():
     settings = run.TrialSettings(task="task.py", accept=("split_unstable", "state_lost"))
     flags = "--accept split_unstable --accept state_lost"
-    assert flags in run.try_command(settings)
-    assert f"--hub-files {flags}" in run.job_command(settings, None, hub_files=True)
+    assert flags in verdict.try_command(settings)
+    assert f"--hub-files {flags}" in verdict.job_command(settings, None, hub_files=True)
