@@ -93,7 +93,7 @@ def is_time_name(heading: str) -> bool:
 def numeric_date(cell: str) -> str:
     """Rewrite 20260601 or a spreadsheet's day number as an ISO date; other cells give no text."""
     if re.fullmatch(r"[45]\d{4}", cell):
-        return str(np.datetime64("1899-12-30") + int(cell))
+        return str(np.datetime64("1899-12-30") + np.timedelta64(int(cell), "D"))
     compact = re.fullmatch(r"(20\d\d)([01]\d)([0-3]\d)", cell)
     return "-".join(compact.groups()) if compact else ""
 
