@@ -18,6 +18,7 @@ import psutil
 import hetertrain
 from hetertrain.errors import SettingsError
 from hetertrain.transport.broker import EmbeddedBroker
+from hetertrain.url_paths import url_path
 from hetertrain.wire import topics
 from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
 from hetertrain_cloud.operator.login import AUTHORITY_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE
@@ -153,7 +154,7 @@ CASES = (
     Case(name="idle-agent", measure=_idle_agent, memory_mib_max=60),
     Case(
         name="job-status",
-        measure=partial(_command, ("job", "status", JOB), f"/jobs/{JOB}"),
+        measure=partial(_command, ("job", "status", JOB), url_path("jobs", JOB)),
         cpu_ratio_max=1.6,
     ),
     Case(name="node-list", measure=partial(_command, ("node", "list"), "/nodes")),
