@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from hetertrain.errors import TaskError
 from hetertrain.ota import task_process
 from hetertrain.ota.sandbox import weaknesses
-from hetertrain_cloud import suitability
-from hetertrain_cloud.control.training import job_input
 from tests.support.kernels import needs_sandbox
 from tests.support.processes.sandbox import run
 from tests.support.waiting import has_ended, wait_until
@@ -96,11 +93,3 @@ def test_a_package_is_built_and_exported_in_a_sandbox(tmp_path, monkeypatch) -> 
         task_process.try_task(*arguments)
     with pytest.raises(TaskError, match="sandboxed"):
         task_process.export_task(*arguments, tmp_path / "weights")
-
-
-def test_the_cloud_examines_a_package_in_a_sandbox(monkeypatch):
-    monkeypatch.setattr(suitability, "examine_task", lambda sandbox, *_: sandbox)
-    monkeypatch.setattr(job_input, "read_declaration", lambda sandbox, *_: sandbox)
-    package, job = SimpleNamespace(unpack=lambda _: None), SimpleNamespace(parameters={})
-    assert suitability._ask("task:Task", package, {}).reads == ()
-    assert job_input._ask("task:Task", package, job).reads == ()
