@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from typing import IO, TYPE_CHECKING, Self
 
 from hetertrain.ota import sandbox
+from hetertrain.transport.descriptors import receive_descriptor, send_descriptor
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
@@ -55,14 +56,12 @@ class Spare:
 
     def start(self, command: Sequence[str], stdin: IO[bytes], stderr: IO[bytes]) -> Self:
         """Run a sandbox's ``python_command``, with its output on the pipe ``stdout``."""
-        from multiprocessing.reduction import send_handle
-
         reading, writing = os.pipe()
         self.stdout = os.fdopen(reading, "rb")
         try:
             self._commands.send_bytes("\0".join(command[command.index("-c") + 2 :]).encode())
             for descriptor in (stdin.fileno(), writing, stderr.fileno()):
-                send_handle(self._commands, descriptor, self._process.pid)
+                send_descriptor(self._commands, descriptor)
         finally:
             os.close(writing)
         return self
@@ -93,14 +92,13 @@ class Spare:
 def _serve(commands: Connection, parents_end: Connection) -> None:
     """Wait for a command, and then be what ``python -P`` would be with it."""
     from multiprocessing import set_start_method
-    from multiprocessing.reduction import recv_handle
 
     parents_end.close()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         sys.argv = ["-c", *commands.recv_bytes().decode().split("\0")]
         for number in range(3):
-            os.dup2(descriptor := recv_handle(commands), number)
+            os.dup2(descriptor := receive_descriptor(commands), number)
             os.close(descriptor)
     except EOFError:  # The parent has ended.
         return

@@ -34,6 +34,7 @@ from hetertrain.core.frames import Message, Payload, message, pack, unpack
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import Count, Digest, Text, TrainCommand, Trained
 from hetertrain.errors import FrameError, LayoutError
+from hetertrain.transport.descriptors import receive_descriptor, send_descriptor
 from hetertrain.transport.shared_memory import (
     CAN_SHARE_MEMORY,
     ITEM_BYTES,
@@ -184,14 +185,14 @@ class AgentEnd:
         self._anchor[:] = _floats(anchor, self._size)
         self._send(AnchorGiven(size=self._size))
         with suppress(OSError):
-            _send_descriptor(self._connection, self._anchor.fileno())
+            send_descriptor(self._connection, self._anchor.fileno())
 
     def _share(self, vector: SharedMemory) -> None:
         if self._shared is not vector:
             self._shared = vector
             self._send(MemoryShared(size=vector.size))
             with suppress(OSError):  # A trainer that has ended is noticed by who receives.
-                _send_descriptor(self._connection, vector.fileno())
+                send_descriptor(self._connection, vector.fileno())
 
     def interrupt(self) -> None:
         """Ask the trainer to stop at its next step boundary."""
@@ -295,7 +296,7 @@ class TrainerEnd:
         return said
 
     def _map(self, size: int) -> Vector:
-        descriptor = _receive_descriptor(self._connection)
+        descriptor = receive_descriptor(self._connection)
         try:
             return map_shared(descriptor, size)
         finally:
@@ -337,17 +338,3 @@ def _floats(payload: bytes | memoryview, size: int) -> Vector:
     if len(payload) != size * ITEM_BYTES:
         raise FrameError("size", f"{len(payload)} bytes for {size} parameters")
     return np.frombuffer(payload, np.float32)
-
-
-def _send_descriptor(connection: Connection, descriptor: int) -> None:
-    """Pass a descriptor. ``multiprocessing`` would wait for a receipt without a deadline."""
-    with socket.socket(fileno=os.dup(connection.fileno())) as end:
-        socket.send_fds(end, [b"\1"], [descriptor])
-
-
-def _receive_descriptor(connection: Connection) -> int:
-    with socket.socket(fileno=os.dup(connection.fileno())) as end:
-        _, descriptors, _, _ = socket.recv_fds(end, 1, 1)
-    if not descriptors:
-        raise EOFError
-    return descriptors[0]
