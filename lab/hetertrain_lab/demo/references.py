@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import multiprocessing
-import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,16 +22,15 @@ import torch
 from rich.console import Console
 
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.description import differing
 from hetertrain.core.layout import matches
 from hetertrain.core.results.evaluation import Headline, Result, summarise
 from hetertrain.errors import TrainError
-from hetertrain.task import COMPILED, Batch, Node, read_tensors, write_tensors
-from hetertrain_cloud.evaluation.evaluator import Average
+from hetertrain.task import Node, read_tensors, write_tensors
+from hetertrain_lab.baselines.choice import Chooser
+from hetertrain_lab.baselines.pooled import VERSIONS, Training, pooled_trainer
 from hetertrain_lab.demo.baseline_workers import count_step, take_workers
 from hetertrain_lab.reports.report import ALONE_OWN, POOLED, Report, evaluation_warnings
-from hetertrain_lab.sim.fleet_task import FleetTask, Selection, attributed_to, copy_personal
-from hetertrain_lab.sim.pooling import Pool, feed, pool_data
+from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
 from hetertrain_vehicle.training.trainer import Trainer
 
 POLL_SECONDS = 0.5
@@ -75,8 +73,8 @@ class References:
     """What is set of the task's."""
     names: Mapping[str, str] = field(default_factory=dict)
     headline: Headline | None = None
-    versions: int = 100
-    """The fleet's. A reference's steps are divided into as many, to average and for schedules."""
+    versions: int = VERSIONS
+    """The fleet's. A reference's steps are divided into as many, for the task's schedules."""
     evaluations: int = 10
     """Candidates for the best model, after version 0."""
     on_step: Callable[[], None] = count_step
@@ -162,13 +160,10 @@ class References:
         """Train one model on all vehicles' data. Unless it ``mixes``, a batch is one vehicle's."""
         fleet, judges = self._load()
         vehicles = judges or [fleet.trainer(node) for node in self.nodes]
-        pool = pool_data(fleet, vehicles, self.seed) if mixes else Pool(None)
-        has_shapes = any(each.has_own_shapes for each in vehicles)
-        kind = RelayedTrainer if has_shapes else PooledTrainer
-        trainer = kind(fleet, vehicles, self.seed, pool.batches)
+        trainer, obstacle = pooled_trainer(fleet, vehicles, self.seed, mixes=mixes)
         with attributed_to("the pooled model"):
             found = self._train(fleet, trainer, self.pooled_steps, judges)
-        return {POOLED: replace(found, obstacle=pool.obstacle)}
+        return {POOLED: replace(found, obstacle=obstacle)}
 
     def alone(self, nodes: Sequence[Node]) -> dict[str, Reference]:
         """Train a model for each of some vehicles. Its own held-out data selects its best."""
@@ -198,16 +193,19 @@ class References:
         """Train a model. The ``judges``, or else the cloud, choose its best state, and the
         ``others`` evaluate only that and the last one.
         """
-        selection, stopped = Selection(fleet.task, self.headline), ""
-        trainer.load(fleet.initial.vector, fleet.initial.integers)
+
+        def validate(model: Checkpoint) -> list[Result]:
+            return [fleet.on_vehicle(model, each) for each in judges]
+
+        chooser, stopped = Chooser(fleet, validate if judges else None, self.headline), ""
+        training = Training(fleet, trainer, chooser, steps, max(self.versions, 1))
         try:
-            for model in self._candidates(trainer, steps):
-                results = [fleet.on_vehicle(model, v) for v in judges] or [fleet.in_cloud(model)]
-                state = read_tensors(trainer.model)
+            for _ in self._candidates(training, steps):
+                state, model = read_tensors(trainer.model), chooser.last.model
                 tensors = {n: state[n].copy() for n in state if matches(n, fleet.task.local)}
-                last = results, tensors | fleet.layout.unflatten(model.vector, model.integers)
-                # Without any value the newest model stands, as in a job.
-                if selection.offer(results) or not selection.best:
+                tensors |= fleet.layout.unflatten(model.vector, model.integers)
+                last = chooser.last.results, tensors
+                if chooser.best is chooser.last:
                     best = last
         except TrainError as error:
             stopped = f"stopped early, so its result is that of its best model so far: {error}"
@@ -216,26 +214,21 @@ class References:
             results.extend(_on_other(fleet, trainer, each) for each in others)
         return Reference(best[0], last[0], stopped)
 
-    def _candidates(self, trainer: Trainer, steps: int) -> Iterator[Checkpoint]:
-        """Train, and yield version 0 and evenly spaced averages, the last one included.
+    def _candidates(self, training: Training, steps: int) -> Iterator[None]:
+        """Train, and yield after each evaluation: of version 0, and of evenly spaced averages.
 
         Raises:
             TrainError: training diverged, or ran out of time.
         """
-        average, candidate = Average(), 0
-        yield average.add(Checkpoint(0, *trainer.vector()))
+        yield
         ends_at = self.clock() + self.seconds_max
         for done in range(1, steps + 1):
-            trainer.step()
+            training.step()
             self.on_step()
-            version = done * max(self.versions, 1) // steps
             is_late = done < steps and self.clock() >= ends_at
-            if version > trainer.version or is_late:
-                trainer.version = version
-                model = average.add(Checkpoint(version, *trainer.vector()))
-                if (due := done * self.evaluations // steps) > candidate or is_late:
-                    candidate = due
-                    yield model
+            if is_late or done * self.evaluations // steps > (done - 1) * self.evaluations // steps:
+                training.evaluate()
+                yield
             if is_late:
                 raise TrainError(
                     f"the time limit of {self.seconds_max:g} s allowed {done:,} of {steps:,} steps"
@@ -261,69 +254,3 @@ def _on_other(fleet: FleetTask, alone: Trainer, other: Trainer) -> Result:
     if alone.has_own_shapes or other.has_own_shapes:
         return fleet.on_vehicle(Checkpoint(0, *alone.vector()), other)
     return fleet.result(alone.model, other)
-
-
-class PooledTrainer(Trainer):
-    """One model and optimiser, on the ``pooled`` batches. Without them, each step draws a vehicle
-    in proportion to its examples, and uses that vehicle's batches, loss, personal tensors and their
-    optimiser state.
-    """
-
-    def __init__(
-        self,
-        fleet: FleetTask,
-        vehicles: list[Trainer],
-        seed: int,
-        pooled: Iterator[Batch] | None = None,
-    ) -> None:
-        typical = min(vehicles, key=lambda each: len(differing(each.frozen, each.job_frozen)))
-        super().__init__(fleet.new_task(), typical.node, model_seed=fleet.seed)
-        self._vehicles, self._weights = vehicles, [fleet.examples(each) for each in vehicles]
-        self._rng = random.Random(seed)  # noqa: S311  # replayed, not secret
-        self._done, self._is_pooled = 0, pooled is not None
-        if pooled is not None:
-            feed(self, pooled)
-        named = self.model.named_parameters()
-        personal = [p for n, p in named if matches(n.replace(COMPILED, ""), self.task.local)]
-        self._states: dict[str, dict[torch.Tensor, Any]] = {
-            each.node.id: {parameter: {} for parameter in personal} for each in vehicles
-        }
-
-    def step(self) -> float:
-        """Make one step, and return its loss."""
-        (vehicle,) = self._rng.choices(self._vehicles, self._weights)
-        # A schedule advances as on a vehicle of average speed.
-        self.num_steps = self._done // len(self._vehicles)
-        self._done += 1
-        before, loss = self.progress, super().step() if self._is_pooled else self._step_on(vehicle)
-        if self._done % len(self._vehicles):
-            self.progress = before
-        return loss
-
-    def _step_on(self, vehicle: Trainer) -> float:
-        self._batches = vehicle._batches
-        self.task.loss = vehicle.task.loss  # type: ignore[method-assign]  # it may read its vehicle's state
-        if states := self._states[vehicle.node.id]:
-            self._optimizer.state.update(states)
-        copy_personal(vehicle, self)
-        loss = super().step()
-        copy_personal(self, vehicle)
-        return loss
-
-
-class RelayedTrainer(PooledTrainer):
-    """For ``local`` tensors that fit only their own vehicle's model: the shared tensors and their
-    optimiser state go to that model for a step.
-    """
-
-    def _step_on(self, vehicle: Trainer) -> float:
-        named = zip(self.model.named_parameters(), vehicle.model.parameters(), strict=True)
-        for (name, ours), theirs in named:
-            if not matches(name.replace(COMPILED, ""), self.task.local):
-                vehicle._optimizer.state[theirs] = self._optimizer.state[ours]
-        vehicle.num_steps, vehicle.progress = self.num_steps, self.progress
-        vehicle.load(*self.vector())
-        loss = vehicle.step()
-        self.load(*vehicle.vector())
-        self.progress = vehicle.progress
-        return loss

@@ -11,6 +11,7 @@ from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
+from heapq import heapreplace
 from itertools import chain, islice
 from math import isclose
 from typing import Any
@@ -27,7 +28,7 @@ from hetertrain_vehicle.training.batches import repeated
 from hetertrain_vehicle.training.trainer import Trainer
 
 BUFFER_BATCHES = 32
-"""The examples of this many batches are shuffled together."""
+"""The examples of this many batches are shuffled together, or of one batch for each vehicle."""
 WARM_UP_STEPS = 3
 """The checks use a model after these steps, because an output layer of zeros ignores its input."""
 TOLERANCE = 1e-5
@@ -68,7 +69,7 @@ def _pool(fleet: FleetTask, vehicles: Sequence[Trainer], seed: int) -> Pool:
     if (mixed := _from_loaders(vehicles, judge, generator)) is None:
         if obstacle := _obstacle_to_rows(samples, judge, generator):
             return Pool(whole, obstacle)
-        mixed = _shuffled(whole, generator)
+        mixed = _shuffled(whole, max(BUFFER_BATCHES, len(vehicles)), generator)
     judge.loss(first := next(mixed))
     return Pool(chain([first], mixed))
 
@@ -108,11 +109,11 @@ class _Judge:
 
 def _in_proportion(vehicles: Sequence[Trainer], examples: Sequence[int]) -> Iterator[Batch]:
     """Yield whole batches, always of the vehicle that is furthest from its share of the rows."""
-    drawn = [0.0] * len(vehicles)
+    heap = [(0.0, index) for index in range(len(vehicles))]
     while True:
-        index = min(range(len(drawn)), key=drawn.__getitem__)
+        drawn, index = heap[0]
         batch = next(vehicles[index]._batches)
-        drawn[index] += (_num_rows(batch) or 1) / examples[index]
+        heapreplace(heap, (drawn + (_num_rows(batch) or 1) / examples[index], index))
         yield batch
 
 
@@ -167,11 +168,11 @@ def _obstacle_to_rows(samples: Sequence[Batch], judge: _Judge, generator: torch.
     return ""
 
 
-def _shuffled(whole: Iterator[Batch], generator: torch.Generator) -> Iterator[Batch]:
-    """Yield batches of the same sizes, with their rows shuffled among batches of one shape."""
+def _shuffled(whole: Iterator[Batch], count: int, generator: torch.Generator) -> Iterator[Batch]:
+    """Yield batches of the same sizes. Of each ``count``, those of one shape exchange rows."""
     while True:
         groups = defaultdict[object, list[Batch]](list)
-        for batch in islice(whole, BUFFER_BATCHES):
+        for batch in islice(whole, count):
             groups[_shape(batch) if _num_rows(batch) else id(batch)].append(batch)
         for group in groups.values():
             if len(group) == 1:

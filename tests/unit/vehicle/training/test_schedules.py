@@ -17,7 +17,7 @@ from hetertrain.core.messages import TrainCommand
 from hetertrain.core.node.local_model import array
 from hetertrain.errors import TaskError
 from hetertrain.transport.pipe import AgentEnd
-from hetertrain_lab.demo.references import PooledTrainer, RelayedTrainer
+from hetertrain_lab.baselines.pooled import PooledTrainer, RelayedTrainer
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_vehicle.training import schedules
 from hetertrain_vehicle.training.trainer import start_trainer

@@ -1,0 +1,212 @@
+"""The pooled baseline: one model that trains on all vehicles' data, as if it had been collected.
+
+It has the task's own optimiser and batch size, and batches that mix the vehicles as far as the task
+allows. The average of its recent models takes the place of a decaying learning rate, as in a job.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from math import ceil
+from typing import Any
+
+import torch
+
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.description import differing
+from hetertrain.core.layout import matches
+from hetertrain.errors import TrainError
+from hetertrain.task import COMPILED, Batch, Node
+from hetertrain_lab.baselines.choice import Candidate, Chooser, Validate
+from hetertrain_lab.baselines.tuning import scaled_rate
+from hetertrain_lab.sim.fleet_task import FleetTask, copy_personal
+from hetertrain_lab.sim.pooling import Pool, feed, pool_data
+from hetertrain_vehicle.training.trainer import Trainer
+
+AVERAGED_EVERY_STEPS = 5
+"""Closer models are too alike to improve the average, and each costs a copy."""
+EVALUATIONS = 30
+VERSIONS = 100
+"""A task's schedule may follow the fleet's version, so steps are divided into this many."""
+
+
+@dataclass(frozen=True, slots=True)
+class PooledRun:
+    """The models that validation data has chosen during one run."""
+
+    chosen: dict[int, Candidate]
+    """For each number of steps that was asked for, the best candidate until then. The version of
+    its model is the step at which it was evaluated."""
+    stopped: str
+    """Why training ended early, or empty. The best candidate until then stands for later steps."""
+    obstacle: str
+    """Why each batch came from one vehicle, or empty if the batches were mixed."""
+
+
+def train_pooled(
+    fleet: FleetTask,
+    nodes: Sequence[Node],
+    steps: Collection[int],
+    *,
+    rate_factor: float = 1.0,
+    validate: Validate | None = None,
+    evaluations: int = EVALUATIONS,
+) -> PooledRun:
+    """Train one model on the data of all ``nodes``, in this process.
+
+    Args:
+        fleet: the task with its parameters. Its seed builds the model and mixes the batches.
+        nodes: the vehicles. One node that holds all data gives the cheapest steps.
+        steps: the numbers of steps after which the best model so far is wanted.
+        rate_factor: the factor on the task's learning rate, as ``tuning.tune`` passes it.
+        validate: evaluates a candidate. By default, the task does so on the cloud's data.
+        evaluations: the number of candidates besides those at ``steps``. They lie closer together
+            at the start, because a small data set is overfitted early in a long run.
+
+    Raises:
+        TaskError: the task fails on a node, or the direction of its headline metric is unknown.
+    """
+    torch.set_num_threads(1)
+    total, rate = max(steps), scaled_rate(fleet, nodes[0], rate_factor)
+    vehicles = [fleet.trainer(node, rate) for node in nodes]
+    trainer, obstacle = pooled_trainer(fleet, vehicles, fleet.seed)
+    chooser, chosen, stopped = Chooser(fleet, validate), {}, ""
+    training = Training(fleet, trainer, chooser, total)
+    due = {ceil(total * (count / evaluations) ** 2) for count in range(1, evaluations + 1)}
+    try:
+        for stop in sorted({*due, *steps}):
+            while training.done < stop:
+                training.step()
+            training.evaluate()
+            if stop in steps:
+                chosen[stop] = chooser.best
+    except TrainError as error:
+        stopped = str(error)
+    return PooledRun({stop: chosen.get(stop, chooser.best) for stop in steps}, stopped, obstacle)
+
+
+def pooled_trainer(
+    fleet: FleetTask, vehicles: list[Trainer], seed: int, *, mixes: bool = True
+) -> tuple[Trainer, str]:
+    """Build the trainer of the pooled model. It uses up the batches of ``vehicles``, and has their
+    learning rate. Unless it ``mixes``, each batch is one vehicle's.
+
+    Returns:
+        The trainer, and why the task does not allow mixed batches, or "".
+    """
+    if len(vehicles) == 1:
+        return vehicles[0], ""
+    pool = pool_data(fleet, vehicles, seed) if mixes else Pool(None)
+    kind = RelayedTrainer if any(each.has_own_shapes for each in vehicles) else PooledTrainer
+    return kind(fleet, vehicles, seed, pool.batches, vehicles[0].learning_rate), pool.obstacle
+
+
+class Training:
+    """One trainer's way from the initial model, whose models go to a ``Chooser``."""
+
+    def __init__(
+        self,
+        fleet: FleetTask,
+        trainer: Trainer,
+        chooser: Chooser,
+        steps: int,
+        versions: int = VERSIONS,
+    ) -> None:
+        """The task sees the planned number of ``steps`` as so many ``versions`` of a fleet."""
+        self._trainer, self._chooser = trainer, chooser
+        self._steps, self._versions = steps, versions
+        self.done = 0
+        trainer.load(fleet.initial.vector, fleet.initial.integers)
+
+    def step(self) -> None:
+        """Make one step.
+
+        Raises:
+            TrainError: the loss is not finite.
+        """
+        self._trainer.step()
+        self.done += 1
+        self._trainer.version = self.done * self._versions // self._steps
+        if not self.done % AVERAGED_EVERY_STEPS:
+            self._add()
+
+    def evaluate(self) -> None:
+        """Offer the average as a candidate, with the newest step in it."""
+        if self.done % AVERAGED_EVERY_STEPS:
+            self._add()
+        self._chooser.evaluate()
+
+    def _add(self) -> None:
+        self._chooser.add(Checkpoint(self.done, *self._trainer.vector()))
+
+
+class PooledTrainer(Trainer):
+    """One model and optimiser, on the ``pooled`` batches. Without them, each step draws a vehicle
+    in proportion to its examples, and uses that vehicle's batches, loss, personal tensors and their
+    optimiser state.
+    """
+
+    def __init__(
+        self,
+        fleet: FleetTask,
+        vehicles: list[Trainer],
+        seed: int,
+        pooled: Iterator[Batch] | None = None,
+        learning_rate: float | None = None,
+    ) -> None:
+        typical = min(vehicles, key=lambda each: len(differing(each.frozen, each.job_frozen)))
+        super().__init__(
+            fleet.new_task(), typical.node, learning_rate=learning_rate, model_seed=fleet.seed
+        )
+        self._vehicles, self._bounds = vehicles, list(accumulate(map(fleet.examples, vehicles)))
+        self._rng = random.Random(seed)  # noqa: S311  # replayed, not secret
+        self._done, self._is_pooled = 0, pooled is not None
+        if pooled is not None:
+            feed(self, pooled)
+        named = self.model.named_parameters()
+        personal = [p for n, p in named if matches(n.replace(COMPILED, ""), self.task.local)]
+        self._states: dict[str, dict[torch.Tensor, Any]] = {
+            each.node.id: {parameter: {} for parameter in personal} for each in vehicles
+        }
+
+    def step(self) -> float:
+        """Make one step, and return its loss."""
+        (vehicle,) = self._rng.choices(self._vehicles, cum_weights=self._bounds)
+        # A schedule advances as on a vehicle of average speed.
+        self.num_steps = self._done // len(self._vehicles)
+        self._done += 1
+        before, loss = self.progress, super().step() if self._is_pooled else self._step_on(vehicle)
+        if self._done % len(self._vehicles):
+            self.progress = before
+        return loss
+
+    def _step_on(self, vehicle: Trainer) -> float:
+        self._batches = vehicle._batches
+        self.task.loss = vehicle.task.loss  # type: ignore[method-assign]  # it may read its vehicle's state
+        if states := self._states[vehicle.node.id]:
+            self._optimizer.state.update(states)
+        copy_personal(vehicle, self)
+        loss = super().step()
+        copy_personal(self, vehicle)
+        return loss
+
+
+class RelayedTrainer(PooledTrainer):
+    """For ``local`` tensors that fit only their own vehicle's model: the shared tensors and their
+    optimiser state go to that model for a step.
+    """
+
+    def _step_on(self, vehicle: Trainer) -> float:
+        named = zip(self.model.named_parameters(), vehicle.model.parameters(), strict=True)
+        for (name, ours), theirs in named:
+            if not matches(name.replace(COMPILED, ""), self.task.local):
+                vehicle._optimizer.state[theirs] = self._optimizer.state[ours]
+        vehicle.num_steps, vehicle.progress = self.num_steps, self.progress
+        vehicle.load(*self.vector())
+        loss = vehicle.step()
+        self.load(*vehicle.vector())
+        self.progress = vehicle.progress
+        return loss
