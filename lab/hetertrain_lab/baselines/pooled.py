@@ -18,12 +18,14 @@ import torch
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import differing
 from hetertrain.core.layout import matches
+from hetertrain.core.results.evaluation import summarise
 from hetertrain.errors import TrainError
 from hetertrain.task import COMPILED, Batch, Node
 from hetertrain_lab.baselines.choice import Candidate, Chooser, Validate
 from hetertrain_lab.baselines.tuning import scaled_rate
 from hetertrain_lab.sim.fleet_task import FleetTask, copy_personal
 from hetertrain_lab.sim.pooling import Pool, feed, pool_data
+from hetertrain_lab.sim.scenario import Learning
 from hetertrain_vehicle.training.trainer import Trainer
 
 AVERAGED_EVERY_STEPS = 5
@@ -40,6 +42,8 @@ class PooledRun:
     chosen: dict[int, Candidate]
     """For each number of steps that was asked for, the best candidate until then. The version of
     its model is the step at which it was evaluated."""
+    last: Candidate
+    """The newest candidate. It is the one to score if the validation data is the only data."""
     stopped: str
     """Why training ended early, or empty. The best candidate until then stands for later steps."""
     obstacle: str
@@ -85,7 +89,22 @@ def train_pooled(
                 chosen[stop] = chooser.best
     except TrainError as error:
         stopped = str(error)
-    return PooledRun({stop: chosen.get(stop, chooser.best) for stop in steps}, stopped, obstacle)
+    chosen = {stop: chosen.get(stop, chooser.best) for stop in steps}
+    return PooledRun(chosen, chooser.last, stopped, obstacle)
+
+
+def final_pooled_metrics(
+    learning: Learning, num_vehicles: int, seed: int, steps: int
+) -> dict[str, float]:
+    """Return the metrics of the last pooled model on the cloud's data, or none if it diverges.
+
+    This is for a scenario without validation data. Its fleet, too, then counts with its last
+    averaged model at the task's own learning rate, so that the cloud's data chooses nothing.
+    """
+    assert learning.task is not None, "only a task has data to pool"
+    fleet = FleetTask(learning.task, learning.task_parameters, seed, {})
+    run = train_pooled(fleet, learning.nodes(num_vehicles, seed), (steps,), evaluations=0)
+    return {} if run.stopped else summarise(run.last.results).metrics
 
 
 def pooled_trainer(

@@ -7,8 +7,6 @@ the pooled rows of the other three. Every car then drives its trips in order, wi
 
 from __future__ import annotations
 
-from itertools import repeat
-
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -17,7 +15,7 @@ from hetertrain.ota.calibration import Calibration
 from hetertrain.tables import read_table
 from hetertrain.task import build_model
 from hetertrain_lab.bench.harness import Bench, Results, Target
-from hetertrain_lab.bench.learning.month_tasks import TARGET_SCALE, EnergyTask, anneal, read_rows
+from hetertrain_lab.bench.learning.month_tasks import TARGET_SCALE, EnergyTask, read_rows
 
 SEEDS, GROUPS = (11, 12, 13), 4
 STEPS = 300
@@ -94,8 +92,14 @@ def _predict_unseen(inputs: torch.Tensor, targets: torch.Tensor, cars: Values, s
     for group in range(GROUPS):
         is_unseen = torch.from_numpy(np.isin(cars, shuffled[group::GROUPS]))
         model, batch = build_model(task, None, seed), (inputs[~is_unseen], targets[~is_unseen])
-        for _ in anneal(task, model, repeat(batch), STEPS):
-            predicted[is_unseen] = model(inputs[is_unseen]).squeeze(1).detach()
+        optimizer = task.optimizer(model)
+        decay = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
+        for _ in range(STEPS):
+            optimizer.zero_grad()
+            torch.autograd.backward(task.loss(model, batch))
+            optimizer.step()
+            decay.step()
+        predicted[is_unseen] = model(inputs[is_unseen]).squeeze(1).detach()
     return np.asarray(predicted.double().numpy())
 
 

@@ -138,7 +138,9 @@ def _measure(fleet: str, task: str, seed: int, is_quick: bool, table: Path | Non
     found = run_one(fleet, task, seed, days=days, table=table)
     if task not in COST_TASKS:
         steps = QUICK_POOLED_STEPS if is_quick else POOLED_STEPS
-        found["quality_pooled"] = pooled_quality(fleet, task, seed, table=table, steps=steps)
+        found["quality_pooled"] = pooled_quality(
+            task, found["metric"], seed, table=table, steps=steps
+        )
     return found
 
 

@@ -9,16 +9,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.errors import SettingsError
-from hetertrain.task import build_model, find_task, make_task, measure
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
+from hetertrain_lab.baselines.pooled import final_pooled_metrics
 from hetertrain_lab.bench.harness import Results, worst
-from hetertrain_lab.bench.learning.month_tasks import EnergyTask, anneal
-from hetertrain_lab.digits import DigitsTask
-from hetertrain_lab.driving import DrivingTask, shuffled_batches
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 
@@ -34,7 +29,7 @@ TASKS = {
 DRIFT = 0.5
 RAW_VERSIONS_MAX = 300
 """Of the second half's versions, a random sample of this many is evaluated."""
-POOLED_STEPS, POOLED_BATCH_EXAMPLES, POOLED_CANDIDATES = 10_000, 64, 10
+POOLED_STEPS = 10_000
 
 
 def month_scenario(
@@ -137,22 +132,9 @@ def _sample_late_versions(world: SimulatedFleet) -> list[Checkpoint]:
 
 
 def pooled_quality(
-    fleet: str, task: str, seed: int, *, table: Path | None = None, steps: int = POOLED_STEPS
+    task: str, metric: str, seed: int, *, table: Path | None = None, steps: int = POOLED_STEPS
 ) -> float:
-    """Train on all data that the fleet holds at the end, in batches that mix vehicles, with the
-    task's optimiser and a cosine decay. Return the best headline of ten evenly spaced models.
-    """
-    torch.set_num_threads(1)
-    learning = month_scenario(fleet, task, table=table).learning
-    made = make_task(find_task(str(learning.task)), learning.task_parameters)
-    assert isinstance(made, DrivingTask | DigitsTask | EnergyTask), "it is one of TASKS"
-    shares = [made.all_examples(node) for node in learning.nodes(FLEETS[fleet], seed)]
-    inputs, targets = (torch.cat(parts) for parts in zip(*shares, strict=True))
-    batches = shuffled_batches(inputs, targets, POOLED_BATCH_EXAMPLES, seed)
-    model = build_model(made, None, seed)
-    values = [
-        measure(made, model, None).get(str(made.headline_metric), math.nan)
-        for _ in anneal(made, model, batches, steps, POOLED_CANDIDATES)
-    ]
-    best = min if made.headline_direction == "min" else max
-    return best(filter(math.isfinite, values), default=math.nan)
+    """Train on all data that a fleet holds at the end; return the last averaged model's metric."""
+    # Both fleets divide the same data, but a car of the city may have less than a batch of it.
+    learning = month_scenario("pilot", task, table=table).learning
+    return final_pooled_metrics(learning, FLEETS["pilot"], seed, steps).get(metric, math.nan)

@@ -105,7 +105,7 @@ def run_one(
                 parameters=parameters,
                 evaluations=1,
             )
-            summary = summarise([each.results[0] for each in references.alone(nodes).values()])
+            summary = summarise([each.last[0] for each in references.alone(nodes).values()])
     if summary.problems or "mae" not in summary.metrics:
         raise TrainError(f"{way}: not every area has an error: {dict(summary.problems)}")
     return summary.metrics

@@ -14,12 +14,10 @@ from statistics import geometric_mean
 from typing import Any
 
 from hetertrain.core.recipe import RECIPE
+from hetertrain_lab.baselines.pooled import final_pooled_metrics
 from hetertrain_lab.bench.harness import Bench, Results, Target, by_case, median, missed, worst
 from hetertrain_lab.bench.learning.stability_fleets import FLEETS
 from hetertrain_lab.bench.learning.stability_run import Outcome, run_one
-from hetertrain_lab.demo.references import References
-from hetertrain_lab.reports.report import POOLED
-from hetertrain_lab.sim.scenario import Scenario
 
 DEFAULT, BASELINE = "default", "baseline"
 SIDES: dict[str, dict[str, Any]] = {
@@ -67,23 +65,9 @@ def run_task(task: str, fleet: str, side: str, seed: int) -> Outcome:
     found = run_one(scenario, seed, early_versions=0, recipe=recipe)
     if side == BASELINE or not isfinite(found.steps):
         return found
-    return replace(found, pooled=_pooled_error(scenario, round(found.steps), seed))
-
-
-def _pooled_error(scenario: Scenario, steps: int, seed: int) -> float:
-    """Train on all vehicles' data with the task's optimiser; return the best of ten averages."""
-    learning = scenario.learning
-    assert learning.task is not None, "the varied fleets have tasks"
-    references = References(
-        task=learning.task,
-        nodes=learning.nodes(sum(group.count for group in scenario.vehicles), seed),
-        seed=seed,
-        pooled_steps=steps,
-        seconds_max=inf,
-        parameters=learning.task_parameters,
-    )
-    pooled = references.pooled()[POOLED]
-    return nan if pooled.stopped else pooled.results[0].metrics.get("error", nan)
+    vehicles = sum(group.count for group in scenario.vehicles)
+    pooled = final_pooled_metrics(scenario.learning, vehicles, seed, round(found.steps))
+    return replace(found, pooled=pooled.get("error", nan))
 
 
 def summary(found: Mapping[Job, Outcome], *, is_quick: bool = False) -> Results:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise
@@ -12,9 +11,14 @@ import torch
 from pydantic import BaseModel, ConfigDict, Field, PositiveInt, model_validator
 from torch import nn
 
-from hetertrain.task import Node, build_model, make_task
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.results.evaluation import Headline, Result
+from hetertrain.task import Node
 from hetertrain_cloud.forecast.schedule import DAYS_MAX, MONTH_DAYS
-from hetertrain_lab.bench.learning.month_tasks import INPUTS, TARGET_SCALE, anneal
+from hetertrain_lab.baselines.choice import Candidate
+from hetertrain_lab.baselines.pooled import train_pooled
+from hetertrain_lab.baselines.tuning import tune
+from hetertrain_lab.bench.learning.month_tasks import INPUTS, TARGET_SCALE
 from hetertrain_lab.bench.learning.year_data import (
     YEAR_DAYS,
     Drive,
@@ -25,6 +29,7 @@ from hetertrain_lab.bench.learning.year_data import (
 )
 from hetertrain_lab.built_in import BuiltInTask
 from hetertrain_lab.driving import Batch, shuffled_batches
+from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_vehicle.settings import VehicleSettings
 
 DAYS = 13 * MONTH_DAYS
@@ -33,8 +38,7 @@ CHECKED_DAYS = {"winter": 180, "summer": DAYS}
 BATCH_EXAMPLES = 64
 BROKEN_DAY = 60
 """From this day on, a broken sensor reports three times the energy."""
-POOLED_STEPS, POOLED_BATCH_EXAMPLES, POOLED_CANDIDATES = 2000, 512, 10
-POOLED_RATES = (0.003, 0.01, 0.03, 0.1)
+POOLED_STEPS, POOLED_BATCH_EXAMPLES = 3000, 512
 
 
 class Year(BaseModel):
@@ -110,6 +114,7 @@ class SeasonsTask(BuiltInTask):
     headline_direction = "min"
     Parameters = Year
     parameters: Year
+    batch_examples = BATCH_EXAMPLES
 
     def model(self, node: Node | None = None) -> nn.Module:
         """Build a network from (minutes, 10) to (minutes, 1)."""
@@ -125,7 +130,7 @@ class SeasonsTask(BuiltInTask):
     def train_batches(self, node: Node) -> Iterator[Batch]:
         """Yield batches without end."""
         held = joined(self._held(node, is_held_out=False))
-        yield from shuffled_batches(*held, BATCH_EXAMPLES, node.order_seed)
+        yield from shuffled_batches(*held, self.batch_examples, node.order_seed)
 
     def examples(self, node: Node) -> int:
         """Count the training minutes. The simulator wants one, also of a car that waits for any."""
@@ -148,24 +153,31 @@ class SeasonsTask(BuiltInTask):
         return kind(model.parameters(), self.parameters.rate, fused=True)
 
 
-def pooled_model(year: Year, day: int, steps: int = POOLED_STEPS) -> nn.Module:
-    """Train the task's model from scratch on all training trips before a day, with sound sensors
-    and nothing deleted.
+class CollectedSeasonsTask(SeasonsTask):
+    """One node has all cars' trips before its ``day``, from sound sensors and with none deleted."""
 
-    Each of ``POOLED_RATES`` gets ``steps`` steps of Adam with cosine decay. The cars' held-out
-    trips choose among ten checkpoints of each.
+    batch_examples = POOLED_BATCH_EXAMPLES
+
+    def _held(self, node: Node, *, is_held_out: bool) -> list[Drive]:
+        drives = self.parameters.driving.recorded(int(node.labels["day"]))
+        return [each for each in drives if each.is_held_out == is_held_out]
+
+
+def pooled_model(year: Year, day: int, steps: int = POOLED_STEPS) -> nn.Module:
+    """Train the task's model from scratch on all training trips before a day. The cars' held-out
+    trips choose its learning rate and its best model.
     """
-    torch.set_num_threads(1)
-    drives = year.driving.recorded(day)
-    training = joined([each for each in drives if not each.is_held_out])
-    held_out = joined([each for each in drives if each.is_held_out] or drives)
-    best, least = build_model(make_task(SeasonsTask, year.model_dump()), None, year.seed), math.inf
-    for rate in POOLED_RATES:
-        task = make_task(SeasonsTask, year.model_dump() | {"rate": rate, "has_adamw": False})
-        model = build_model(task, None, year.seed)
-        batches = shuffled_batches(*training, POOLED_BATCH_EXAMPLES, year.seed)
-        for _ in anneal(task, model, batches, steps, POOLED_CANDIDATES):
-            if (found := error(model, held_out)) < least:
-                least = found
-                best.load_state_dict(model.state_dict())
-    return best
+    fleet = FleetTask(f"{__name__}:CollectedSeasonsTask", year.model_dump(), year.seed, {})
+    node = Node(id="pooled", labels={"day": str(day)}, seed=year.seed)
+    judge = fleet.trainer(node)
+
+    def validate(model: Checkpoint) -> list[Result]:
+        return [fleet.on_vehicle(model, judge)]
+
+    def train(factor: float) -> Candidate:
+        run = train_pooled(fleet, [node], [steps], rate_factor=factor, validate=validate)
+        return run.chosen[steps]
+
+    _, best = tune(train, lambda each: each.results, Headline("mae", "min"))
+    judge.load(best.model.vector, best.model.integers)
+    return judge.model
