@@ -146,7 +146,8 @@ def learning(table: Path) -> dict:
 def test_each_vehicle_has_its_own_task_object_and_weighs_by_examples(run, capsys) -> None:
     found = run(steps=60)
     assert 19.99 < found["fleet"] < 30
-    assert 19.99 < found["pooled"] < 23  # The best version is chosen by bounded say, not by mean.
+    assert 19.99 < found["pooled"] < 30  # The best version is chosen by bounded say, not by mean.
+    assert 19.99 < found["last"]["pooled"] < 20.5
     assert found["alone_own"] < 0.01
     assert found["alone_mean"] == pytest.approx((45 + 45 + 20) / 3, rel=0.01)
     assert found["basis"]["fleet"] == "3 nodes, 10 examples"

@@ -164,8 +164,7 @@ def test_a_short_run_is_told_so_and_shows_each_vehicle_beside_itself_alone(run):
 def test_a_fleet_that_is_not_behind_gets_no_controls(run):
     found = run("--steps 200 --step-seconds 0.1 --set rate=0.2 --equal-hardware --explain --json")
     assert (found["explanation"], found["is_still_improving"]) == (None, False)
-    gap, last_gap, remark = found["advice"]
-    assert re.fullmatch(r"Among the last models, the fleet's .+ than the pooled .+", last_gap)
+    gap, remark = found["advice"]
     assert re.fullmatch(r"The fleet's \w+ is .+ % (worse|better) than the pooled model's\.", gap)
     assert remark == "The fleet is not clearly behind the pooled model, so no control has run."
 

@@ -1,4 +1,4 @@
-"""``try`` answers first, keeps its forecast cheap, and shows the last models beside the best."""
+"""``try`` answers first, keeps its forecast cheap, and compares models that no data has chosen."""
 
 from __future__ import annotations
 
@@ -7,16 +7,20 @@ import itertools
 import json
 import re
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
 
-from hetertrain import Task, try_task
+from hetertrain import Node, Task, try_task
+from hetertrain.core.results.evaluation import Headline
 from hetertrain_lab import cli
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.trial import fleet, forecast, turns
 from hetertrain_lab.trial import run as trial
+from hetertrain_lab.trial.gap import Scale, gap_text
+from hetertrain_lab.trial.verdict import judge_gap
 
 SHORT = {"vehicles": 3, "steps": 40, "step_seconds": 0.1, "skip_export": True}
 APART = SHORT | {"never_together": True}
@@ -148,7 +152,7 @@ def test_turns_take_no_more_cpu_time_than_the_fleet(simulated, monkeypatch):
 @pytest.mark.parametrize(
     ("size", "steps", "flattery"), [(3, 100, 0.1), pytest.param(100, 20, 0, marks=pytest.mark.slow)]
 )
-def test_each_side_has_its_last_model_beside_the_one_that_the_held_out_data_chose(
+def test_each_side_counts_with_its_last_model_above_the_one_that_the_held_out_data_chose(
     size, steps, flattery, capsys, tmp_path
 ):
     for car in range(3):
@@ -162,5 +166,29 @@ def test_each_side_has_its_last_model_beside_the_one_that_the_held_out_data_chos
     assert all(best[side] <= result.last[side] - flattery for side in best.keys() - {"fleet"})
     own = [(v["fleet_last"], v["alone_last"]) for v in result.details["by_vehicle"].values()]
     assert own == [pytest.approx((each, each), abs=0.1) for each in (1, 0.9, 0.8)]
-    row = re.findall(r"[\d.]+", re.search(r"│ last .*", capsys.readouterr().out)[0])
-    assert [*map(float, row)] == pytest.approx([result.last[side] for side in best], abs=1e-3)
+    printed = capsys.readouterr().out
+    for label, values in (("error", result.last), ("best", best)):
+        row = re.findall(r"[\d.]+", re.search(rf"│ {label} .*", printed)[0])
+        assert [*map(float, row)] == pytest.approx([values[side] for side in best], abs=1e-3)
+
+
+def test_the_stated_gap_is_not_one_that_the_held_out_data_chose():
+    result = try_task(Overshoot, skip_forecast=True, **SHORT | {"steps": 100, "step_seconds": 0.4})
+    gap, setback = result.details["advice"]
+
+    assert gap == gap_text(Headline("error", "min"), result.last["fleet"], result.last["pooled"])
+    assert setback.startswith("The fleet and the pooled model did clearly better earlier")
+    assert "Among the best models, the fleet's error is" in setback
+    saved = Overshoot().evaluate(result.model, Node(id="car", labels={"index": "1"}))["error"]
+    assert saved == pytest.approx(result.details["by_vehicle"]["vehicle-001"]["fleet"])
+
+
+@pytest.mark.parametrize(
+    ("pooled", "pooled_last", "is_behind"),
+    [(0.1, 0.1, True), (0.2, 0.2, False), (0.1, 0.3, None), (0.1, None, None)],
+)
+def test_a_pooled_model_that_overfits_does_not_clear_the_fleet(pooled, pooled_last, is_behind):
+    headline, last = Headline("error", "min"), SimpleNamespace(metrics={"error": 0.2})
+    scale = Scale(headline, [(0, 1.0), (1, 0.2)])
+    run = SimpleNamespace(headline=headline, last=last, figure=0.2, scale=scale)
+    assert judge_gap(run, pooled, pooled_last) is is_behind

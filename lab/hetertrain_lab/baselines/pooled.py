@@ -67,8 +67,7 @@ def train_pooled(
         steps: the numbers of steps after which the best model so far is wanted.
         rate_factor: the factor on the task's learning rate, as ``tuning.tune`` passes it.
         validate: evaluates a candidate. By default, the task does so on the cloud's data.
-        evaluations: the number of candidates besides those at ``steps``. They lie closer together
-            at the start, because a small data set is overfitted early in a long run.
+        evaluations: the number of candidates besides those at ``steps``.
 
     Raises:
         TaskError: the task fails on a node, or the direction of its headline metric is unknown.
@@ -79,9 +78,8 @@ def train_pooled(
     trainer, obstacle = pooled_trainer(fleet, vehicles, fleet.seed)
     chooser, chosen, stopped = Chooser(fleet, validate), {}, ""
     training = Training(fleet, trainer, chooser, total)
-    due = {ceil(total * (count / evaluations) ** 2) for count in range(1, evaluations + 1)}
     try:
-        for stop in sorted({*due, *steps}):
+        for stop in sorted({*candidate_steps(total, evaluations), *steps}):
             while training.done < stop:
                 training.step()
             training.evaluate()
@@ -91,6 +89,13 @@ def train_pooled(
         stopped = str(error)
     chosen = {stop: chosen.get(stop, chooser.best) for stop in steps}
     return PooledRun(chosen, chooser.last, stopped, obstacle)
+
+
+def candidate_steps(steps: int, count: int) -> set[int]:
+    """Return up to ``count`` steps after which to evaluate, with the last of a run among them. They
+    lie closer together at the start, because a small data set is overfitted early in a long run.
+    """
+    return {ceil(steps * (number / count) ** 2) for number in range(1, count + 1)}
 
 
 def final_pooled_metrics(

@@ -107,7 +107,7 @@ def show_ending(
     """Print the screen. ``answers`` are those of the released model."""
     console.line()
     if sides := _sides(report):
-        heads = ("best model of", report.metric, f"error (1 – {report.metric})", "what it used")
+        heads = ("last model of", report.metric, f"error (1 – {report.metric})", "what it used")
         rows = [(s.name, f"{s.score:.4f}", f"{100 * s.error:.2f} %", s.budget) for s in sides]
         console.print(Text(f"{report.title}; scored on {report.held_out}", "bold"))
         console.print(_table(heads, rows))
@@ -128,11 +128,17 @@ def show_ending(
     console.line()
     for label, text in (
         ("report", str(page.resolve())),
-        ("model", _short(model.resolve()) if model.exists() else "none"),
+        ("model", _short(model.resolve()) + _saved(report) if model.exists() else "none"),
         ("next", f"{program} new fuel        # write your own task"),
         ("or", f"{program} demo --console  # open the console"),
     ):
         console.print(Text.assemble((f"{label:8}", "bold"), text), soft_wrap=True)
+
+
+def _saved(report: Report) -> str:
+    """Say which model the file has, because the table shows the last one."""
+    score = (report.best or report).runs[0].final.get(report.metric)
+    return "" if score is None else f"  # the best version: {report.metric} {score:.4f}"
 
 
 def _table(heads: Sequence[str], rows: Sequence[Sequence[str]], show_header: bool = True) -> Table:

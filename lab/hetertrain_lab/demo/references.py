@@ -1,7 +1,8 @@
 """What a fleet's result is held against: each vehicle alone, and one model on all data pooled.
 
 Both train on the full speed of this machine, so that they are not held back by it. Their models
-are averaged, evaluated and selected as a job's versions are.
+are averaged, evaluated and selected as a job's versions are. A task has only one set of held-out
+data, so all sides are compared by their last models, which that data has not chosen.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from hetertrain.core.results.evaluation import Headline, Result, summarise
 from hetertrain.errors import TrainError
 from hetertrain.task import Node, read_tensors, write_tensors
 from hetertrain_lab.baselines.choice import Chooser
-from hetertrain_lab.baselines.pooled import VERSIONS, Training, pooled_trainer
+from hetertrain_lab.baselines.pooled import VERSIONS, Training, candidate_steps, pooled_trainer
 from hetertrain_lab.demo.baseline_workers import count_step, take_workers
 from hetertrain_lab.reports.report import ALONE_OWN, POOLED, Report, evaluation_warnings
 from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
@@ -42,8 +43,8 @@ GROUPS = 2
 class Reference:
     """The best and the last model of one training run."""
 
-    results: list[Result]
-    """The best model's, on all held-out data."""
+    best: list[Result]
+    """The best model's results, on all held-out data."""
     last: list[Result]
     """The last model's, which that data has not chosen."""
     stopped: str
@@ -81,9 +82,16 @@ class References:
 
     def add_to(self, report: Report, found: Mapping[str, Reference]) -> Report:
         """Return a report with the references' figures and warnings."""
-        summaries = {name: summarise(each.results, report.metric) for name, each in found.items()}
+        last = self._with_figures(report, {name: each.last for name, each in found.items()}, found)
+        chosen = {name: each.best for name, each in found.items()}
+        return replace(last, best=report.best and self._with_figures(report.best, chosen, found))
+
+    def _with_figures(
+        self, report: Report, results: Mapping[str, list[Result]], found: Mapping[str, Reference]
+    ) -> Report:
+        summaries = {name: summarise(each, report.metric) for name, each in results.items()}
         metrics = {name: summary.metrics for name, summary in summaries.items()}
-        own = [r for name, each in found.items() for r in each.results if r.node == name]
+        own = [r for name, each in results.items() for r in each if r.node == name]
         if own:
             summaries[ALONE_OWN] = summarise(own, report.metric)
         warnings, fleet = list(report.warnings), report.runs[0].summary
@@ -94,10 +102,8 @@ class References:
             if fleet is None or summaries[name].problems.keys() - fleet.problems.keys():
                 texts = evaluation_warnings(None, summaries[name], self.names)
                 warnings += [f"{label}: {text}" for text in texts]
-        lasts = {name: replace(each, results=each.last) for name, each in found.items()}
         return replace(
             report,
-            last=report.last and self.add_to(report.last, lasts),
             references=metrics,
             own={result.node: summarise([result]).metrics for result in own},
             summaries=summaries,
@@ -208,25 +214,25 @@ class References:
                 if chooser.best is chooser.last:
                     best = last
         except TrainError as error:
-            stopped = f"stopped early, so its result is that of its best model so far: {error}"
+            stopped = f"stopped early, so it counts with its last evaluated model: {error}"
         for results, tensors in (best,) if best is last else (best, last):
             write_tensors(trainer.model, tensors)
             results.extend(_on_other(fleet, trainer, each) for each in others)
         return Reference(best[0], last[0], stopped)
 
     def _candidates(self, training: Training, steps: int) -> Iterator[None]:
-        """Train, and yield after each evaluation: of version 0, and of evenly spaced averages.
+        """Train, and yield after each evaluation, beginning with that of version 0.
 
         Raises:
             TrainError: training diverged, or ran out of time.
         """
         yield
-        ends_at = self.clock() + self.seconds_max
+        due, ends_at = candidate_steps(steps, self.evaluations), self.clock() + self.seconds_max
         for done in range(1, steps + 1):
             training.step()
             self.on_step()
             is_late = done < steps and self.clock() >= ends_at
-            if is_late or done * self.evaluations // steps > (done - 1) * self.evaluations // steps:
+            if is_late or done in due:
                 training.evaluate()
                 yield
             if is_late:

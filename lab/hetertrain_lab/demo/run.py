@@ -72,8 +72,7 @@ NOTES = (
     f"{SYNC_PRESETS['fedavg'].pace_steps} local steps a round. It shows what waiting and "
     "bytes cost in this fleet; it does not generalise to other fleets, links or baselines.",
     "Pooled training makes as many steps as all of Heter-Train's vehicles together, and a vehicle "
-    "alone as many as their mean. Every result is that of the best averaged model, and the same "
-    "held-out data selects and scores it.",
+    "alone as many as their mean.",
     "A level counts as reached when the mean of three consecutive evaluations meets it.",
 )
 
@@ -120,6 +119,7 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
     if settings.has_baseline and not interrupted.is_set():
         plans.append(baseline := plan_fleet(settings, "fedavg"))
         runs.append(run_fleet(settings, baseline, machine, console, interrupted))
+    lasts = tuple(map(with_last_version, runs, plans, strict=True))
     tensors = read_tensors(build_model(task, None))
     report = Report(
         title=f"{settings.task}: {settings.num_vehicles} vehicles, {settings.num_edges} gateways",
@@ -133,7 +133,7 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
             "links": "t0 64 kbit/s, t1 512 kbit/s, t2 5 Mbit/s, t3 50 Mbit/s, each way",
             "machine": f"{platform.machine()}, {os.cpu_count()} cores",
         },
-        runs=tuple(runs),
+        runs=lasts,
         headline=headline,
         warnings=(
             *filter(None, map(why_no_result, runs, plans, strict=False)),
@@ -144,6 +144,7 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
         slowed_by=machine.verdict(),
         held_out=held_out_of(runs[0]),
     )
+    report = replace(report, best=replace(report, runs=tuple(runs)))
     report = _with_references(report, plan, console, interrupted)
     report = replace(report, advice=verdict(report)[:1])  # The notes give the terms.
     page = write_report(report, settings.directory)
@@ -157,14 +158,13 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
                 answers = ask(put_to_work(vehicle, model, version), vehicle)
     finally:
         show_ending(console, report, answers, page, model)
-    name, fleet, last = report.metric, runs[0], runs[-1]
+    assert report.best is not None, "it is set above"
+    fleet = runs[0]
     return {
         "versions": fleet.versions,
         "seconds": round(fleet.seconds, 1),
-        f"{name}_federated": fleet.final.get(name),
-        f"{name}_synchronous": last.final.get(name) if last is not fleet else None,
-        f"{name}_alone_mean": report.alone_mean,
-        f"{name}_pooled": report.references.get(POOLED, {}).get(name),
+        **_headlines(report.best),
+        "last": _headlines(report),
         "metrics_federated": fleet.final,
         "uplink_bytes": fleet.bytes_up,
         "downlink_bytes": fleet.bytes_down,
@@ -173,6 +173,17 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
         "report": str(page.resolve()),
         "checkpoint": str(model.resolve()),
         "at_work": answers and {row[0]: row[1:] for row in answers[2]},
+    }
+
+
+def _headlines(report: Report) -> dict[str, float | None]:
+    """Return each side's headline metric, by its key in the summary."""
+    name, (fleet, *others) = report.metric, report.runs
+    return {
+        f"{name}_federated": fleet.final.get(name),
+        f"{name}_synchronous": others[0].final.get(name) if others else None,
+        f"{name}_alone_mean": report.alone_mean,
+        f"{name}_pooled": report.alone(POOLED),
     }
 
 
@@ -276,6 +287,14 @@ def evaluated_run(label: str, history: JobHistory, model: Path) -> Run:
         final={} if record is None else record.summary.metrics,
         summary=None if record is None else record.summary,
     )
+
+
+def with_last_version(run: Run, plan: FleetPlan) -> Run:
+    """Give a run the figures of its newest evaluated version, in place of those of its best."""
+    if not run.final:
+        return run
+    (record,) = JobHistory(plan.aggregator().directory).newest_evaluations("cloud", 1)
+    return replace(run, final=record.summary.metrics, summary=record.summary)
 
 
 def _watch(

@@ -55,10 +55,11 @@ REPORT_FILES = ("report.html", "metric.png", "training.png", "bytes.png", "lag.p
 POOLED = "pooled"
 """The reference that was trained on all vehicles' data."""
 ALONE_OWN, ALONE_ALL = "alone, on its own data", "alone, on all data"
-LAST = "last"
+BEST = "best"
 SELECTION_NOTE = (
-    "The held-out data has also chosen each best model, which flatters it. A row "
-    f'"{LAST}" has the metric above it for the models at the end of training.'
+    "Each side counts with its last averaged model, which no held-out data has chosen. A row "
+    f'"{BEST}" has the models that this data has chosen, which can flatter them. The saved model '
+    "is the fleet's best."
 )
 
 Curve = tuple[tuple[float, float], ...]
@@ -72,7 +73,7 @@ class Run:
     label: str
     curve: Curve = ()
     final: dict[str, float] = field(default_factory=dict)
-    """All metrics of the best version."""
+    """All metrics of the last version, or in a report's ``best``, of the best one."""
     summary: Summary | None = None
     """What ``final`` rests on."""
     seconds: float = 0.0
@@ -152,8 +153,9 @@ class Report:
     """The references that made fewer steps than planned."""
     held_out: str = ""
     """The one data set that scored every model; empty: each figure names its own basis."""
-    last: Report | None = None
-    """The same figures for the last model of each run and reference, in place of its best."""
+    best: Report | None = None
+    """The same figures for the model that the held-out data has chosen of each run and reference,
+    in place of its last."""
 
     @property
     def goal(self) -> Headline:
@@ -330,9 +332,8 @@ def _draw_metric(axes: Any, report: Report) -> None:
     for run, colour in zip(report.runs, (BLUE, ORANGE), strict=False):
         points = [(at / unit_seconds, value) for at, value in run.curve if isfinite(value)]
         shown += [value for _, value in points]
-        best = format_number(run.final.get(report.metric))
-        label = f"{run.label} {best}{_beside(report, run.label)}"
-        label = label if report.last else f"{run.label} (best model: {best})"
+        final = format_number(run.final.get(report.metric))
+        label = f"{run.label} {final}{_beside(report, run.label)}"
         marker = "o" if len(points) < FEW_POINTS else ""
         lines = [[point[axis] for point in points] for axis in (0, 1)]
         axes.plot(*lines, color=colour, linewidth=2, marker=marker, ms=5, label=label)
@@ -354,11 +355,11 @@ def _draw_metric(axes: Any, report: Report) -> None:
 
 
 def _beside(report: Report, label: str) -> str:
-    """Return the words that put the last model's headline metric beside a best model's."""
-    if report.last is None:
+    """Return the words that put the best model's headline metric beside a last model's."""
+    if report.best is None:
         return ""
-    value, _ = report.last.figures(report.metric).get(label, (None, ""))
-    return f" ({LAST} {format_number(value)})"
+    value, _ = report.best.figures(report.metric).get(label, (None, ""))
+    return f" ({BEST} {format_number(value)})"
 
 
 def scale_axis(axes: Any, values: list[float]) -> None:
@@ -453,7 +454,7 @@ def outcome_line(report: Report) -> str:
 
 
 def _selection_notes(report: Report) -> tuple[str, ...]:
-    return () if report.last is None else (SELECTION_NOTE,)
+    return () if report.best is None else (SELECTION_NOTE,)
 
 
 def _main_plots(report: Report) -> dict[str, bytes]:
@@ -483,33 +484,25 @@ def _advice(report: Report) -> tuple[str, ...]:
 
 def _by_vehicle(report: Report) -> list[Part]:
     """Set the fleet's model beside each vehicle's own, beginning with those that gain least."""
-    sides = (report,) if report.last is None else (report, report.last)
-    leads = [_leads(each) if report.ranks else {} for each in sides]
+    leads = _leads(report) if report.ranks else {}
 
     def cells(node: str) -> Iterator[str]:
-        for each, own in zip(sides, leads, strict=True):
-            yield format_number(each.fleet_by_vehicle.get(node))
-            yield format_number(each.own.get(node, {}).get(report.metric))
-            yield "–" if not (lead := own.get(node)) else "the fleet" if lead > 0 else "alone"
+        yield format_number(report.fleet_by_vehicle[node])
+        yield format_number(report.own.get(node, {}).get(report.metric))
+        yield "–" if not (lead := leads.get(node)) else "the fleet" if lead > 0 else "alone"
 
     rows = sorted(
-        (leads[0].get(node, -inf), (report.names.get(node, node), *cells(node)))
+        (leads.get(node, -inf), (report.names.get(node, node), *cells(node)))
         for node in report.fleet_by_vehicle
     )
-    of_last = (f"the fleet's {LAST}", f"alone, {LAST}", "better") * (len(sides) - 1)
-    header = ("vehicle", "the fleet's model", "alone", "better", *of_last)
+    header = ("vehicle", "the fleet's model", "alone", "better")
     table = (f"{report.metric} on each vehicle's own data", header, [row for _, row in rows])
-    openings = (
-        "On a vehicle's own data, the fleet's model beats training alone",
-        "Among the last models, it does so",
+    note = (
+        "On a vehicle's own data, the fleet's model beats training alone on "
+        f"{sum(x > 0 for x in leads.values())} of {len(leads)} vehicles, and is worse on "
+        f"{sum(x < 0 for x in leads.values())}."
     )
-    note = " ".join(
-        f"{opening} on {sum(x > 0 for x in own.values())} of {len(own)} vehicles, and is worse on "
-        f"{sum(x < 0 for x in own.values())}."
-        for opening, own in zip(openings, leads, strict=False)
-        if own
-    )
-    return [Part(table, (note,) * bool(leads[0]))] * bool(rows)
+    return [Part(table, (note,) * bool(leads))] * bool(rows)
 
 
 def _leads(report: Report) -> dict[str, float]:
@@ -533,22 +526,22 @@ def _better(report: Report) -> str:
 def _outcome(report: Report) -> Rows:
     """Compare what was learnt; a row says what the figures above it rest on."""
     rows: list[tuple[str, ...]] = []
-    fleet, lines = report.runs[0], []
+    fleet, lines = (report.best or report).runs[0], []  # The last model may lack a value.
     for name in fleet.final:
         is_count = name == EXAMPLES != report.metric
         if is_count and fleet.summary is not None and fleet.summary.is_held_out:
             continue  # The vehicles' mean count; each basis has their sum.
-        lines.append((name, best := report.figures(name)))
-        if report.last is not None and not is_count:
-            last = report.last.figures(name)
-            lines.append((LAST, {label: last.get(label, (None, "")) for label in best}))
+        lines.append((name, shown := report.figures(name)))
+        if report.best is not None and not is_count:
+            best = report.best.figures(name)
+            lines.append((BEST, {label: best.get(label, (None, "")) for label in shown}))
     for bases, group in groupby(lines, lambda line: [basis for _, basis in line[1].values()]):
         rows += [(name, *(format_number(v) for v, _ in each.values())) for name, each in group]
         rows.append(("basis", *bases))
     unit, unit_seconds = plot_unit(report.runs[0].seconds)
     length = f"{_whole_or_small(report.runs[0].seconds / unit_seconds)} {unit[0]}"
-    start = f"{report.subject}: best" if report.subject else "Best"
-    title = f"{start} models in {length} by {report.metric} ({_better(report)})"
+    start = f"{report.subject}: models" if report.subject else "Models"
+    title = f"{start} after {length}, by {report.metric} ({_better(report)})"
     return title, ("held out", *report.figures(report.metric)), rows
 
 
@@ -558,7 +551,7 @@ def _speed(report: Report) -> Rows:
     curves = [tuple((at, score(value)) for at, value in run.curve) for run in report.runs]
     scores = [value for _, value in curves[0] if isfinite(value)]
     # Nodes vote on the best version, so it need not be at the top of the curve.
-    best = score(report.runs[0].final.get(report.metric, nan))
+    best = score((report.best or report).runs[0].final.get(report.metric, nan))
     gain = max(best - scores[0], 0.0) if scores and isfinite(best) else 0.0
     for share in LEVELS if gain else ():
         level = scores[0] + share * gain

@@ -61,24 +61,24 @@ def headline_figures(report: Report) -> dict[str, tuple[float | None, str]]:
 
 def comparison_details(report: Report, verdict: Verdict) -> dict[str, object]:
     """Return the figures of the fleet and its baselines, and what they mean."""
-    last, name = report.last, report.metric
-    assert last is not None, "fleet_report has set it"
-    best = headline_figures(report)
+    chosen, name = report.best, report.metric
+    assert chosen is not None, "fleet_report has set it"
+    best = headline_figures(chosen)
     return {
         "metric": name,
         "direction": report.goal.direction,
         **{key: value for key, (value, _) in best.items()},
         "basis": {key: basis for key, (_, basis) in best.items()},
-        "last": {key: value for key, (value, _) in headline_figures(last).items()},
+        "last": {key: value for key, (value, _) in headline_figures(report).items()},
         "pooled_not_mixed": report.unmixed,
         "by_vehicle": {
             report.names.get(node, node): {
                 "fleet": value,
-                "alone": report.own.get(node, {}).get(name),
-                "fleet_last": last.fleet_by_vehicle.get(node),
-                "alone_last": last.own.get(node, {}).get(name),
+                "alone": chosen.own.get(node, {}).get(name),
+                "fleet_last": report.fleet_by_vehicle.get(node),
+                "alone_last": report.own.get(node, {}).get(name),
             }
-            for node, value in report.fleet_by_vehicle.items()
+            for node, value in chosen.fleet_by_vehicle.items()
         },
         "is_behind": verdict.is_behind,
         "gap_percent": verdict.gap_percent,

@@ -147,7 +147,8 @@ class Explanation:
             "A control keeps the changes above it that helped, and causes that act together share "
             "its gain. Each control ran once: confirm a close result with another --seed."
         )
-        title = f"Why the fleet has {format_number(self.fleet)}, not {format_number(self.pooled)}"
+        fleet, pooled = format_number(self.fleet), format_number(self.pooled)
+        title = f"Why the fleet's best model has {fleet}, not {pooled}"
         return Part(
             (title, ("cause", "control", "its result", "share of the gap"), rows),
             tuple(notes),
@@ -157,10 +158,10 @@ class Explanation:
 
 @working("Training a pooled model")
 def pooled_figure(references: References, *, mixes: bool = True) -> float | None:
-    """Train the pooled model in this process, and return its headline metric if it finishes."""
+    """Train the pooled model in this process, and return its best headline if it finishes."""
     assert references.headline is not None, "a fleet has run"
     found = references.pooled(mixes=mixes)[POOLED]
-    return None if found.stopped else summarise(found.results).metrics.get(references.headline.name)
+    return None if found.stopped else summarise(found.best).metrics.get(references.headline.name)
 
 
 def explain(run: FleetRun, pooled: float, references: References) -> Explanation:

@@ -70,8 +70,7 @@ NOTES = (
     "The pooled model draws on each vehicle in proportion to its examples. In the fleet and in the "
     "pooled model, every vehicle has its own personal tensors.",
     "Each result is that of an averaged model, and is the vehicles' mean weighted by examples "
-    "unless it says pooled. Choosing the best model on the held-out data flatters a vehicle alone "
-    "on its own data most, because it has least.",
+    "unless it says pooled.",
 )
 
 
@@ -407,8 +406,8 @@ def fleet_report(fleet: FleetRun, sample: FleetRun) -> Report:
             **settings.options,
             **settings.parameters,
         },
-        runs=(_reported(fleet, FLEET),),
-        sample=_reported(sample, "the sample") if fleet.is_in_turns else None,
+        runs=(_reported(fleet, FLEET, fleet.last),),
+        sample=_reported(sample, "the sample", sample.last) if fleet.is_in_turns else None,
         training={FLEET: fleet.training},
         dense_bytes_per_update=4 * fleet.num_parameters,
         notes=(
@@ -418,23 +417,21 @@ def fleet_report(fleet: FleetRun, sample: FleetRun) -> Report:
             fleet.updates.text,
             *NOTES,
         ),
-        fleet_by_vehicle=fleet.by_vehicle,
+        fleet_by_vehicle=fleet.last_by_vehicle,
         headline=result.headline,
         names=names,
         warnings=tuple(warnings),
     )
-    last = replace(report.runs[0], final=fleet.last.metrics, summary=fleet.last.summary)
-    return replace(
-        report, last=replace(report, runs=(last,), fleet_by_vehicle=fleet.last_by_vehicle)
-    )
+    runs = (_reported(fleet, FLEET, best),)
+    return replace(report, best=replace(report, runs=runs, fleet_by_vehicle=fleet.by_vehicle))
 
 
-def _reported(fleet: FleetRun, label: str) -> Run:
+def _reported(fleet: FleetRun, label: str, version: Evaluation) -> Run:
     return Run(
         label=label,
         curve=tuple(fleet.result.curve()),
-        final=fleet.best.metrics,
-        summary=fleet.best.summary,
+        final=version.metrics,
+        summary=version.summary,
         seconds=fleet.result.seconds,
         versions=fleet.result.versions,
         updates_by_lag=fleet.result.lags,

@@ -30,8 +30,8 @@ class TrialResult:
     """The headline metric of ``pooled``, ``alone_own`` and ``alone_mean``, or with privacy of
     ``plain``, ``without_noise`` and ``untrained``. A baseline that was interrupted is None."""
     last: Mapping[str, float | None] = field(default_factory=dict)
-    """The headline metric of the ``fleet`` and of each baseline at the end of training. The
-    held-out data has chosen the models of ``metrics`` and ``baselines``, but not these."""
+    """The headline metric of the ``fleet`` and of each baseline at the end of training. Compare
+    these: the held-out data has chosen the models of ``metrics`` and ``baselines``."""
     curves: Mapping[str, Sequence[tuple[float, float]]] = field(repr=False)
     """Pairs of simulated seconds and a value: for each metric, ``training_loss`` and
     ``learning_rate``. With privacy, they count versions, and cover only the headline metric."""

@@ -80,7 +80,7 @@ from hetertrain_lab.trial.result import TrialResult
 from hetertrain_lab.trial.settings import SIZES, TrialSettings, check_settings
 from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
 from hetertrain_lab.trial.turns import STEPS_FACTOR
-from hetertrain_lab.trial.verdict import Verdict
+from hetertrain_lab.trial.verdict import Verdict, judge_gap
 
 NO_TRAFFIC = Traffic(None, "there is no forecast")
 type Tell = Callable[[Part], object]
@@ -315,7 +315,7 @@ def _compare(
     """Train the baselines, and tell the comparison.
 
     Returns:
-        The report so far, its verdict, and the pooled model's value if that shows a gap or none.
+        The report so far, its verdict, and the best pooled value if that shows a gap or none.
     """
     run, comparison, report = chosen.fleet, chosen.comparison, _report(chosen)
     if tell is not None and report.lead is not None:
@@ -323,9 +323,9 @@ def _compare(
     references = references_of(run, SECONDS)
     found = _baselines(references, is_parallel=asked.is_parallel)
     report = references.add_to(report, found)
-    assert report.last is not None, "fleet_report has set it"
-    pooled, _ = report.figures(report.metric)[POOLED]
-    is_behind = None if pooled is None else run.scale.is_behind(run.figure, pooled)
+    assert report.best is not None, "fleet_report has set it"
+    pooled, pooled_last = (each.figures(report.metric)[POOLED][0] for each in (report.best, report))
+    is_behind = judge_gap(run, pooled, pooled_last)
     if not is_behind and POOLED in found and found[POOLED].stopped:
         # A baseline that was cut short shows a gap, but not that there is none.
         is_behind = pooled = None
@@ -334,7 +334,7 @@ def _compare(
         run=run,
         too_short=too_short,
         pooled=None if too_short else pooled,
-        pooled_last=report.last.figures(report.metric)[POOLED][0],
+        pooled_last=pooled_last,
         is_behind=None if too_short else is_behind,
         is_interrupted=not found,
         has_short_row=comparison is not None and comparison.has_short_row,

@@ -27,7 +27,7 @@ class Verdict:
     too_short: str
     """Why the run or its comparison is too short, or empty."""
     pooled: float | None
-    """The pooled model's headline metric, or None if the fleet cannot be compared with it."""
+    """The best pooled model's headline metric, or None if the fleet cannot be compared with it."""
     pooled_last: float | None
     """The same for its last model."""
     is_behind: bool | None
@@ -43,7 +43,7 @@ class Verdict:
 
     @property
     def gap_percent(self) -> float | None:
-        """By how many per cent the fleet is worse than the pooled model, if that is defined."""
+        """By how many per cent the fleet's best model is worse than the best pooled one."""
         if self.pooled is None:
             return None
         return gap_percent(self.run.headline, self.run.figure, self.pooled)
@@ -81,11 +81,31 @@ class Verdict:
             )
         if self.is_interrupted:
             found.append("The baselines were interrupted, so the fleet is compared with nothing.")
-        elif self.pooled is not None:
-            found.append(gap_text(run.headline, run.figure, self.pooled))
-        if (pair := self.last_values) is not None:
-            found.append(gap_text(run.headline, *pair, whose="Among the last models, the fleet's"))
-        return tuple(found)
+        elif (pair := self.last_values) is not None:
+            found.append(gap_text(run.headline, *pair))
+        return (*found, *self._setbacks())
+
+    def _setbacks(self) -> tuple[str, ...]:
+        """Add the gap of the best models if a side has lost ground, which distorts the other."""
+        run = self.run
+        if self.pooled is None:
+            return ()
+        sides = {
+            "fleet": (run.last.metrics.get(run.headline.name), run.figure),
+            "pooled model": (self.pooled_last, self.pooled),
+        }
+        names = [
+            name
+            for name, (last, best) in sides.items()
+            if last is None or run.scale.is_behind(last, best)
+        ]
+        if not names:
+            return ()
+        whose = "Among the best models, the fleet's"
+        return (
+            f"The {' and the '.join(names)} did clearly better earlier in the run, and may have "
+            f"overfitted. {gap_text(run.headline, run.figure, self.pooled, whose=whose)}",
+        )
 
     def next_trial(self, asked: TrialSettings) -> TrialSettings | None:
         """Return the trial that should follow the one ``asked`` for, or None if a job can."""
@@ -103,6 +123,19 @@ class Verdict:
         if self.is_behind and run.is_sample and not asked.explains and asked.days is None:
             return replace(run.probe.settings, explains=True)
         return None
+
+
+def judge_gap(run: FleetRun, pooled: float | None, pooled_last: float | None) -> bool | None:
+    """Tell whether a fleet is clearly behind the pooled model, given its best and its last value.
+
+    The held-out data has chosen the best models, and the last ones may have overfitted. The answer
+    is therefore None unless both pairs give the same one.
+    """
+    last = run.last.metrics.get(run.headline.name)
+    if pooled is None or pooled_last is None or last is None:
+        return None
+    is_behind = run.scale.is_behind(last, pooled_last)
+    return is_behind if is_behind == run.scale.is_behind(run.figure, pooled) else None
 
 
 def try_command(settings: TrialSettings) -> str:

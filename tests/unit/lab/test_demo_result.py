@@ -19,7 +19,7 @@ from hetertrain.core.messages import NodeState
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain_lab.demo.ending import held_out_of, show_ending, verdict
 from hetertrain_lab.demo.fleet import Fleet
-from hetertrain_lab.demo.references import References
+from hetertrain_lab.demo.references import Reference, References
 from hetertrain_lab.demo.run import (
     LABELS,
     DemoSettings,
@@ -87,9 +87,9 @@ REPORT = Report(
 ANSWERS = ("Version 9 runs", ("CO2", "1"), [("predicted", "8.1"), ("actual", "7.3")])
 
 
-def screen(report: Report) -> str:
+def screen(report: Report, model: Path = Path("/runs/model")) -> str:
     console = Console(file=io.StringIO(), width=80)
-    show_ending(console, report, ANSWERS, Path("/runs/report.html"), Path("/runs/model"))
+    show_ending(console, report, ANSWERS, Path("/runs/report.html"), model)
     return console.file.getvalue()
 
 
@@ -106,6 +106,19 @@ def test_the_demo_ends_on_one_screen_with_each_side_and_the_next_command():
     ]
     assert "/runs/report.html" in shown
     assert "hetertrain new fuel" in shown
+
+
+def test_the_sides_are_compared_by_their_last_models_and_the_file_has_its_own_figure():
+    def results(r2):
+        return [Result(node="cloud", metrics={"r2": r2})]
+
+    best = replace(REPORT, runs=(make_run("sap", 0.995, 1000),))
+    found = {POOLED: Reference(best=results(0.999), last=results(0.98), stopped="")}
+    report = References(task="", nodes=(), seed=0).add_to(replace(REPORT, best=best), found)
+
+    assert verdict(report)[0] == "Heter-Train has less error than pooled training and FedAvg."
+    assert report.best.alone(POOLED) == 0.999
+    assert "# the best version: r2 0.9950" in screen(report, Path(__file__))
 
 
 def test_many_warnings_do_not_push_the_result_off_the_screen():

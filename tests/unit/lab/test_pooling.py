@@ -162,8 +162,8 @@ def test_batches_whose_meaning_would_change_stay_whole(task, form, reason, has_b
 
 def test_batch_norm_does_not_harm_the_pooled_model():
     mixed, whole = (references(Ranges).pooled(mixes=each)[POOLED] for each in (True, False))
-    assert max(each.metrics["error"] for each in mixed.results) < 0.15
-    assert max(each.metrics["error"] for each in whole.results) > 0.6
+    assert max(each.metrics["error"] for each in mixed.best) < 0.15
+    assert max(each.metrics["error"] for each in whole.best) > 0.6
 
 
 def test_a_generator_still_prepares_the_pooled_models_task():

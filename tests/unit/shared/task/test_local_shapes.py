@@ -165,6 +165,6 @@ def test_the_fleet_and_the_references_of_try_train_each_nodes_own_tensors(tmp_pa
     found = references.pooled() | references.alone(nodes[:1])
 
     assert fleet.final(1) < 1e-3
-    assert [each.metrics["mse"] < 1e-3 for each in found[POOLED].results] == [True, True]
-    own, other = (each.metrics["mse"] for each in found[nodes[0].id].results)
+    assert [each.metrics["mse"] < 1e-3 for each in found[POOLED].best] == [True, True]
+    own, other = (each.metrics["mse"] for each in found[nodes[0].id].best)
     assert (own, other) == pytest.approx((0, (0 + 1 + 4) / 3), abs=1e-3)
