@@ -11,6 +11,7 @@ import numpy as np
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain_cloud.evaluation.evaluator import Average
+from hetertrain_lab.baselines.server import Server
 from hetertrain_lab.fashion import DEBIAN_DIRECTORY, deal, read_images
 from hetertrain_lab.rivals.learner import Examples, Floats, Learner, initial_weights, is_right
 
@@ -213,6 +214,11 @@ class Referee:
             if num_possible / len(labels) < self._course.target:
                 return False
         return True
+
+
+def server_of(weights: Floats) -> Server:
+    """Return the baseline server, which stands in for a peer's in virtual time."""
+    return Server(Checkpoint(0, weights, np.empty(0, np.int64)))
 
 
 def fashion(part: str) -> Examples:

@@ -11,36 +11,23 @@ from math import sqrt
 
 import numpy as np
 
-from hetertrain_lab.rivals.course import Course, Finish, Referee, Setting
+from hetertrain_lab.baselines.server import StepRule
+from hetertrain_lab.rivals.course import Course, Finish, Referee, Setting, server_of
 from hetertrain_lab.rivals.learner import Floats
 
 
-class Server:
-    """What Flower 1.42's FedAvg, FedAvgM and FedAdam make of a round's mean model."""
-
-    def __init__(self, setting: Setting, initial: Floats) -> None:
-        self._scheme, self._options = setting.scheme, setting.server_options
-        self._weights, self._round = initial, 0
-        self._first, self._second = np.zeros_like(initial), np.zeros_like(initial)
-
-    def step(self, mean: Floats) -> Floats:
-        """Return the next global model, given the nodes' models averaged by their examples."""
-        options, delta = self._options, mean - self._weights
-        self._round += 1
-        if self._scheme == "FedAvgM":
-            self._first = options["server_momentum"] * self._first + delta
-            self._weights = self._weights + options["server_learning_rate"] * self._first
-        elif self._scheme == "FedAdam":
-            beta_1, beta_2 = options["beta_1"], options["beta_2"]
-            self._first = beta_1 * self._first + (1 - beta_1) * delta
-            self._second = beta_2 * self._second + (1 - beta_2) * delta * delta
-            power = self._round + 1  # Flower corrects the bias for one round more than Adam does.
-            eta = options["eta"] * sqrt(1 - beta_2**power) / (1 - beta_1**power)
-            direction = self._first / (np.sqrt(self._second) + options["tau"])
-            self._weights = self._weights + (eta * direction).astype(np.float32)
-        else:
-            self._weights = mean
-        return self._weights
+def step_rule(setting: Setting, number: int) -> StepRule:
+    """Return the step of Flower 1.42's FedAvg, FedAvgM or FedAdam in a round, counted from 1."""
+    options = setting.server_options
+    if setting.scheme == "FedAvgM":
+        memory = 1 / (1 - options["server_momentum"])
+        return StepRule(options["server_learning_rate"] * memory, memory)
+    if setting.scheme == "FedAdam":
+        beta_1, beta_2 = options["beta_1"], options["beta_2"]
+        power = number + 1  # Flower corrects the bias for one round more than Adam does.
+        rate = options["eta"] * sqrt(1 - beta_2**power) / (1 - beta_1**power)
+        return StepRule(rate, 1 / (1 - beta_1), options["tau"], beta_2)
+    return StepRule()
 
 
 def flower(course: Course, setting: Setting, seed: int, seconds_max: float) -> Finish:
@@ -91,18 +78,18 @@ def _rounds(
     course: Course, setting: Setting, seed: int, seconds_max: float
 ) -> Iterator[tuple[Finish, Floats]]:
     """Yield the time and bytes so far, and the model, after each round that ends in time."""
-    weights, nodes = course.initial(seed), course.nodes
-    learners, server = course.learners(setting.learning_rate, seed), Server(setting, weights)
-    examples = np.array([len(learner.labels) for learner in learners], np.float32)
+    server, nodes = server_of(course.initial(seed)), course.nodes
+    learners, weights = course.learners(setting.learning_rate, seed), server.model.vector
     for done in count(1):
         seconds = setting.planned_seconds(nodes, weights.nbytes, done)
         now = Finish(seconds, 2 * len(nodes) * weights.nbytes * done / 1e6)
         if now.seconds > seconds_max or not np.isfinite(weights).all():
             return
-        local = np.tile(weights, (len(nodes), 1))
         with np.errstate(all="ignore"):  # A search tries settings that diverge.
-            for node, learner, own in zip(nodes, learners, local, strict=True):
+            for index, (node, learner) in enumerate(zip(nodes, learners, strict=True)):
+                own = weights.copy()
                 for _ in range(setting.round_steps(node, weights.nbytes)):
                     learner.step(own)
-            weights = server.step(examples / examples.sum() @ local)
+                server.add(str(index), own - weights, len(learner.labels))
+            weights = server.step(step_rule(setting, done)).vector
         yield now, weights

@@ -9,7 +9,8 @@ from math import ceil, log, log2, sqrt
 
 import numpy as np
 
-from hetertrain_lab.rivals.course import Course, Finish, Referee, Setting
+from hetertrain_lab.baselines.server import StepRule
+from hetertrain_lab.rivals.course import Course, Finish, Referee, Setting, server_of
 from hetertrain_lab.rivals.learner import Floats, tensors
 
 ENVELOPE_BYTES, ROUND_OVERHEAD_SECONDS = 10_000, 0.25
@@ -59,30 +60,19 @@ def filtered(vector: Floats, bits: float) -> tuple[Floats, int]:
     return arrived, num_bytes
 
 
-class Optimizer:
-    """What the server of FedOpt or SCAFFOLD makes of a round's mean update."""
-
-    def __init__(self, setting: Setting, initial: Floats) -> None:
-        self._scheme, self._options = setting.scheme, setting.server_options
-        self._weights, self._round = initial, 0
-        self._first, self._second = np.zeros_like(initial), np.zeros_like(initial)
-
-    def step(self, delta: Floats) -> Floats:
-        """Return the next global model."""
-        options = self._options
-        decay = options.get("server_decay", 1.0) ** self._round
-        self._round += 1
-        if self._scheme == "FedOptAdam":
-            beta_1, beta_2 = options["beta_1"], options["beta_2"]
-            self._first = beta_1 * self._first + (1 - beta_1) * delta
-            self._second = beta_2 * self._second + (1 - beta_2) * delta * delta
-            scale = np.sqrt(self._second / (1 - beta_2**self._round)) + options["tau"]
-            delta = options["eta"] / (1 - beta_1**self._round) * self._first / scale
-        elif self._scheme == "FedOptSGD":
-            self._first = options["server_momentum"] * self._first + delta
-            delta = options["server_learning_rate"] * self._first
-        self._weights = self._weights + decay * delta
-        return self._weights
+def step_rule(setting: Setting, number: int) -> StepRule:
+    """Return the step of the server of FedOpt or SCAFFOLD in a round, counted from 1."""
+    options = setting.server_options
+    rate = options.get("server_decay", 1.0) ** (number - 1)
+    if setting.scheme == "FedOptAdam":
+        beta_1, beta_2 = options["beta_1"], options["beta_2"]
+        correction = sqrt(1 - beta_2**number)
+        rate *= options["eta"] * correction / (1 - beta_1**number)
+        return StepRule(rate, 1 / (1 - beta_1), options["tau"] * correction, beta_2)
+    if setting.scheme == "FedOptSGD":
+        memory = 1 / (1 - options["server_momentum"])
+        return StepRule(rate * options["server_learning_rate"] * memory, memory)
+    return StepRule(rate)
 
 
 class Controls:
@@ -103,7 +93,7 @@ class Controls:
 def _rounds(course: Course, setting: Setting, seed: int) -> Models:
     """Run FedOpt or SCAFFOLD. The clock starts after the first download."""
     weights, nodes, rate = course.initial(seed), course.nodes, setting.learning_rate
-    learners, optimizer = course.learners(rate, seed), Optimizer(setting, weights)
+    learners, server = course.learners(rate, seed), server_of(weights)
     steps = [setting.round_steps(node, weights.nbytes) for node in nodes]
     counts = steps if setting.values["by_steps"] else [len(each.labels) for each in learners]
     shares = np.array(counts, np.float32) / np.float32(sum(counts))
@@ -112,7 +102,7 @@ def _rounds(course: Course, setting: Setting, seed: int) -> Models:
     while True:
         start, down = filtered(weights, setting.values["bits_down"])
         corrections = controls.corrections(shares) if controls else None
-        mean, longest = np.zeros_like(weights), 0.0
+        longest = 0.0
         for index, (node, learner) in enumerate(zip(nodes, learners, strict=True)):
             own, pull = start.copy(), None if corrections is None else rate * corrections[index]
             for _ in range(steps[index]):
@@ -122,11 +112,12 @@ def _rounds(course: Course, setting: Setting, seed: int) -> Models:
             if controls and corrections is not None:
                 controls.update(index, (own - start) / (steps[index] * rate), corrections[index])
             delta, up = filtered(own - start, setting.values["bits_up"])
-            mean += shares[index] * delta
+            server.add(str(index), delta, counts[index])
             sizes = (down, up) if seconds else (up,)
             transfers = sum(node.transfer_seconds(size + extra_bytes) for size in sizes)
             longest = max(longest, steps[index] * node.step_seconds + transfers)
-        seconds, weights = seconds + longest + ROUND_OVERHEAD_SECONDS, optimizer.step(mean)
+        weights = server.step(step_rule(setting, server.model.version + 1)).vector
+        seconds = seconds + longest + ROUND_OVERHEAD_SECONDS
         yield seconds, weights
 
 
@@ -143,21 +134,19 @@ def _buffered(course: Course, setting: Setting, seed: int) -> Models:
         for n, node in zip(steps, nodes, strict=True)
     ]
     due = sorted((seconds, index) for index, seconds in enumerate(busy))
-    version, bases = 1, [(1, weights)] * len(nodes)
-    buffer: list[Floats] = []
+    server = server_of(weights)
+    bases = [server.model] * len(nodes)
     while True:
         seconds, index = due[0]
-        base_version, base = bases[index]
-        own = base.copy()
+        base = bases[index]
+        own = base.vector.copy()
         for _ in range(steps[index]):
             learners[index].step(own)
-        delta, _ = filtered(own - base, 16)
-        lag = (version + 1 - base_version) * values["staleness_weight"]
-        buffer.append(delta / np.float32(1 + sqrt(lag)))
-        if len(buffer) >= values["buffer_updates"]:
-            weights = weights + values["server_rate"] * np.mean(buffer, axis=0)
-            version, buffer = version + 1, []
-            yield seconds, weights
-        fetch = nodes[index].transfer_seconds(down) if version != base_version else 0.0
-        bases[index] = version, weights
+        delta, _ = filtered(own - base.vector, 16)
+        lag = (server.model.version + 1 - base.version) * values["staleness_weight"]
+        server.add(str(index), delta / np.float32(1 + sqrt(lag)))  # FLARE has its own discount.
+        if len(server.senders) >= values["buffer_updates"]:
+            yield seconds, server.step(StepRule(values["server_rate"])).vector
+        fetch = nodes[index].transfer_seconds(down) if server.model is not base else 0.0
+        bases[index] = server.model
         heapq.heapreplace(due, (seconds + fetch + busy[index], index))

@@ -24,6 +24,7 @@ from hetertrain_lab.rivals.course import (
     Node,
     Referee,
     Setting,
+    server_of,
 )
 from hetertrain_lab.rivals.learner import initial_weights, is_right
 from hetertrain_lab.rivals.race import Race
@@ -158,10 +159,12 @@ def test_a_search_for_bytes_counts_a_share_of_the_last_round() -> None:
 )
 def test_a_virtual_server_computes_what_flower_does(setting, expected) -> None:
     """The expected values are from ``aggregate_fit`` of Flower 1.42.0."""
-    server = virtual.Server(setting, np.float32([1.0, -1.0]))
-    models = [server.step(np.float32(mean)) for mean in ([0.9, -0.5], [0.7, -0.6], [0.8, -0.2])]
-    assert models[-1].dtype == np.float32
-    assert models[-1] == pytest.approx(expected, abs=1e-5)
+    server = server_of(np.float32([1.0, -1.0]))
+    for number, mean in enumerate(([0.9, -0.5], [0.7, -0.6], [0.8, -0.2]), 1):
+        server.receive("node", np.float32(mean), server.model)
+        server.step(virtual.step_rule(setting, number))
+    assert server.model.vector.dtype == np.float32
+    assert server.model.vector == pytest.approx(expected, abs=1e-5)
 
 
 @pytest.mark.parametrize(
@@ -178,10 +181,12 @@ def test_a_virtual_server_computes_what_flower_does(setting, expected) -> None:
 def test_a_virtual_optimizer_computes_what_flare_does(scheme, values, expected) -> None:
     """The expected values are from ``server_update`` of FLARE 2.9.0."""
     setting = Setting(scheme, values | {"server_decay": 0.9})
-    optimizer = virtual_flare.Optimizer(setting, np.float32([1.0, -1.0]))
-    models = [optimizer.step(np.float32(d)) for d in ([-0.1, 0.5], [-0.2, -0.1], [0.1, 0.4])]
-    assert models[-1].dtype == np.float32
-    assert models[-1] == pytest.approx(expected, abs=1e-5)
+    server = server_of(np.float32([1.0, -1.0]))
+    for number, delta in enumerate(([-0.1, 0.5], [-0.2, -0.1], [0.1, 0.4]), 1):
+        server.add("node", np.float32(delta))
+        server.step(virtual_flare.step_rule(setting, number))
+    assert server.model.vector.dtype == np.float32
+    assert server.model.vector == pytest.approx(expected, abs=1e-5)
 
 
 def test_a_virtual_filter_delivers_what_flares_does() -> None:
@@ -242,7 +247,7 @@ def test_only_this_benchmark_takes_the_flag_to_tune(capsys, monkeypatch) -> None
     assert cli.main(["bench", "rivals", "--tune", "--json"]) == 0
     assert '"is_tuning": true' in capsys.readouterr().out
     assert cli.main(["bench", "tables", "--tune"]) != 0
-    assert "only 'bench rivals' and 'bench month --race' take --tune" in capsys.readouterr().err
+    assert "--race' take --tune" in capsys.readouterr().err
 
 
 def test_a_peer_that_cannot_be_installed_is_named_with_its_log(tmp_path, monkeypatch) -> None:

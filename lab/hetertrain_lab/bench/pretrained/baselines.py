@@ -1,7 +1,7 @@
 """The other sides of ``bench models``: pooled training, and synchronous rounds with a deadline.
 
-Rounds are a plain loop with computed transfer times. Every doubt favours them: links have no
-overhead, the server takes no time, a vehicle that would be late transfers nothing, and vehicles
+Rounds drive the baseline server, with computed transfer times. Every doubt favours them: links have
+no overhead, the server takes no time, a vehicle that would be late transfers nothing, and vehicles
 keep their optimiser's state. They begin with version 0 installed, as ours do.
 """
 
@@ -9,23 +9,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import count
 
-import numpy as np
-
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.layout import ParameterLayout, Vector
 from hetertrain.task import Node
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.evaluation.evaluator import Average
+from hetertrain_lab.baselines.choice import Chooser
+from hetertrain_lab.baselines.pooled import Training
+from hetertrain_lab.baselines.server import Server, StepRule
 from hetertrain_lab.bench.pretrained.workload import Point, Run, Workload, accuracy_of
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.sim.scenario import NodePlan, plan_vehicles
 
-AVERAGED_EVERY_STEPS = 5
 POOLED_EVALUATIONS = 8
-ADAM_BETAS, ADAM_FLOOR = (0.9, 0.99), 1e-3
+ADAM_MEMORY, ADAM_FLOOR = 10, 1e-3
 """As Reddi et al. 2020 recommend (arXiv 2003.00295)."""
 
 
@@ -47,6 +46,12 @@ class Rounds:
         """The method's name."""
         return "FedAdam" if self.is_adam else "FedAvg"
 
+    @property
+    def rule(self) -> StepRule:
+        """The server's step."""
+        adam = StepRule(self.server_rate, ADAM_MEMORY, ADAM_FLOOR)
+        return adam if self.is_adam else StepRule(self.server_rate)
+
 
 def pooled(
     workload: Workload,
@@ -56,25 +61,24 @@ def pooled(
     on_point: Callable[[Point], None] = lambda _point: None,
     evaluations: int = POOLED_EVALUATIONS,
 ) -> Run:
-    """Train the workload's steps on all data at the fastest vehicle's speed, with our averaging.
-    The curve has about ``evaluations`` points.
+    """Train the workload's steps on all data at the fastest vehicle's speed. The curve has about
+    ``evaluations`` points. The last averaged model counts, as on our side.
     """
-    task, average, curve = workload.fleet_task(seed), Average(), []
-    node = Node(id="pooled", labels={"index": "0", "of": "1"}, seed=seed)
-    trainer, model = task.trainer(node, learning_rate), task.initial
+    task, curve = workload.fleet_task(seed), []
+    node, chooser = Node(id="pooled", labels={"index": "0", "of": "1"}, seed=seed), Chooser(task)
+    training = Training(task, task.trainer(node, learning_rate), chooser, workload.steps)
     step_seconds = min(plan.step_seconds for plan in plan_vehicles(workload.scenario(), CLOUD_CELL))
     for step in range(1, workload.steps + 1):
-        trainer.step()
-        left = workload.steps - step
-        if left % AVERAGED_EVERY_STEPS == 0:
-            model = average.add(Checkpoint(step, *trainer.vector()))
-        if left % math.ceil(workload.steps / evaluations) == 0:
-            seconds, accuracy = step * step_seconds, accuracy_of(model, task)
+        training.step()
+        if (workload.steps - step) % math.ceil(workload.steps / evaluations) == 0:
+            training.evaluate()
+            seconds = step * step_seconds
+            accuracy = chooser.last.results[0].metrics.get("accuracy", math.nan)
             curve.append(
                 Point(seconds=seconds, steps=step, megabytes=0.0, bytes_up=0, accuracy=accuracy)
             )
             on_point(curve[-1])
-    return Run(curve=curve, final_accuracy=workload.final_accuracy(model, seed))
+    return Run(curve=curve, final_accuracy=workload.final_accuracy(chooser.last.model, seed))
 
 
 def in_rounds(
@@ -118,7 +122,7 @@ def _models(
     plans = plan_vehicles(scenario, CLOUD_CELL)
     nodes = scenario.learning.nodes(len(plans), seed)
     trainers = [task.trainer(node, rounds.learning_rate) for node in nodes]
-    server, model = _Server(rounds, task.layout), task.initial
+    server, model = Server(task.initial, task.layout.buffers()), task.initial
     spent = Point(seconds=0.0, steps=0, megabytes=0.0, bytes_up=0, accuracy=math.nan)
     for number in count(1):
         num_bytes = model.vector.nbytes * min(number, 2)  # The first round needs no download.
@@ -127,30 +131,13 @@ def _models(
         spent["seconds"] += max(seconds for _, seconds in turns)
         if not present or spent["seconds"] > seconds_max:
             return
-        mean, examples = np.zeros_like(model.vector), sum(task.examples(t) for t, _ in present)
         for trainer, steps in present:
             trainer.load(model.vector, model.integers)
             for _ in range(steps):
                 trainer.step()
-            mean += np.float32(task.examples(trainer) / examples) * trainer.vector()[0]
+            server.receive(trainer.node.id, trainer.vector()[0], model, task.examples(trainer))
             spent["steps"] += steps
             spent["megabytes"] += num_bytes / 1e6
             spent["bytes_up"] += model.vector.nbytes
-        model = replace(model, version=number, vector=server.step(model.vector, mean))
+        model = server.step(rounds.rule)
         yield model, spent.copy()
-
-
-class _Server:
-    def __init__(self, rounds: Rounds, layout: ParameterLayout) -> None:
-        self._rounds, self._buffers = rounds, layout.buffers()
-        self._first, self._second = np.zeros((2, layout.size), np.float32)
-
-    def step(self, vector: Vector, mean: Vector) -> Vector:
-        delta = mean - vector
-        if self._rounds.is_adam:
-            self._first += (1 - ADAM_BETAS[0]) * (delta - self._first)
-            self._second += (1 - ADAM_BETAS[1]) * (delta * delta - self._second)
-            delta = self._first / (np.sqrt(self._second) + ADAM_FLOOR)
-        stepped = vector + np.float32(self._rounds.server_rate) * delta
-        # Buffers take the mean: a step beyond it could make a variance negative.
-        return np.where(self._buffers, mean, stepped)

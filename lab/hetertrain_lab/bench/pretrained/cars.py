@@ -13,7 +13,8 @@ import numpy as np
 from hetertrain.core.algorithm import long_turn_steps
 from hetertrain.core.recipe import RECIPE
 from hetertrain.task import Node
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule, Trip, plan_trips
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule, Trip
+from hetertrain_lab.baselines.turns import trips_of
 from hetertrain_lab.bench.pretrained.resnet import OWN_SHARE, FashionResNet
 from hetertrain_lab.bench.pretrained.workload import VEHICLES, Workload
 from hetertrain_lab.digits import Images
@@ -69,8 +70,8 @@ class Race:
         )
 
     def trips(self, seed: int) -> list[list[Trip]]:
-        """Return each car's trips, as the simulator plans them for its first group of vehicles."""
-        return plan_trips(SCHEDULE, NUM_CARS, self.days * DAY_SECONDS, f"{seed} 0")
+        """Return each car's trips, as the simulator plans them."""
+        return trips_of(self.scenario(), seed)
 
     def turn_steps(self, step_seconds: float) -> int:
         """Return the most steps that a car of this speed makes in one of our long turns."""

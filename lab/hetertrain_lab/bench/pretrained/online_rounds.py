@@ -1,4 +1,4 @@
-"""FedAvg and FedBuff over the cars that are online, as a plain loop with computed transfer times.
+"""The baseline server with the cars that are online, and with computed transfer times.
 
 Every doubt favours them: links have no overhead, the server takes no time, and a car knows when its
 trip ends, so it trains less or stays out instead of losing an update. Each trip adds the steps of
@@ -9,15 +9,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
-
-import numpy as np
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Trip
+from hetertrain_lab.baselines.server import Server, StepRule
 from hetertrain_lab.bench.pretrained.baselines import Rounds, turn
 from hetertrain_lab.bench.pretrained.cars import EVALUATION_SECONDS, NUM_CARS, Mark, Race
 from hetertrain_lab.bench.pretrained.workload import accuracy_of
@@ -30,7 +29,6 @@ class Setting:
     """The options of FedAvg or FedBuff (Nguyen et al. 2022, arXiv 2106.06639)."""
 
     server_rate: float
-    """At most 1, which keeps BatchNorm's variances positive."""
     rounds_a_trip: int = 1
     """A car divides its allowance among this many updates."""
     buffer_updates: int = 0
@@ -51,10 +49,8 @@ class OnlineRounds:
         self._race, self._setting, self._clock = race, setting, Clock()
         self._plans = plan_vehicles(scenario, CLOUD_CELL)
         self._trainers = [self._task.trainer(n) for n in scenario.learning.nodes(NUM_CARS, seed)]
-        self.model = self._averaged = self._task.initial
-        self._average, self._buffers = Average(), self._task.layout.buffers()
-        self._sum = np.zeros_like(self.model.vector)
-        self._senders: list[str] = []
+        self._server = Server(self._task.initial, self._task.layout.buffers())
+        self._average, self._averaged = Average(), self._task.initial
         self._waiting: dict[int, tuple[Trip, int]] = {}
         """Each idle car's trip, and the rounds that are left of it."""
         self._num_busy = self._num_trips = self._num_bytes = 0
@@ -62,6 +58,11 @@ class OnlineRounds:
         for car, trips in enumerate(race.trips(seed)):
             for trip in trips:
                 self._clock.at(trip.start, partial(self._switch_on, car, trip))
+
+    @property
+    def model(self) -> Checkpoint:
+        """The newest version."""
+        return self._server.model
 
     def marks(self) -> Iterator[Mark]:
         """Train, and yield the better of the newest and the averaged model every two hours.
@@ -118,24 +119,15 @@ class OnlineRounds:
         trainer.load(base.vector, base.integers)
         for _ in range(steps):
             trainer.step()
-        # Buffers move towards the car's values: a stale difference could make a variance negative.
-        delta = trainer.vector()[0] - np.where(self._buffers, self.model.vector, base.vector)
-        self._sum += np.float32((1 + self.model.version - base.version) ** -0.5) * delta
-        self._senders.append(trainer.node.id)
+        # All cars have as many examples, so their updates weigh the same.
+        self._server.receive(trainer.node.id, trainer.vector()[0], base)
         self.steps[car] += steps
         self._num_bytes += num_bytes
         self._num_busy -= 1
-        size = self._setting.buffer_updates
-        if len(self._senders) == size or not (size or self._num_busy):
-            self._merge()
+        size, senders = self._setting.buffer_updates, self._server.senders
+        if len(senders) == size or not (size or self._num_busy):
+            model = self._server.step(StepRule(self._setting.server_rate))
+            self._averaged = self._average.add(model, senders, self._clock.now)
         if rest[1]:
             self._waiting[car] = rest
         self._invite()
-
-    def _merge(self) -> None:
-        # All cars have as many examples, so their updates weigh the same.
-        step = np.float32(self._setting.server_rate / len(self._senders)) * self._sum
-        model = self.model
-        self.model = replace(model, version=model.version + 1, vector=model.vector + step)
-        self._averaged = self._average.add(self.model, self._senders, self._clock.now)
-        self._sum[:], self._senders = 0, []

@@ -107,7 +107,7 @@ class FashionResNet(Task):
         del node
         network = ResNet18(self.parameters.width, self.convolution)
         if self.parameters.width == WIDTH:
-            weights = load_file(_weights_file())
+            weights = load_file(weights_file())
             network.load_state_dict(weights | network.fc.state_dict(prefix="fc."))
         return network
 
@@ -155,8 +155,8 @@ def prepared(pixels: torch.Tensor) -> torch.Tensor:
 
 
 @cache
-def _weights_file() -> str:
-    """Ask the hub only once, because a simulated car builds its network on every trip."""
+def weights_file() -> str:
+    """Download the pretrained weights, once: a simulated car builds its network on every trip."""
     from huggingface_hub import hf_hub_download
 
     return hf_hub_download(REPOSITORY, "model.safetensors")

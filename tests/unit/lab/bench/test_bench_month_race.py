@@ -10,11 +10,12 @@ import pytest
 from matplotlib.figure import Figure
 
 from hetertrain import cli
-from hetertrain.task import build_model, make_task
+from hetertrain.task import Node, build_model, make_task
+from hetertrain_lab.baselines.turns import METHODS, Settings, trips_of
 from hetertrain_lab.bench.harness import Bench
 from hetertrain_lab.bench.learning import month
 from hetertrain_lab.bench.learning.race import runs, standings, tuning
-from hetertrain_lab.bench.learning.race.baselines import METHODS, Baseline, Settings
+from hetertrain_lab.bench.learning.race.baselines import points
 from hetertrain_lab.bench.learning.race.course import Course, Point
 from hetertrain_lab.bench.learning.race.perceptron import Perceptron
 from hetertrain_lab.bench.learning.race.task import RATES, ImagesTask, rows_of, small_images
@@ -52,10 +53,16 @@ def test_the_baselines_train_as_the_task_does(course, name):
 
 def test_the_baselines_have_the_simulators_trips_data_and_initial_weights(course, tmp_path):
     fleet = SimulatedFleet(replace(course, arrives=True).scenario(), course.seed, tmp_path)
-    assert [vehicle.trips for vehicle in fleet.vehicles] == course.trips()
+    assert [vehicle.trips for vehicle in fleet.vehicles] == trips_of(course.scenario(), course.seed)
     fleet.lesson.reveal(2, 1.0)
     assert fleet.lesson.examples(2) == len(rows_of(course.directory, course.nodes()[2]))
     assert sorted(fleet.initial.vector) == sorted(Perceptron(course).initial)
+
+
+def test_pooled_training_holds_the_images_of_all_cars(course):
+    pool = Node(id="pooled", labels={"data_seed": str(course.seed), "pools": str(course.cars)})
+    held = [row for car in course.nodes() for row in rows_of(course.directory, car).tolist()]
+    assert rows_of(course.directory, pool).tolist() == held
 
 
 def test_a_first_turn_is_shorter_if_data_arrives_trip_by_trip(course):
@@ -64,7 +71,7 @@ def test_a_first_turn_is_shorter_if_data_arrives_trip_by_trip(course):
 
 @pytest.mark.parametrize("method", METHODS)
 def test_a_baseline_takes_every_turn_and_pays_for_dense_models(course, method):
-    *_, last = Baseline(course, method, SETTINGS).points()
+    *_, last = points(course, method, SETTINGS)
     turns = len(course.turns())
     assert last.turns * course.cars == turns
     assert last.megabytes * course.cars == pytest.approx((2 * turns - 2) * 4 * 9946 / 1e6)

@@ -9,14 +9,10 @@ from functools import lru_cache
 import torch
 
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
+from hetertrain_lab.baselines.turns import Settings
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.learning.race import tuning
-from hetertrain_lab.bench.learning.race.baselines import (
-    POOLED_STEPS,
-    Baseline,
-    Settings,
-    pooled_error,
-)
+from hetertrain_lab.bench.learning.race.baselines import POOLED_STEPS, points, pooled_error
 from hetertrain_lab.bench.learning.race.course import EVALUATION_SECONDS, Course, Point
 from hetertrain_lab.bench.learning.race.standings import OURS, figures
 from hetertrain_lab.bench.learning.race.task import RATES, small_images
@@ -68,7 +64,7 @@ def measure(
     else:
         settings = settings or TUNED[course.cars, course.optimizer][side]
         row["settings"] = settings._asdict()
-        curve = list(Baseline(course, side, settings).points())
+        curve = list(points(course, side, settings))
     row |= {"side": side, "pooled_error": pooled} | figures(curve, pooled)
     return row | {"cpu_seconds": round(time.process_time() - began, 1), "curve": curve}
 

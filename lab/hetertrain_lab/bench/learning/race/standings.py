@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from hetertrain_lab.baselines.turns import METHODS
 from hetertrain_lab.bench.harness import Results, Target, median, medians, missed
-from hetertrain_lab.bench.learning.race.baselines import METHODS
 from hetertrain_lab.bench.learning.race.course import Point
 from hetertrain_lab.page import BLUE, GREEN, GREY, ORANGE
 

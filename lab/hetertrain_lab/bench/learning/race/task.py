@@ -83,13 +83,25 @@ def small_images(directory: Path) -> tuple[Batch, Batch]:
         TaskError: Fashion-MNIST is not there.
     """
     images = read_images(directory, "train")
-    pixels = (nn.functional.avg_pool2d(images.pixels, 2).flatten(1) - PIXEL_MEAN) / PIXEL_DEVIATION
+    pixels = shrunk(images.pixels)
     cut = len(pixels) - len(pixels) // HELD_OUT_ONE_IN
     return (pixels[:cut], images.labels[:cut]), (pixels[cut:], images.labels[cut:])
 
 
+def shrunk(pixels: torch.Tensor) -> torch.Tensor:
+    """Turn images of shape (images, 1, 28, 28) into the perceptron's inputs."""
+    return (nn.functional.avg_pool2d(pixels, 2).flatten(1) - PIXEL_MEAN) / PIXEL_DEVIATION
+
+
 def rows_of(directory: Path, node: Node) -> torch.Tensor:
-    """Return the indices of the images that a car holds by now."""
+    """Return the indices of the images that a car holds by now. A node with the label ``pools``
+    holds all images of so many cars.
+    """
+    if "pools" in node.labels:
+        first = 1000 * int(node.labels["data_seed"])
+        return torch.cat(
+            [_draw_rows(directory, first + i) for i in range(int(node.labels["pools"]))]
+        )
     # The simulator gives nodes seeds of its own, and all sides must draw the same images.
     node = replace(node, seed=1000 * int(node.labels["data_seed"]) + int(node.labels["index"]))
     (_, labels), _ = small_images(directory)

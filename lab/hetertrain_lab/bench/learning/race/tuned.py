@@ -1,6 +1,6 @@
 """The baselines' winners in ``tuning``. ``bench month --race --tune`` searches for them again."""
 
-from hetertrain_lab.bench.learning.race.baselines import FEDADAM, FEDAVG, FEDBUFF, Settings
+from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, Settings
 
 TUNED: dict[tuple[int, str], dict[str, Settings]] = {
     (30, "adam"): {

@@ -11,13 +11,8 @@ from collections.abc import Callable, Sequence
 from functools import cache, partial
 from itertools import product
 
-from hetertrain_lab.bench.learning.race.baselines import (
-    FEDADAM,
-    FEDAVG,
-    FEDBUFF,
-    Baseline,
-    Settings,
-)
+from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, Settings
+from hetertrain_lab.bench.learning.race.baselines import points
 from hetertrain_lab.bench.learning.race.course import Course
 from hetertrain_lab.bench.learning.race.task import RATES
 
@@ -44,7 +39,7 @@ def tune(cars: int, optimizer: str) -> dict[str, Settings]:
 
 def late_error(course: Course, method: str, settings: Settings) -> float:
     """Return the mean error over the last third of a run's turns."""
-    errors = {point.turns: point.error for point in Baseline(course, method, settings).points()}
+    errors = {point.turns: point.error for point in points(course, method, settings)}
     late = max(errors) * 2 / 3
     return statistics.mean(error for turns, error in errors.items() if turns >= late)
 
