@@ -35,11 +35,12 @@ SECONDS = 60.0
 """How long the demo trains."""
 VIOLATED = 1
 """Exit code of a simulation in which a promise was broken."""
+BENCH_DAYS_MAX = 60
 _BENCH_FOLDERS = {
     "cost": "agent car codec data large tables transfer wire",
     "learning": (
-        "faults fidelity grow models month niid parts poison privacy private-fleets rivals "
-        "speedup stability strategies"
+        "faults federation fidelity grow models month niid parts poison privacy private-fleets "
+        "rivals speedup stability strategies"
     ),
     "scale": "aggregate console control edge sessions",
 }
@@ -49,6 +50,8 @@ BENCHES = {"site": "site", "speed": "speed"} | {
     for name in names.split()
 }
 """Each benchmark's module in ``hetertrain_lab.bench``, which has a function ``run``."""
+_OWN_FLAGS = dict.fromkeys(("trips", "releases", "race", "calibration"), "month")
+_OWN_FLAGS |= dict.fromkeys(("data", "days", "causes", "kept"), "federation")
 
 
 def add_demo_arguments(parser: argparse.ArgumentParser) -> None:
@@ -418,10 +421,30 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         help="month: real trips for the releases, with the columns vehicle, start_s and seconds",
     )
     parser.add_argument(
+        "--data",
+        type=Path,
+        metavar="DIR",
+        help="federation: a folder with ved_fuel.csv, train_FD001.txt, flights.csv and "
+        "street scenes",
+    )
+    parser.add_argument(
+        "--days", type=_days, metavar="N", help="federation: end the fleets after N days (14)"
+    )
+    parser.add_argument(
+        "--causes",
+        action="store_true",
+        help="federation: where the target is missed, also run fleets without each possible cause",
+    )
+    parser.add_argument(
+        "--kept", action="store_true", help="federation: show the finished runs, and make no others"
+    )
+    parser.add_argument(
         "--seeds", type=_seeds, metavar="K,L,M", help="run these seeds instead of the benchmark's"
     )
     parser.add_argument(
-        "--tune", action="store_true", help="rivals, month --race: tune the baselines again"
+        "--tune",
+        action="store_true",
+        help="federation, rivals, month --race: tune again",
     )
     parser.add_argument(
         "--race", action="store_true", help="month: run only the race of 30 to 3,000 cars"
@@ -438,7 +461,8 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         "--only",
         action="append",
         metavar="AREA[/CASE]",
-        help="speed: run only this area or case, where CASE may contain *; can be repeated",
+        help="speed: run only this area or case, where CASE may contain *; federation: only this "
+        "TASK[/CARS]; can be repeated",
     )
     # This abbreviated --output before --only made it ambiguous.
     parser.add_argument("--o", dest="output", type=Path, help=argparse.SUPPRESS)
@@ -446,6 +470,12 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         "--output", type=Path, metavar="DIR", help="output directory for plots (runs/bench/NAME)"
     )
     _add_json(parser)
+
+
+def _days(text: str) -> int:
+    if not (text.isdecimal() and 1 <= int(text) <= BENCH_DAYS_MAX):
+        raise argparse.ArgumentTypeError(f"must be a whole number from 1 to {BENCH_DAYS_MAX}")
+    return int(text)
 
 
 def run_bench(arguments: argparse.Namespace) -> int:
@@ -481,22 +511,23 @@ def _bench_options(arguments: argparse.Namespace) -> dict[str, Any]:
         raise SettingsError("only the benchmarks month, site, edge and privacy take --table")
     if given("logs") and name not in ("month", "edge", "privacy"):
         raise SettingsError("only the benchmarks month, edge and privacy take --logs")
-    for flag in ("trips", "releases", "race", "calibration"):
-        if given(flag) and name != "month":
-            raise SettingsError(f"only 'bench month' takes --{flag}")
-    if given("only") and name != "speed":
-        raise SettingsError("only 'bench speed' takes --only")
+    for flag, owner in _OWN_FLAGS.items():
+        if given(flag) and name != owner:
+            raise SettingsError(f"only 'bench {owner}' takes --{flag}")
+    if given("only") and name not in ("speed", "federation"):
+        raise SettingsError("only 'bench speed' and 'bench federation' take --only")
     if given("race") and any(map(given, ("table", "logs", "trips", "releases"))):
         raise SettingsError("--race takes none of --table, --logs, --trips and --releases")
     if given("calibration") and any(map(given, ("logs", "trips", "releases", "race"))):
         raise SettingsError("--calibration takes none of --logs, --trips, --releases and --race")
-    if given("tune") and name != "rivals" and not given("race"):
-        raise SettingsError("only 'bench rivals' and 'bench month --race' take --tune")
+    if given("tune") and name not in ("rivals", "federation") and not given("race"):
+        raise SettingsError("only the benchmarks federation, rivals and 'month --race' take --tune")
     switches = {"is_tuning": "tune", "is_race_only": "race", "is_releases_only": "releases"}
-    switches["is_calibration_only"] = "calibration"
-    paths = {flag: given(flag) for flag in ("table", "logs", "trips")}
+    switches |= {"is_calibration_only": "calibration", "is_explaining": "causes"}
+    switches["is_report_only"] = "kept"
+    values = {flag: given(flag) for flag in ("table", "logs", "trips", "data", "days")}
     cases = {"cases": tuple(given("only") or ())}
-    return paths | cases | {field: bool(given(flag)) for field, flag in switches.items()}
+    return values | cases | {field: bool(given(flag)) for field, flag in switches.items()}
 
 
 def _add_json(parser: argparse.ArgumentParser) -> None:

@@ -46,12 +46,16 @@ class Bench:
     """A folder of real signal logs, for a benchmark that takes some."""
     trips: Path | None = None
     """A table of real trips' times, for a benchmark that takes one."""
+    data: Path | None = None
+    """A folder with the real data of ``federation``."""
+    days: int | None = None
+    """How long the fleets of ``federation`` run, in place of its own days."""
     on_progress: Callable[[float], None] = lambda _share: None
     """Hears which share is done."""
     seeds: tuple[int, ...] = ()
     """The seeds that the user has asked for, in place of the benchmark's own."""
     cases: tuple[str, ...] = ()
-    """The areas and cases of ``speed`` that the user has asked for, in place of all."""
+    """The cases of ``speed`` or ``federation`` that the user has asked for, in place of all."""
     is_parallel: bool = True
     """Whether jobs run two at a time in processes of their own, or in turn in this one."""
     is_tuning: bool = False
@@ -62,6 +66,10 @@ class Bench:
     """Whether ``month`` runs nothing but its whole releases."""
     is_calibration_only: bool = False
     """Whether ``month`` measures nothing but calibration."""
+    is_explaining: bool = False
+    """Whether ``federation`` also measures the causes of its gaps."""
+    is_report_only: bool = False
+    """Whether ``federation`` shows its kept runs, and makes no others."""
 
     def choose[T](self, whole: T, quick: T) -> T:
         """Return how much of something is measured."""

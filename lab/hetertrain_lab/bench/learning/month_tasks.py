@@ -12,7 +12,7 @@ from torch import nn
 
 from hetertrain.errors import TableError
 from hetertrain.tables import read_table
-from hetertrain.task import Node, Task
+from hetertrain.task import Node
 from hetertrain_lab.built_in import BuiltInTask, arrived, num_arrived
 from hetertrain_lab.driving import (
     BATCH_EXAMPLES,
@@ -150,21 +150,6 @@ def read_rows(table: str) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     )
     owners = [[row.number(name) for name in order[:2]] for row in rows]
     return inputs, targets, torch.tensor(owners, dtype=torch.float64).reshape(-1, 2)
-
-
-def anneal(
-    task: Task, model: nn.Module, batches: Iterator[Batch], steps: int, stages: int = 1
-) -> Iterator[None]:
-    """Train with the task's optimiser and a cosine decay; yield after each of the equal stages."""
-    optimizer = task.optimizer(model)
-    decay = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
-    for _ in range(stages):
-        for _ in range(steps // stages):
-            optimizer.zero_grad()
-            torch.autograd.backward(task.loss(model, next(batches)))
-            optimizer.step()
-            decay.step()
-        yield
 
 
 def _stretch(examples: Batch, place: int, of: int) -> Batch:

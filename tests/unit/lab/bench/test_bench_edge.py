@@ -3,7 +3,7 @@
 from functools import partial
 
 from hetertrain.core.recipe import RECIPE
-from hetertrain.task import Node
+from hetertrain.task import Node, make_task
 from hetertrain_lab.bench.harness import Bench
 from hetertrain_lab.bench.scale import offline, offline_tasks
 from hetertrain_lab.bench.scale.edge import NUM_VEHICLES, _paired
@@ -21,28 +21,18 @@ def test_a_cohort_of_neighbours_holds_no_images_twice():
     assert len(shares(range(NUM_VEHICLES))) == NUM_VEHICLES // 2
 
 
-def test_pooled_training_counts_with_its_best_rate(monkeypatch):
-    def error(*factors):
-        monkeypatch.setattr(offline_tasks, "POOLED_RATE_FACTORS", factors)
-        return offline_tasks.pooled_error("charging", "", cars=12, seed=1, steps=40)
+def test_pooled_training_is_chosen_on_owners_that_it_does_not_train_on():
+    task = make_task(offline_tasks.PooledTask, {"name": "charging", "seed": 1})
+    few, many = (
+        set(task._rows(Node(id="pooled", labels={"of": n})).tolist()) for n in ("12", "999")
+    )
+    fleet = make_task(offline_tasks.OfflineTask, {"name": "charging", "seed": 1})
+    cars = (Node(id="car", labels={"index": str(index), "of": "12"}) for index in range(12))
+    validating = {row for rows in task._owners()[1] for row in rows.tolist()}
 
-    assert error(0, 10, 1e20) == error(10) < 0.5 < error(0)
-
-
-def test_pooled_training_makes_more_steps_on_more_data(monkeypatch):
-    steps = []
-
-    def anneal(_task, _model, _batches, count, _candidates):
-        steps.append(count)
-        return []
-
-    monkeypatch.setattr(offline_tasks, "POOLED_RATE_FACTORS", (1,))
-    monkeypatch.setattr(offline_tasks, "anneal", anneal)
-    for cars in (12, 600, 1200):
-        offline_tasks.pooled_error("charging", "", cars, seed=1)
-
-    assert steps[0] == offline_tasks.POOLED_STEPS_MIN < steps[1]
-    assert steps[2] // 2 == steps[1]
+    assert few == {row for car in cars for row in fleet._rows(car).tolist()}
+    assert validating
+    assert not many & validating
 
 
 def test_the_cars_row_has_the_pooled_error_beside_the_fleets(tmp_path, monkeypatch):

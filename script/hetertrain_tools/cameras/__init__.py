@@ -1,1 +1,0 @@
-"""Experiments with convolutional networks that cars train in turns."""
