@@ -15,9 +15,9 @@ fleet is then still a minority."""
 PATIENCE_REPORTS, PATIENCE_NODE_REPORTS = 64, 16
 """The missing nodes are no longer awaited after the first number of reports in a row from known
 nodes, plus the second for each node that the quorum lacks."""
-EARLY_SHARE, EARLY_NODES_MIN = 1 / 3, 16
-"""Nodes with main classes of their own learn little until the statistics are fixed, so this share
-of the fleet then suffices, with at least so many nodes. A faulty sixth is still a minority."""
+EARLY_SHARE = 1 / 3
+"""Unlike nodes learn little until BatchNorm's statistics are fixed, so this share of the fleet
+suffices for that. A faulty sixth is still a minority."""
 
 
 @dataclass(slots=True)
@@ -63,14 +63,14 @@ class Panel[T]:
         """Return how many nodes speak for a fleet of this size."""
         return min(ceil(QUORUM_SHARE * fleet_size), self.rules.fleet_nodes)
 
-    def has_early_quorum(self, fleet_size: int) -> bool:
-        """Tell whether it has enough nodes to fix statistics because of their classes."""
-        early = max(EARLY_SHARE * fleet_size, EARLY_NODES_MIN)
-        return self.num_nodes >= min(early, self.quorum(fleet_size))
+    def early_quorum(self, fleet_size: int) -> int:
+        """Return how many nodes suffice to fix the statistics of a fleet of this size."""
+        early = max(ceil(EARLY_SHARE * fleet_size), self.rules.reports_min)
+        return min(early, self.quorum(fleet_size))
 
-    def is_ready(self, fleet_size: int) -> bool:
-        """Tell whether it has a quorum, or the missing nodes seem never to report."""
-        missing = self.quorum(fleet_size) - self.num_nodes
+    def is_ready(self, quorum: int) -> bool:
+        """Tell whether it has this ``quorum``, or the missing nodes seem never to report."""
+        missing = quorum - self.num_nodes
         patience = PATIENCE_REPORTS + PATIENCE_NODE_REPORTS * missing
         return missing <= 0 or self._num_repeats >= patience
 

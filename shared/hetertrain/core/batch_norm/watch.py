@@ -195,11 +195,11 @@ class Watch:
     ) -> Decision | None:
         """Return the statistics to fix in a ``version``, or note in the status why none are."""
         panel, has_news, self._has_news = self._panel, self._has_news, False
-        is_early = self.has_unlike_classes and panel.has_early_quorum(fleet_size)
+        quorum = panel.early_quorum(fleet_size)
         if self._num_reports < self.rules.reports_min:
             self.status = Status()
-        elif not (is_early or panel.is_ready(fleet_size)):
-            counts = f"{panel.num_nodes} of the {panel.quorum(fleet_size)} vehicles"
+        elif not panel.is_ready(quorum):
+            counts = f"{panel.num_nodes} of the {quorum} vehicles"
             self.status = Status(None, f"only {counts} that are needed have measured their batches")
         elif reason := self._deferred or (has_news and self._reason(left_out)):
             if may_defer and panel.awaits_backlogs:
@@ -254,7 +254,7 @@ class Watch:
         is_confirmed = self.fit is not None and panel.num_nodes < 2 * self.fit.num_nodes
         if is_confirmed or not (has_news and panel.num_nodes >= NODES_MIN):
             return
-        if not panel.is_ready(fleet_size):
+        if not panel.is_ready(quorum := panel.quorum(fleet_size)):
             return
         for layer in self.layers:
             # A node sends no values for a layer whose statistics fit it.
@@ -263,7 +263,7 @@ class Watch:
             if doubts and (text := misfit(nodes, held, self.rules)):
                 self.fit = Fit(self._checksum(model), f"in layer {layer.name!r}, {text}")
                 return
-        confirms = panel.num_nodes >= panel.quorum(fleet_size)
+        confirms = panel.num_nodes >= quorum
         self.fit = Fit(self._checksum(model), num_nodes=panel.num_nodes if confirms else 0)
 
     def _checksum(self, model: Checkpoint) -> int:

@@ -76,7 +76,7 @@ class ClassPool:
             return
         heads, combine = self._heads(), fleet_shares if is_ready else assumed_shares
         self.has_quorum = is_ready
-        is_shown = is_ready or panel.has_early_quorum(fleet_size)
+        is_shown = is_ready or panel.num_nodes >= panel.early_quorum(fleet_size)
         self.has_unlike_nodes = is_shown and any(map(are_unlike, heads.values()))
         found = {head: encode_shares(combine(nodes)) for head, nodes in heads.items()}
         if found.keys() != self.shares.keys() or any(
@@ -95,7 +95,7 @@ class ClassPool:
         if panel.num_nodes >= quorum:
             return True
         have_repeated = len(self._repeaters) >= QUORUM_SHARE * panel.num_nodes
-        return panel.is_ready(fleet_size) and 2 * panel.num_nodes > quorum and have_repeated
+        return panel.is_ready(quorum) and 2 * panel.num_nodes > quorum and have_repeated
 
     def _heads(self) -> dict[str, Shares]:
         """Return the reports, shape ``(nodes, classes)``, on each head that most nodes have."""

@@ -223,6 +223,15 @@ def test_cars_that_never_report_delay_the_decision_but_do_not_prevent_it():
     assert cloud.hear(UNLIKE, 30)
 
 
+@pytest.mark.parametrize(("cars", "needed"), [(16, 12), (24, 12), (60, 20), (300, 64)])
+def test_a_third_of_a_large_fleet_fixes_the_statistics(cars, needed):
+    (cloud := Cloud()).expect(cars)
+    reports = (UNLIKE * 16)[:needed]
+    assert not cloud.hear(reports[:-1], 1)
+    cloud.merge(needed, reports[-1])
+    assert is_fixed(cloud.model.integers)
+
+
 def test_an_excluded_car_has_no_part_in_the_statistics():
     assert (cloud := Cloud("on")).hear([report(2), *[report(0)] * 3], left_out={"car-0"})
     assert cloud.model.vector[2::2].tolist() == [0, 1]
