@@ -150,6 +150,7 @@ class Ledger:
             self.attendance_of.pop(version, None),
         )
         terms = self.fleet.terms(partial, self.weights, cap, attendance, self.recipe)
+        self.optimizer.measures_agreement = self.fleet.ceiling > 0
         self.checkpoint = cut(
             before,
             partial,
@@ -174,6 +175,7 @@ class Ledger:
             self.policy.max_lag,
             attendance,
             self.recipe,
+            self.optimizer.agreement,
         )
         self.digest = digest
         if self.is_exact and self.checkpoint.digest() != digest:

@@ -260,6 +260,17 @@ def clip(norm: float, median_norm: float, rules: Weighing) -> float:
     return 1.0 if norm <= limit else limit / norm
 
 
+def trained_median_max(ceiling: float, before: float, agreement: float, turn_span: int) -> float:
+    """Return the most that a trained model's median norm may be, if it was ``before``.
+
+    ``agreement`` is the cosine between the median node's step and the velocity of earlier ones. It
+    is high while the model has far to go, and the median may then rise above the ``ceiling``. It
+    falls back no faster than the velocity, whose overshoot the nodes must be able to correct.
+    """
+    drift = max(agreement, 0.0)
+    return max(ceiling, before * (1 - 1 / turn_span + 2 * drift * drift))
+
+
 def staleness_discount(lag: int, exponent: float) -> float:
     """Return (1 + lag)^-exponent, as in FedAsync. The default scheme's exponent is
     ``Weighing.lag_exponent``, and those of the baselines are in ``policy.WEIGHT_PRESETS``.

@@ -104,7 +104,8 @@ def _turn_step_of_0_6(weights: Vector, delta: Vector, state: State, cut: Apart) 
     return {TURNS: np.array([count, usual, early_norm])}
 
 
-_CONTINUED = replace(RECIPE, name=RECIPE.name.replace("+turns", "", 1), old_batch_norm_turns=True)
+_OF_0_9 = replace(RECIPE, name="0.9+turns", old_ceiling=True)
+_CONTINUED = replace(_OF_0_9, name="0.9", old_batch_norm_turns=True)
 _OF_0_7 = replace(_CONTINUED, name="0.7", old_bounds=True)
 _OF_0_6 = replace(_OF_0_7, name="0.6", old_turn_step=_turn_step_of_0_6)
 _OF_0_5 = replace(_OF_0_6, name="0.5", old_push=_push_of_0_5)
@@ -112,7 +113,8 @@ _OF_0_4 = replace(
     _OF_0_6.vary(weighing={"norm_rises_at_once": False}), name="0.4", old_push=_push_of_0_4
 )
 RECIPES = {
-    recipe.name: recipe for recipe in (_OF_0_4, _OF_0_5, _OF_0_6, _OF_0_7, _CONTINUED, RECIPE)
+    recipe.name: recipe
+    for recipe in (_OF_0_4, _OF_0_5, _OF_0_6, _OF_0_7, _CONTINUED, _OF_0_9, RECIPE)
 }
 """All recipes that a release's journal can name."""
 

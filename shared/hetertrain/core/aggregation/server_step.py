@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.core.aggregation.fleet_step import Phase, fleet_step, without_momentum
+from hetertrain.core.aggregation.fleet_step import Phase, agreement, fleet_step, without_momentum
 from hetertrain.core.aggregation.momentum import Block, blocks_of, unnormalised
 from hetertrain.core.layout import Marks, Role, TensorPlace, Vector
 from hetertrain.core.recipe import RECIPE, Recipe
@@ -35,11 +35,15 @@ class ServerOptimizer:
     """The parameters as ``auto`` pushes them; None: the model is one vector."""
     has_fixed_statistics: bool = False
     """Whether the model is pushed like one without BatchNorm; each cut sets it."""
+    measures_agreement: bool = False
+    """Whether a step sets ``agreement``, which costs a pass over the model."""
+    agreement: float = 0.0
+    """The cosine of the last step's delta and the velocity before it; 0 without a velocity."""
 
     def adopt(self, config: StrategyConfig) -> None:
         """Change the strategy; the state is kept if only options change."""
         if config.name != self.config.name:
-            self.state = {}
+            self.state, self.agreement = {}, 0.0
         self.config = config
 
     def replaces_plain_step(self, phase: Phase) -> bool:
@@ -85,7 +89,7 @@ class ServerOptimizer:
         too. Buffers stand there as zeros meanwhile, so that no norm has them.
         """
         if phase is None:
-            self.state = without_momentum(self.state)
+            self.state, self.agreement = without_momentum(self.state), 0.0
             return
         buffers = np.flatnonzero(() if self.buffers is None else self.buffers)
         moved = into[buffers]
@@ -94,6 +98,7 @@ class ServerOptimizer:
         if self.blocks is None:
             self.blocks = blocks_of([TensorPlace("", before.shape, Role.PARAMETER, 0)])
         blocks = unnormalised(self.blocks) if self.has_fixed_statistics else self.blocks
+        self.agreement = agreement(delta, self.state, phase) if self.measures_agreement else 0.0
         self.state = fleet_step(into, delta, self.state, phase, blocks, recipe)
         into[buffers] = moved
 

@@ -15,6 +15,8 @@ from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Outcome
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
+from hetertrain.core.strategies import AUTO, StrategyConfig
+from hetertrain.upgrade.old_recipes import RECIPES
 from hetertrain_cloud.aggregator.journal import new_machine
 from tests.support.builders import SIZE, make_update
 
@@ -104,7 +106,36 @@ def test_a_runs_first_update_moves_a_trained_model_by_a_small_share_of_its_norm(
     assert moved_by(cloud, first) == pytest.approx(0.5, rel=1e-2)
 
 
-def test_a_trained_models_threshold_rises_slowly_and_survives_a_restart():
+def trained_cloud(**more):
+    return cloud_at(64 / SIZE**0.5, start=Start.TRAINED, strategy=StrategyConfig(AUTO), **more)
+
+
+def test_a_trained_models_threshold_follows_nodes_that_agree_even_after_a_restart():
+    cloud, again, old = trained_cloud(), trained_cloud(), trained_cloud(recipe=RECIPES["0.9+turns"])
+    train(cloud, [10.0] * 5)
+    again.restore(json.loads(json.dumps(cloud.snapshot())))
+
+    assert again.fleet == cloud.fleet
+
+    train(cloud, [10.0] * 3)
+    train(old, [10.0] * 8)
+
+    assert cloud.statistics[8].norm_median == pytest.approx(10.0, rel=0.5)
+    assert old.statistics[8].norm_median == old.fleet.ceiling < 0.2
+
+
+@pytest.mark.parametrize("healthy", [0, 2])
+def test_a_node_that_agrees_with_itself_does_not_lift_a_trained_models_threshold(healthy):
+    cloud = trained_cloud()
+    for index in range(healthy):
+        moved_by(cloud, update_of(cloud, f"n{index}", 10 * np.eye(SIZE, dtype=np.float32)[index]))
+    for _ in range(10):
+        moved_by(cloud, update_of(cloud, "faulty", 1000.0))
+
+    assert cloud.statistics[healthy + 10].norm_median == cloud.fleet.ceiling < 0.25
+
+
+def test_a_trained_models_threshold_otherwise_rises_slowly_and_survives_a_restart():
     cloud, again = cloud_at(64 / SIZE**0.5, start=Start.TRAINED), cloud_at(1.0)
     train(cloud, [10.0] * 34)
     again.restore(json.loads(json.dumps(cloud.snapshot())))
