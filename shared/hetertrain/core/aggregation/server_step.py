@@ -37,13 +37,14 @@ class ServerOptimizer:
     """Whether the model is pushed like one without BatchNorm; each cut sets it."""
     measures_agreement: bool = False
     """Whether a step sets ``agreement``, which costs a pass over the model."""
-    agreement: float = 0.0
-    """The cosine of the last step's delta and the velocity before it; 0 without a velocity."""
+    agreement: float | None = None
+    """The cosine of the last step's delta and the velocity before it; None: it was not measured, as
+    under every strategy but ``auto``."""
 
     def adopt(self, config: StrategyConfig) -> None:
         """Change the strategy; the state is kept if only options change."""
         if config.name != self.config.name:
-            self.state, self.agreement = {}, 0.0
+            self.state, self.agreement = {}, None
         self.config = config
 
     def replaces_plain_step(self, phase: Phase) -> bool:
@@ -89,7 +90,7 @@ class ServerOptimizer:
         too. Buffers stand there as zeros meanwhile, so that no norm has them.
         """
         if phase is None:
-            self.state, self.agreement = without_momentum(self.state), 0.0
+            self.state, self.agreement = without_momentum(self.state), None
             return
         buffers = np.flatnonzero(() if self.buffers is None else self.buffers)
         moved = into[buffers]
@@ -98,7 +99,7 @@ class ServerOptimizer:
         if self.blocks is None:
             self.blocks = blocks_of([TensorPlace("", before.shape, Role.PARAMETER, 0)])
         blocks = unnormalised(self.blocks) if self.has_fixed_statistics else self.blocks
-        self.agreement = agreement(delta, self.state, phase) if self.measures_agreement else 0.0
+        self.agreement = agreement(delta, self.state, phase) if self.measures_agreement else None
         self.state = fleet_step(into, delta, self.state, phase, blocks, recipe)
         into[buffers] = moved
 

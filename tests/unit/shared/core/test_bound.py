@@ -135,7 +135,16 @@ def test_a_node_that_agrees_with_itself_does_not_lift_a_trained_models_threshold
     assert cloud.statistics[healthy + 10].norm_median == cloud.fleet.ceiling < 0.25
 
 
-def test_a_trained_models_threshold_otherwise_rises_slowly_and_survives_a_restart():
+def test_a_trained_models_threshold_doubles_in_89_versions_of_noise():
+    cloud, rng = trained_cloud(), np.random.default_rng(0)
+    for index in range(89):
+        sign = np.float32(10 * (-1) ** index)
+        moved_by(cloud, update_of(cloud, f"n{index % 5}", sign * rng.random(SIZE, np.float32)))
+
+    assert 3 * cloud.statistics[89].norm_median == pytest.approx(1.0, rel=2e-2)
+
+
+def test_under_another_strategy_it_doubles_in_34_versions_and_survives_a_restart():
     cloud, again = cloud_at(64 / SIZE**0.5, start=Start.TRAINED), cloud_at(1.0)
     train(cloud, [10.0] * 34)
     again.restore(json.loads(json.dumps(cloud.snapshot())))
