@@ -106,7 +106,8 @@ class Projection:
     def __init__(self, work: Workload, learner: Learner, prices: Prices, fleet: Presence) -> None:
         self._work, self._learner, self._prices, self._fleet = work, learner, prices, fleet
         self._steps, self._steps_max = work.options.turn_steps(), work.options.turn_steps_max()
-        self._follows_loss = work.options.sync_policy().awaits_merge
+        lacks_steps = algorithm.lacks_steps(work.vehicles, False, RULES)
+        self._follows_loss = work.options.sync_policy().awaits_merge and lacks_steps
         self._update_seconds, self._budget = work.update_seconds, work.options.budget(work.size)
         self._grows = work.first_examples < work.examples
         self._examples = self._learnt = float(work.first_examples)

@@ -85,6 +85,14 @@ def has_fallen(losses: Sequence[float], rules: Schedule) -> bool:
     return first - fmean(later) >= fall
 
 
+def lacks_steps(fleet: int, is_slow: bool, rules: Schedule) -> bool:
+    """Tell whether the loss may lengthen a fleet's turns. More steps do not help a job that
+    improves slowly. Nor do they in a fleet so large that its turns overlap: longer turns overlap
+    more, and so share a larger divisor (``turn_share``).
+    """
+    return not is_slow and fleet <= rules.cohort_nodes * rules.turn_nodes
+
+
 def is_turn_over(steps: int, seconds: float, invited_steps: int, rules: Schedule) -> bool:
     """Tell whether a node has finished a turn that was to have ``invited_steps``."""
     return steps >= invited_steps or seconds >= rules.turn_seconds_max

@@ -91,6 +91,15 @@ def test_only_the_turns_of_a_fleet_that_is_apart_follow_their_loss_and_offset_cl
     assert (told.steps_max, told.follows_loss, told.offsets_classes) == expected
 
 
+@pytest.mark.parametrize(("parked", "follows"), [(600, True), (700, False)])
+def test_the_loss_does_not_lengthen_the_turns_of_a_very_large_fleet(parked, follows):
+    cell = Cell(parked=parked)
+    cell.turns.steps_max, cell.turns.follows_loss = 120, True
+    cell.say("a")
+
+    assert (cell.told["a"].steps_max, cell.told["a"].follows_loss) == (120, follows)
+
+
 def test_the_loss_lengthens_turns_only_while_the_job_improves_quickly():
     cell = Cell(parked=4)
     cell.turns.steps_max, cell.turns.follows_loss = 120, True
