@@ -6,7 +6,7 @@ Each is today's recipe with what has changed since put back.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import sqrt
 
 import numpy as np
@@ -27,8 +27,18 @@ from hetertrain.core.aggregation.momentum import (
 from hetertrain.core.aggregation.orthogonal import one_thread
 from hetertrain.core.events import UNNAMED_RECIPE, Attendance
 from hetertrain.core.layout import Vector
-from hetertrain.core.recipe import RECIPE
+from hetertrain.core.recipe import RECIPE, ServerStep
 from hetertrain.core.strategies import State
+
+
+@dataclass(frozen=True, slots=True)
+class _StepOf09(ServerStep):
+    """The orthogonal push fades out between ``stable_rank`` strong directions and twice as many."""
+
+    stable_rank: float = 4.0
+
+    def orthogonal_factor(self, rate: float, stable_rank: float) -> float:
+        return self.orthogonal_gain * rate * unit(2 - stable_rank / self.stable_rank)
 
 
 def _push_of_0_4(
@@ -58,7 +68,7 @@ def _push_of_0_5(
     large models with BatchNorm, after their start.
     """
     assert cut.steps is not None, "only the recipe of 0.4.0 has cuts without steps"
-    rules = RECIPE.server_step
+    rules = _StepOf09()
     state = {key: array for key, array in state.items() if key not in (VELOCITY, EARLY_NORM)}
     if cut.is_first_pass:
         return state
@@ -104,7 +114,7 @@ def _turn_step_of_0_6(weights: Vector, delta: Vector, state: State, cut: Apart) 
     return {TURNS: np.array([count, usual, early_norm])}
 
 
-_OF_0_9 = replace(RECIPE, name="0.9+turns", old_ceiling=True)
+_OF_0_9 = replace(RECIPE, name="0.9+turns", server_step=_StepOf09(), old_ceiling=True)
 _CONTINUED = replace(_OF_0_9, name="0.9", old_batch_norm_turns=True)
 _OF_0_7 = replace(_CONTINUED, name="0.7", old_bounds=True)
 _OF_0_6 = replace(_OF_0_7, name="0.6", old_turn_step=_turn_step_of_0_6)

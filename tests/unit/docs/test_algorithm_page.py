@@ -73,7 +73,7 @@ class Momentum:
         left, values, right = np.linalg.svd(u, full_matrices=False)
         flat = values[0] * left @ right
         youth = min(1, max(20 / self.p, n / (8 * self.k * self.p))) ** 2
-        gain = 2 * rate * youth * np.clip(2 - (norm(u) / values[0]) ** 2 / 4, 0, 1)
+        gain = 2 * rate * youth
         gain = min(gain, rho * norm(x) / (6 * norm(flat)))
         return x + 0.6 * rate * drift * u + gain * (flat - u)
 
@@ -228,8 +228,8 @@ def test_turns_follow_the_formulas(first: int, scale: float) -> None:
         d = rng.normal(0.2, 1, size=(8, 50))
         u = 15 / 16 * u + d
         left, sigma, right = np.linalg.svd(u, full_matrices=False)
-        o, rank = sigma[0] * left @ right, np.sum(u**2) / sigma[0] ** 2
-        g = min(2 * np.clip(2 - rank / 4, 0, 1), np.linalg.norm(x) / (6 * np.linalg.norm(o)))
+        o = sigma[0] * left @ right
+        g = min(2, np.linalg.norm(x) / (6 * np.linalg.norm(o)))
         expected = u / 16 + (k <= 2000) * min(320 / k, 1) / 16 * g * (o - u)
         weights = np.float32(x).ravel()
         state = push_turns(weights, np.float32(d).ravel(), state, [block], RECIPE.server_step)

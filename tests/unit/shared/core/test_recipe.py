@@ -35,7 +35,7 @@ def test_each_number_has_a_sentence(part):
 
 
 def test_a_new_number_replaces_an_old_one():
-    assert sum(len(fields(part)) for part in PARTS) <= 101
+    assert sum(len(fields(part)) for part in PARTS) <= 100
 
 
 def test_the_formulas_hide_no_number():
