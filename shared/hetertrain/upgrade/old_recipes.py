@@ -40,6 +40,10 @@ class _StepOf09(ServerStep):
     def orthogonal_factor(self, rate: float, stable_rank: float) -> float:
         return self.orthogonal_gain * rate * unit(2 - stable_rank / self.stable_rank)
 
+    @property
+    def old_vector_drift(self) -> bool:
+        return True
+
 
 def _push_of_0_4(
     weights: Vector, delta: Vector, state: State, cut: Together, _blocks: Sequence[Block]

@@ -157,8 +157,16 @@ def test_a_network_with_batch_norm_is_not_pushed_orthogonally(buffer, is_pushed)
     assert np.array_equal(*found) is not is_pushed
 
 
-@pytest.mark.parametrize(("buffer", "is_pushed"), [("running_var", False), ("mask", True)])
-def test_a_vector_follows_noise_only_without_batch_norm(buffer, is_pushed):
+@pytest.mark.parametrize(
+    ("name", "buffer", "is_pushed"),
+    [
+        (RECIPE.name, "running_var", True),
+        (RECIPE.name, "mask", True),
+        ("0.9+turns", "running_var", False),
+        ("0.9+turns", "mask", True),
+    ],
+)
+def test_a_vector_follows_noise_except_beside_batch_norm_in_old_journals(name, buffer, is_pushed):
     tensors = {"bias": np.zeros(2, np.float32), buffer: np.ones(2, np.float32)}
     layout = ParameterLayout.of(tensors, {"bias"})
     vector = layout.flatten(tensors)[0]
@@ -167,7 +175,7 @@ def test_a_vector_follows_noise_only_without_batch_norm(buffer, is_pushed):
         for each in np.eye(2, dtype=np.float32)
     ]
 
-    found = stepped(optimizer_of(layout), vector, unrelated)
+    found = stepped(optimizer_of(layout), vector, unrelated, recipe=RECIPES[name])
 
     assert np.array_equal(found, vector + sum(unrelated)) is not is_pushed
 
@@ -185,3 +193,18 @@ def test_journals_of_0_5_with_batch_norm_keep_their_bits(columns, steps, expecte
     """0.5.0's rule computed these digests. It faded the push only in large networks."""
     vector = pushed_with("running_var", columns, steps, RECIPES["0.5"])
     assert hashlib.sha256(vector.tobytes()).hexdigest()[:16] == expected
+
+
+def digest_of_many_directions(recipe):
+    """Push a matrix whose velocity has about six strong directions, and a vector."""
+    layout, rows = layout_of({"matrix": (8, 16), "bias": (8,)}), np.eye(8, 16) * (np.arange(16) < 6)
+    steady = np.concatenate([rows.ravel() / 64, np.zeros(8)])
+    moves = (steady + each for each in deltas(layout.size, 30))
+    vector = stepped(optimizer_of(layout), np.ones(layout.size, np.float32), moves, CUT, recipe)
+    return hashlib.sha256(vector.tobytes()).hexdigest()[:16]
+
+
+def test_only_old_journals_fade_the_orthogonal_push_by_the_stable_rank():
+    """0.9.0's rule computed this digest."""
+    assert digest_of_many_directions(RECIPES["0.9+turns"]) == "84b043052a33c0d3"
+    assert digest_of_many_directions(RECIPE) != "84b043052a33c0d3"
