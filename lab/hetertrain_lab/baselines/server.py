@@ -12,10 +12,9 @@ from math import sqrt
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.layout import Vector
+from hetertrain.core.layout import Marks, Vector
 
 
 class StepRule(NamedTuple):
@@ -34,7 +33,7 @@ class StepRule(NamedTuple):
 class Server:
     """Holds the global model, and the updates of the open round."""
 
-    def __init__(self, initial: Checkpoint, buffers: NDArray[np.bool_] | None = None) -> None:
+    def __init__(self, initial: Checkpoint, buffers: Marks | None = None) -> None:
         """``buffers`` marks the values that are statistics, as ``ParameterLayout.buffers`` does."""
         self.model = initial
         self.senders: list[str] = []

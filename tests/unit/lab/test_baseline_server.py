@@ -24,7 +24,7 @@ from hetertrain_lab.sim.scenario import parse_scenario
 
 TASK = f"{OfflineTask.__module__}:{OfflineTask.__name__}"
 FIRST = Checkpoint(0, np.float32([1, 1]), np.zeros(0, np.int64))
-SECOND_IS_A_STATISTIC = np.array([False, True])
+SECOND_IS_A_STATISTIC = np.uint8([0, 1])
 
 
 def scenario_of(**cars):

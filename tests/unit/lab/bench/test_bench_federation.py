@@ -87,7 +87,7 @@ def test_the_command_measures_all_sides_and_later_only_what_is_missing(command, 
     assert command("--seeds 1 --days 2") == found
     kept = command("--seeds 1,2 --days 2 --kept --only engines")
     assert kept["table"] == found["table"]
-    assert [each["missing"] for each in kept["not_measured"]] == ["day 2: 1 seeds"]
+    assert [each["missing"] for each in kept["not_measured"]] == ["day 2, 1 of 2 seeds"]
 
     monkeypatch.setattr(sides, "RECIPE", RECIPE.vary(schedule={"turn_steps": 9}))
     assert command("--seeds 1 --days 2 --kept")["table"] == []
@@ -99,7 +99,8 @@ def test_each_cause_is_a_run_of_its_own_unless_it_changes_nothing(data, tmp_path
     found = federation.measure_variants(case, TUNED, 1, records, 1)
     usual = sides.Sides(case, 1, records).fleet(1, 1)
     assert found["no_plateau"] == usual != found["random_deal"]
-    assert len(list(tmp_path.iterdir())) == 2
+    assert found["lower_rate"] != usual
+    assert len(list(tmp_path.iterdir())) == 3
 
 
 @pytest.mark.parametrize(
@@ -142,12 +143,13 @@ def test_a_row_has_medians_and_ranges_with_the_baseline_at_the_fleets_steps():
     assert row["over_pooled"] == "1.20 (1.10 to 1.50)"
     assert (failure["day"], failure["value"]) == (2, pytest.approx(1.2))
     assert cause["pooled_at_equal_steps"].startswith("2.00")
-    assert (cause["random_deal"], cause["no_plateau"]) == ("1.01 (1 of 3 seeds)", None)
-    assert [each["missing"] for each in found["not_measured"]] == ["day 3"]
+    assert (cause["random_deal"], cause["no_plateau"]) == ("1.01, 1 of 3 seeds", "not measured")
+    assert [each["missing"] for each in found["not_measured"]] == ["day 3, 3 of 3 seeds"]
 
 
 def test_a_baseline_that_is_far_from_the_fleets_steps_fills_no_cell():
-    assert standings.summarise({CASE: [made_up(1, 1, 1, 1, 1)]}, (5,))["table"] == []
+    (row,) = standings.summarise({CASE: [made_up(1, 1, 1, 1, 1)]}, (5,))["table"]
+    assert (row["baseline"], row["heter_train"]) == ("not measured", "1.000")
 
 
 def test_every_side_is_tuned_by_its_validation_error_alone(monkeypatch, tmp_path):

@@ -78,7 +78,7 @@ class FewPixelConvolution(nn.Module):
             functional.linear(pixels[:, y, x].flatten(1), self.weight[:, down, across].flatten(1))
             for (y, down), (x, across) in product(self._windows, repeat=2)
         ]
-        return torch.stack(outputs, 1).unflatten(1, (side, side)).permute(0, 3, 1, 2)
+        return torch.unflatten(torch.stack(outputs, 1), 1, (side, side)).permute(0, 3, 1, 2)
 
 
 def for_small_images(network: ResNet18) -> ResNet18:

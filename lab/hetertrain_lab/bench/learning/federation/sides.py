@@ -52,14 +52,19 @@ STEPS_TOLERANCE = 0.25
 
 
 class Variant(NamedTuple):
-    """How a fleet departs from a real job."""
+    """How a fleet departs from the table's: by its data, its plateaus, or its learning rate."""
 
     is_mixed: bool = False
     never_rests: bool = False
+    rate_factor: float = 1.0
 
 
-VARIANTS = {"random_deal": Variant(is_mixed=True), "no_plateau": Variant(never_rests=True)}
-_NO_PLATEAU = {"patience_windows": 10**6}
+VARIANTS = {
+    "random_deal": Variant(is_mixed=True),
+    "no_plateau": Variant(never_rests=True),
+    "lower_rate": Variant(rate_factor=0.3),
+}
+_NO_PLATEAU = {"patience_windows": 1e6}
 
 
 @dataclass(frozen=True)
@@ -134,7 +139,8 @@ class Sides:
         )
 
     def _simulate(self, factor: float, days: int, variant: Variant) -> Curve:
-        scenario = self.scenario(days, self._rate(factor), is_mixed=variant.is_mixed)
+        rate = self._rate(factor * variant.rate_factor)
+        scenario = self.scenario(days, rate, is_mixed=variant.is_mixed)
         recipe = RECIPE.vary(stopping=_NO_PLATEAU) if variant.never_rests else RECIPE
         curve, errors = list[Results](), {0: self._errors(self._task.initial)}
         with memory_directory() as directory:

@@ -17,6 +17,7 @@ from hetertrain_lab.bench.learning.federation.sides import VARIANTS, at_steps
 from hetertrain_lab.page import GREY, draw, markdown
 
 OVER_POOLED_MAX = 1.05
+NOT_MEASURED = "not measured"
 SIDES = ("pooled", "baseline", "heter_train")
 Measured = Mapping[Case, Sequence[Results]]
 """For each case, what ``measure`` has returned for each seed."""
@@ -28,11 +29,13 @@ def summarise(measured: Measured, days: Sequence[int]) -> Results:
     """
     results: Results = {"table": [], "causes": [], "failures": [], "not_measured": []}
     for case, runs in measured.items():
+        if not runs:
+            results["not_measured"].append(case.columns | {"missing": "its tuning"})
         last = None
         for day in days:
             seeds = [found for run in runs if (found := _figures(run, day))]
-            if len(seeds) < max(len(runs), 1):
-                missing = f"day {day}" + (f": {len(runs) - len(seeds)} seeds" if seeds else "")
+            if len(seeds) < len(runs):
+                missing = f"day {day}, {len(runs) - len(seeds)} of {len(runs)} seeds"
                 results["not_measured"].append(case.columns | {"missing": missing})
             if seeds:
                 last = case.columns | {"day": day}, seeds
@@ -49,12 +52,13 @@ def summarise(measured: Measured, days: Sequence[int]) -> Results:
 
 
 def _figures(run: Results, day: int) -> Results | None:
-    """Return one seed's figures at the end of a day, or None if a side has not got that far."""
+    """Return one seed's figures at the end of a day, or None without the fleet or pooled training.
+    The baseline's figures are None if it has not got that far.
+    """
     if len(run["fleet"]) < day or not run["pooled"]:
         return None
     fleet, pooled = run["fleet"][day - 1], run["pooled"][-1]
-    if (server := at_steps(run["server"], fleet["steps"])) is None:
-        return None
+    server = at_steps(run["server"], fleet["steps"])
     # If the fleet has made more steps, pooled training still had enough to reach its best.
     early = at_steps(run["pooled"], min(fleet["steps"], pooled["steps"]))
     others = {"heter_train": fleet, "baseline": server, "pooled_at_equal_steps": early}
@@ -67,13 +71,13 @@ def _figures(run: Results, day: int) -> Results | None:
     return {
         "seed": run["seed"],
         "pooled": pooled["error"],
-        "baseline": errors["baseline"],
+        "baseline": errors.get("baseline"),
         "heter_train": errors["heter_train"],
         "over_pooled": ratios.pop("heter_train"),
         "others_over_pooled": ratios,
         "steps": fleet["steps"],
         "turns": fleet["turns"],
-        "baseline_steps": server["steps"],
+        "baseline_steps": server and server["steps"],
         "pooled_chosen_at_steps": chosen_at,
         "plateau_day": next((p["day"] for p in run["fleet"][:day] if p["has_rested"]), None),
     }
@@ -90,17 +94,18 @@ def _causes(seeds: Sequence[Results]) -> Results:
     """Return errors over pooled training's, for the fleet and without one possible cause each."""
     row: Results = {"heter_train": _spread([each["over_pooled"] for each in seeds], 2)}
     for name in ("pooled_at_equal_steps", *VARIANTS):
-        found = [own[name] for each in seeds if name in (own := each["others_over_pooled"])]
-        fewer = f" ({len(found)} of {len(seeds)} seeds)" if len(found) < len(seeds) else ""
-        row[name] = _spread(found, 2) + fewer if found else None
+        row[name] = _spread([each["others_over_pooled"].get(name) for each in seeds], 2)
     return row
 
 
-def _spread(values: Sequence[float], digits: int) -> str:
-    middle = f"{median(values):.{digits}f}"
-    if len(values) == 1:
-        return middle
-    return f"{middle} ({min(values):.{digits}f} to {max(values):.{digits}f})"
+def _spread(by_seed: Sequence[float | None], digits: int) -> str:
+    """Write the median and the range, and say if not all seeds have a value."""
+    if not (values := [each for each in by_seed if each is not None]):
+        return NOT_MEASURED
+    text = f"{median(values):.{digits}f}"
+    if len(values) > 1:
+        text += f" ({min(values):.{digits}f} to {max(values):.{digits}f})"
+    return text + (f", {len(values)} of {len(by_seed)} seeds" if len(values) < len(by_seed) else "")
 
 
 def write_files(directory: Path, results: Results, measured: Measured) -> Results:
@@ -119,6 +124,11 @@ def write_files(directory: Path, results: Results, measured: Measured) -> Result
     return {"report": str(report), "plot": str(plot)}
 
 
+def _ratio(seeds: Sequence[Results], side: str) -> float:
+    """Return a side's median error over pooled training's, or NaN if it has none."""
+    return median(s[side] / s["pooled"] for s in seeds if s[side] is not None and s["pooled"])
+
+
 def _paint(panels: Any, measured: Measured) -> None:
     ours, theirs = panels
     tasks = list(dict.fromkeys(case.task for case in measured))
@@ -130,7 +140,7 @@ def _paint(panels: Any, measured: Measured) -> None:
         is_first = case == next(each for each in measured if each.task == case.task)
         style = {"color": f"C{tasks.index(case.task)}", "linestyle": "-" if is_first else "--"}
         for axes, side in ((ours, "heter_train"), (theirs, "baseline")):
-            ratios = [median(s[side] / (s["pooled"] or nan) for s in own) for own in found.values()]
+            ratios = [_ratio(own, side) for own in found.values()]
             axes.plot(list(found), ratios, marker=".", label=f"{case.task}, {case.cars}", **style)
     for axes, title in ((ours, "Heter-Train"), (theirs, "FedAvg or FedAdam at equal steps")):
         axes.axhspan(1, OVER_POOLED_MAX, color=GREY, alpha=0.15, linewidth=0)

@@ -204,7 +204,7 @@ def load_data(name: str, path: str) -> Data:
             return _split(*offline_tasks.read_engines(Path(path).parent))
         case "fuel":
             inputs, targets, numbers = read_rows(path)
-            trips = numbers.unique(dim=0, return_inverse=True)[1]
+            trips = torch.unique(numbers, dim=0, return_inverse=True)[1]
             return _split(inputs, targets, numbers[:, 0], trips)
         case "flights":
             return _flights(path)
