@@ -37,7 +37,7 @@ class Server:
         """``buffers`` marks the values that are statistics, as ``ParameterLayout.buffers`` does."""
         self.model = initial
         self.senders: list[str] = []
-        """Who has sent each update of the open round."""
+        """The sender of each update in the open round."""
         self._buffers = np.flatnonzero(() if buffers is None else buffers)
         self._sum, self._first, self._second = np.zeros((3, len(initial.vector)), np.float32)
         self._weight = 0.0
