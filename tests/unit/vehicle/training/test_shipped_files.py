@@ -310,11 +310,12 @@ def test_try_names_an_attribute_that_only_a_late_epoch_sets(tmp_path, capsys):
             return model
 
         def local_step(self, model, optimizer, batches, step):
-            model.offset = 3.0 * (step.total > 40)
+            # A small offset can move as many pixels to the right class as away from it.
+            model.offset = 100.0 * (step.total > 40)
             return super().local_step(model, optimizer, batches, step)
 
         def predict(self, model, x):
-            return model(x) + torch.tensor([3 - model.offset, 0, 0]).view(3, 1, 1)
+            return model(x) + torch.tensor([100 - model.offset, 0, 0]).view(3, 1, 1)
 
         inputs = Task.inputs
 
