@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, ClassVar
 
 from pydantic import Field, SecretStr
 
-from hetertrain import __version__
 from hetertrain.config import Settings
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import NodeState
@@ -36,6 +35,7 @@ from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
 from hetertrain.transport.mqtt import Endpoint
 from hetertrain.transport.single_instance import SingleInstance
+from hetertrain.version import __version__
 from hetertrain.wire import topics
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.signing import RESERVED_NAMES, Check, Sign

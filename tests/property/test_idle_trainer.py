@@ -11,9 +11,9 @@ import time
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import JobOrder, Trained
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.logging import silent_logger
 from hetertrain.task import Node
 from hetertrain.transport import mqtt

@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain.storage.inbox import Inbox
 from hetertrain.storage.store import FILE, Store
 from hetertrain_cloud.store.checkpoints import CheckpointStore

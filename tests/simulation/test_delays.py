@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.aggregation.new_version import NewVersion
 from hetertrain.core.messages import Receipt
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain_lab.bench.learning.stability_run import LEAST_SQUARES, Case, run_one

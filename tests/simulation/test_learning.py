@@ -10,10 +10,10 @@ import torch
 from torch import nn
 
 from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.events import Tick
 from hetertrain.core.messages import Outcome, Update
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.node.worker import Event, Ready, Worker
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.core.tiers import TIERS

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import unpack
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain_cloud.aggregator.private.journal import add_sum, replay_private
 from hetertrain_cloud.backup.resume import mark_job
 from hetertrain_cloud.control.training.models import order_rollback

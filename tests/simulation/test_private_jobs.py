@@ -11,7 +11,6 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import (
     Begin,
@@ -23,6 +22,7 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, WeightPolicy
 from hetertrain.core.private import Call, MaskedReport, PrivateState, ReportBundle
 from hetertrain.core.tiers import TIERS

@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.layout import WHOLE, Range, Vector
 from hetertrain.core.messages import (
@@ -27,6 +26,7 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.reasons import Code, Coded, reasons_in

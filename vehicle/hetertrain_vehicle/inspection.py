@@ -26,7 +26,6 @@ import torch
 
 from hetertrain import codec
 from hetertrain.codec.payload import Memory
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.batch_norm.layers import layers_of
 from hetertrain.core.batch_norm.reports import decode_report
 from hetertrain.core.classes.shares import decode_shares
@@ -42,6 +41,7 @@ from hetertrain.core.messages import (
     Trained,
     Update,
 )
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.moments import decode_summary, plan_summary, summary_size
 from hetertrain.core.node.class_share import ClassShare
 from hetertrain.core.node.extras import Extras

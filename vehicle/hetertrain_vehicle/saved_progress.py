@@ -23,10 +23,10 @@ import numpy as np
 
 from hetertrain.codec import Tensor
 from hetertrain.codec.planes import MODEL_VALUES_MIN
-from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.frames import Message, Payload, message
 from hetertrain.core.layout import LAYOUT_OF_RUN
 from hetertrain.core.messages import Count, Digest, Integer, Name
+from hetertrain.core.model import plain_integers
 from hetertrain.core.node.unsent_work import Progress
 from hetertrain.core.node.worker import DRAFT_VALUES_PER_SECOND, Draft, Worker
 from hetertrain.core.recipe import RECIPE, Recipe

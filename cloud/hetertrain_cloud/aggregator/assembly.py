@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.pacing.turns import Turns
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import TIERS, Tier

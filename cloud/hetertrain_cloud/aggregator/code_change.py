@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.errors import SettingsError, StoreError
 from hetertrain.storage.store import Store
 from hetertrain_cloud.evaluation.files import ModelFiles

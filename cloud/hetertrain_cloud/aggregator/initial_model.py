@@ -12,9 +12,9 @@ from typing import Any
 
 from hetertrain.arrays import HEADLINE_KEY, load_initial
 from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import Fingerprint
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Direction
 from hetertrain.errors import TaskError
 from hetertrain.ota.built_model import TORCH_KEY, recorded_start, start_warm

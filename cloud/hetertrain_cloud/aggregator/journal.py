@@ -15,15 +15,16 @@ from hetertrain.core.aggregation.bound import Start, first_statistics
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.momentum import blocks_of
+from hetertrain.core.aggregation.new_version import NewVersion
 from hetertrain.core.aggregation.statistics import FleetStatistics
-from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.aggregator import Aggregator, NewVersion
+from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.batch_norm.layers import layers_of
 from hetertrain.core.batch_norm.watch import Watch
 from hetertrain.core.events import Attendance, ConfigRecord, CutRecord, Record, SkipRecord
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Content
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.moments import plan_summary
 from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import RECIPE, Recipe

@@ -14,7 +14,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.aggregation.new_version import NewVersion
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, StoreError
 from hetertrain.storage.database import read_database, store_errors

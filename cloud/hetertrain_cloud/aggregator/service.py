@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, ClassVar, Self
 
 from pydantic import Field
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain.errors import SettingsError, StoreError
 from hetertrain.link.upstream import Link
 from hetertrain.logging import get_logger

@@ -15,9 +15,9 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
-from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.aggregation.new_version import NewVersion
 from hetertrain.core.description import ModelDescription
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.strategies import State
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger

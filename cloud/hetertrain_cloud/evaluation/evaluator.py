@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hetertrain.core.aggregation.server_step import AVERAGE_DECAY
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.layers import is_fixed
 from hetertrain.core.layout import ParameterLayout, Vector
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain.logging import get_logger
 from hetertrain.storage.spill import Spill

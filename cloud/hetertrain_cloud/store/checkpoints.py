@@ -20,8 +20,8 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.strategies import State
 from hetertrain.errors import FormatError, LayoutError, StoreError
 from hetertrain.logging import get_logger

@@ -24,7 +24,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.aggregation.new_version import NewVersion
 from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain.core.results.metrics import statistics_of, with_statistics
 from hetertrain.core.results.names import direction_of

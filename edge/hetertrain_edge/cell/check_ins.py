@@ -47,8 +47,8 @@ from hetertrain.logging import Logger
 from hetertrain.wire import topics
 from hetertrain.wire.cells import gateway_name
 from hetertrain_edge.cell.revocations import newly_locked_out, with_plugin_right
-from hetertrain_edge.cell.settings import INSTRUCTIONS_FILE as FILE
 from hetertrain_edge.cell.settings import CellSettings
+from hetertrain_edge.shard_contract import INSTRUCTIONS_FILE as FILE
 
 PAUSE_SECONDS_MIN = 0.5
 DEPOT_BURST, DEPOT_PAUSE_SECONDS = 20, 60.0

@@ -16,8 +16,9 @@ from hetertrain.identity.known_brokers import brokers_file
 from hetertrain.logging import Logger
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellPresence, gateway_name
-from hetertrain_edge.cell.gateway_process import EMPTY_FILE, GatewayProcess, Run
+from hetertrain_edge.cell.gateway_process import GatewayProcess, Run
 from hetertrain_edge.cell.settings import CellSettings
+from hetertrain_edge.shard_contract import EMPTY_FILE
 
 STARTING_SECONDS = 30.0
 IDLE_SECONDS = 60.0

@@ -13,8 +13,6 @@ from hetertrain.identity.enrolment import AUTHORITY_FILE, KEY_FILE
 from hetertrain.wire.cells import HOST_PATTERN
 from hetertrain_edge.updates.forwarding import Form
 
-INSTRUCTIONS_FILE = "instructions.json"
-
 
 class CellSettings(Settings):
     """Settings of one shard, in a data centre or in a depot."""

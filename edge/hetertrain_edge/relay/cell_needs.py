@@ -16,10 +16,10 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.cell_status import ReportWanted, in_parts
 from hetertrain.wire.events import Outgoing
-from hetertrain_edge.cell.settings import INSTRUCTIONS_FILE
 from hetertrain_edge.relay.cell_files import CellFiles
 from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_edge.relay.interface import Relay
+from hetertrain_edge.shard_contract import INSTRUCTIONS_FILE
 
 
 class Prefetching(Relay):

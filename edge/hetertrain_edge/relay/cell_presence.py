@@ -15,10 +15,10 @@ from hetertrain.wire import topics
 from hetertrain.wire.cell_status import ReportWanted
 from hetertrain.wire.cells import CellPresence
 from hetertrain.wire.events import Outgoing
-from hetertrain_edge.cell.gateway_process import CHECK_IN, DRAINING, EMPTY_FILE, OWES_NEWS
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_edge.relay.cell_report import CellReport
 from hetertrain_edge.relay.interface import Relay
+from hetertrain_edge.shard_contract import CHECK_IN, DRAINING, EMPTY_FILE, OWES_NEWS
 
 
 class Shard(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_lab.sim.fleet_task import FleetTask, Selection

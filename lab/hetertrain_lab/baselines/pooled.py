@@ -15,9 +15,9 @@ from typing import Any
 
 import torch
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import differing
 from hetertrain.core.layout import matches
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import summarise
 from hetertrain.errors import TrainError
 from hetertrain.task import COMPILED, Batch, Node

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Marks, Vector
+from hetertrain.core.model import Checkpoint
 
 
 class StepRule(NamedTuple):

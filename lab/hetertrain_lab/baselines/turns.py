@@ -16,8 +16,8 @@ from typing import NamedTuple
 import numpy as np
 
 from hetertrain.core import algorithm
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Vector
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.recipe import RECIPE
 from hetertrain.errors import SettingsError, TrainError
 from hetertrain.task import Node

@@ -22,8 +22,8 @@ from typing import Any
 import torch
 from rich.console import Console
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import matches
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Result, summarise
 from hetertrain.errors import TrainError
 from hetertrain.task import Node, read_tensors, write_tensors

@@ -11,7 +11,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Summary
 from hetertrain.privacy.reports import WORD
 from hetertrain.text import many

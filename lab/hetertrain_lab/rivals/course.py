@@ -9,7 +9,7 @@ from math import floor, inf
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_lab.baselines.server import Server
 from hetertrain_lab.fashion import DEBIAN_DIRECTORY, deal, read_images

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain_lab.rivals.course import Course, Finish, Referee, Setting
 from hetertrain_lab.rivals.learner import Learner, tensors
 from hetertrain_lab.sim.processes import VehicleProcess

@@ -12,7 +12,7 @@ from functools import cache
 from math import inf
 from pathlib import Path
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.private import PRIVATE
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Headline

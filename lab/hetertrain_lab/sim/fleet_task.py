@@ -14,9 +14,9 @@ from typing import Any
 from torch import nn
 
 from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import differing
 from hetertrain.core.layout import matches
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import (
     Headline,
     Result,

@@ -21,12 +21,13 @@ from hetertrain.core.aggregation.momentum import Block
 from hetertrain.core.aggregation.relay import read_partial
 from hetertrain.core.aggregation.server_step import ServerOptimizer
 from hetertrain.core.aggregation.statistics import FleetStatistics
-from hetertrain.core.aggregation.update import Checkpoint, Partial, cut
+from hetertrain.core.aggregation.update import Partial, cut
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.batch_norm.layers import Decision, Layer
 from hetertrain.core.events import Attendance
 from hetertrain.core.layout import VARIANCE, Marks
 from hetertrain.core.messages import PartialSums, Update
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.strategies import FEDAVG, StrategyConfig

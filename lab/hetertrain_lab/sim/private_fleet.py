@@ -12,8 +12,8 @@ from time import process_time
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Vector
+from hetertrain.core.model import Checkpoint
 from hetertrain.errors import TrainError
 from hetertrain.key_holder.holder import KeyHolder, Limits
 from hetertrain.key_holder.interface import open_batch

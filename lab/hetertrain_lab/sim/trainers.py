@@ -15,10 +15,10 @@ import torch
 
 from hetertrain.codec.payload import Memory
 from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import WHOLE, Array, Integers, ParameterLayout, Range, Vector
 from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain.errors import SettingsError

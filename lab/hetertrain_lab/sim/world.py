@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.core.aggregation.momentum import blocks_of
-from hetertrain.core.aggregation.update import Checkpoint, Model
-from hetertrain.core.aggregator import Aggregator, NewVersion
+from hetertrain.core.aggregation.new_version import NewVersion
+from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.batch_norm.layers import layers_of
 from hetertrain.core.frames import unpack, unpack_as
 from hetertrain.core.messages import Outcome, Update, Verdict
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.pacing.roster import is_parked
 from hetertrain.core.policy import JobConfig
 from hetertrain.core.recipe import RECIPE, Recipe

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from hetertrain.cli.progress import working
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.errors import HetertrainError
 from hetertrain.ota.calibration import Calibration
 from hetertrain.ota.class_calibration import ClassCalibration

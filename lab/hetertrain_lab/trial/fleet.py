@@ -9,9 +9,9 @@ from math import floor, inf
 from time import process_time
 
 from hetertrain.cli.progress import track
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.watch import Status
 from hetertrain.core.messages import NodeState
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.collapse import collapse_warnings
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.core.results.evaluation import Result as NodeResult

@@ -9,7 +9,7 @@ import numpy as np
 from safetensors.numpy import save
 from torch import nn
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.storage.outputs import check_entries, replacing
 from hetertrain.task import FROZEN_KEY, PARAMETERS_KEY, build_model, write_tensors
 from hetertrain.task.names import names_metadata

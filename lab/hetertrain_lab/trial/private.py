@@ -16,7 +16,7 @@ import numpy as np
 from pydantic import ValidationError
 
 from hetertrain.cli.progress import track
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import (
     Headline,
     Result,

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hetertrain.acceptance import Finding, suspicion
 from hetertrain.cli.progress import working
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.export.processor import on_processor
 from hetertrain.export.verification import Verification
 from hetertrain.ota.task_process import judge_export

@@ -11,12 +11,11 @@ from dataclasses import replace
 
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.aggregation.relay import plain_integers
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.reports import NO_NEWS
 from hetertrain.core.batch_norm.watch import Status
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import TrainCommand, Trained, Update
+from hetertrain.core.model import Checkpoint, plain_integers
 from hetertrain.core.node.large_values import LargeValues
 from hetertrain.core.node.local_model import LocalModel
 from hetertrain.core.recipe import RECIPE

@@ -15,7 +15,7 @@ from statistics import fmean
 from time import process_time
 
 from hetertrain.cli.progress import track
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import summarise
 from hetertrain.errors import TaskError
 from hetertrain_cloud.evaluation.evaluator import Average

@@ -390,3 +390,8 @@ def _read_header(code: memoryview, size: int) -> tuple[Form, float, float]:
     elif not (0 <= step < LARGEST and abs(shift) <= step):
         raise PayloadError(f"a step of {step}, shifted by {shift}, is none")
     return Form(form), step, shift
+
+
+def array(size: int) -> Memory:
+    """Return memory of this process, all zeros."""
+    return np.zeros(size, np.float32)

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import NodeGone
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import Content, Flushed, NodeState, Receipt, Sync, Verdict
+from hetertrain.core.model import Model
 from hetertrain.errors import TransportError
 from hetertrain.link.upstream import Channel
 from hetertrain.logging import Logger

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.messages import ModelContent
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.storage.vector_file import VectorFile, pause_seconds

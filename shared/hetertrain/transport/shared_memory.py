@@ -15,9 +15,8 @@ from io import FileIO
 
 import numpy as np
 
-from hetertrain.codec.payload import Memory
+from hetertrain.codec.payload import Memory, array
 from hetertrain.core.layout import Vector
-from hetertrain.core.node.local_model import array
 from hetertrain.errors import FrameError
 
 ITEM_BYTES = np.dtype(np.float32).itemsize

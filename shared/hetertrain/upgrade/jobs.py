@@ -14,9 +14,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain.core.aggregator import Aggregator, NewVersion
+from hetertrain.core.aggregation.new_version import NewVersion
+from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain.errors import FrameError
 from hetertrain.logging import get_logger
 from hetertrain.storage.database import PAGE_BYTES

@@ -14,10 +14,12 @@ import numpy as np
 
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.new_version import NewVersion
 from hetertrain.core.aggregation.partial_gate import believable
-from hetertrain.core.aggregation.update import Checkpoint, Contribution, Group, Partial
-from hetertrain.core.aggregator import Aggregator, NewVersion
+from hetertrain.core.aggregation.update import Contribution, Group, Partial
+from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.events import UNNAMED_RECIPE, CutRecord
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.policy import Statistics
 from hetertrain.errors import FrameError
 from hetertrain.upgrade import old_frames

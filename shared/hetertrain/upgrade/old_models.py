@@ -6,8 +6,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Array, ParameterLayout, Role, TensorPlace
+from hetertrain.core.model import Checkpoint
 
 
 def old_layout(layout: ParameterLayout) -> ParameterLayout:

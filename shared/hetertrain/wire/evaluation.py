@@ -30,11 +30,10 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field
 
-from hetertrain.codec.payload import Memory
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.codec.payload import Memory, array
 from hetertrain.core.frames import SPARSE, Message, message
 from hetertrain.core.messages import Certificate, Count, EncodedStatistics, Name, Signature
-from hetertrain.core.node.local_model import array
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.metrics import statistics_of, with_statistics
 from hetertrain.core.results.pooling import Kind, Statistic

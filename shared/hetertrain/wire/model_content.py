@@ -7,11 +7,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.core.aggregation.relay import plain_integers
-from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import pack_head
 from hetertrain.core.layout import Integers, Vector
 from hetertrain.core.messages import ModelContent
+from hetertrain.core.model import Model, plain_integers
 from hetertrain.core.private import PRIVATE, PrivateModel
 from hetertrain.errors import FrameError
 from hetertrain.wire.topics import CLOUD_CELL

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from hetertrain.codec.payload import array
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.node.local_model import array
 from hetertrain.task.redaction import WITHHELD
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain_cloud.store.history import JobHistory

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Result, summarise
 from hetertrain.core.results.metrics import check_metrics
 from hetertrain.metrics import Metric

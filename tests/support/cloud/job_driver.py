@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.logging import Logger, silent_logger

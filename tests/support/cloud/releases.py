@@ -14,7 +14,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from hetertrain.cli import main
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.ota.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
 from hetertrain_cloud.control.upkeep import release_files

@@ -7,7 +7,6 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain.core.aggregation.moment_pool import MomentPool
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.layers import Layer
 from hetertrain.core.batch_norm.reports import Batches, encode_report
 from hetertrain.core.batch_norm.watch import Watch
@@ -16,6 +15,7 @@ from hetertrain.core.classes.shares import decode_shares, encode_shares
 from hetertrain.core.events import NodeGone, Tick
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import GATEWAY_ROLE, NO_UPDATE, Mode, Need, News, NodeState
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.moments import Factors, decode_summary, encode_summary
 from hetertrain.core.pacing.budget import Budget
 from hetertrain.core.pacing.period import TIMINGS, Period

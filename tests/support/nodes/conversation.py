@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Content, NodeState, Update
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
 from hetertrain.core.tiers import TIERS
 from hetertrain.wire import topics

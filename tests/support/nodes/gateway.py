@@ -7,9 +7,9 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Begin, Chunk, Verdict
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
 from hetertrain.core.tiers import TIERS
 from hetertrain.logging import silent_logger

@@ -7,12 +7,12 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain.codec.payload import Memory
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import (
     NodeState,
     TrainCommand,
 )
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.tiers import TIERS
 from hetertrain.logging import silent_logger

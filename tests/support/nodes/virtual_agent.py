@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment, Begin, Chunk, Outcome, Trained, Verdict, WantedJob
+from hetertrain.core.model import Checkpoint, Model, model_digest
 from hetertrain.core.policy import JobConfig, SyncPolicy, WeightPolicy
 from hetertrain.core.private import INTERRUPTED, PRIVATE, PRIVATE_NEED, Call, PrivateState
 from hetertrain.host import Host

@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Chunk, Content, NodeState, Verdict
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
 from hetertrain.core.tiers import TIERS
 from hetertrain.transport import mqtt

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Trained
+from hetertrain.core.model import Checkpoint
 from hetertrain.transport import mqtt
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.privacy_options import DEFAULTS, PrivacyOptions

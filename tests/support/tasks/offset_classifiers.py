@@ -6,9 +6,9 @@ from torch import nn
 from torch.nn import functional
 
 from hetertrain import Node, Task
-from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.classes.shares import decode_shares, encode_shares
 from hetertrain.core.messages import TrainCommand
+from hetertrain.core.model import plain_integers
 from hetertrain_vehicle.training.orders import train_order
 from hetertrain_vehicle.training.trainer import Trainer
 

@@ -16,11 +16,11 @@ from hetertrain import codec
 from hetertrain.arrays import layout_of_arrays
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.momentum import TURNS, Block, Together, push, push_turns
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.classes.pool import ClassPool, are_unlike, fleet_shares
 from hetertrain.core.classes.shares import decode_shares, encode_shares
 from hetertrain.core.events import Tick
 from hetertrain.core.messages import TrainCommand
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.node.local_model import LocalModel
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
 from hetertrain.core.recipe import RECIPE

@@ -25,12 +25,12 @@ from hetertrain.codec.payload import head, whole
 from hetertrain.codec.planes import Replica, Source
 from hetertrain.core import frames, messages, moments
 from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregation.update import Checkpoint, model_digest
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.classes.shares import decode_shares, encode_shares
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import SyncOrdered
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint, model_digest
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import FrameError, PayloadError

@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import ConfigRecord, CutRecord, Record
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
 from hetertrain.errors import FrameError
 from hetertrain.storage.notes import seal, unseal

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.errors import SettingsError
 from hetertrain_lab.baselines.server import Server, StepRule
 from hetertrain_lab.baselines.turns import (

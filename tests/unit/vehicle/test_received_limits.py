@@ -13,10 +13,10 @@ import httpx2
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment, Begin, Invitation, ModelContent, NodeState
+from hetertrain.core.model import Checkpoint, Model, model_digest
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain.core.private import PRIVATE
 from hetertrain.errors import ControlError, CredentialError, FrameError, LayoutError

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import Outcome, Update, Verdict
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.logging import silent_logger
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE as STORE

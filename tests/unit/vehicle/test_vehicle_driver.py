@@ -14,7 +14,6 @@ import pytest
 from safetensors.numpy import save_file
 
 from hetertrain import codec, read_table, read_trips
-from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import pack, unpack, unpack_as
 from hetertrain.core.messages import (
@@ -26,6 +25,7 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.model import Checkpoint, Model, model_digest
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.private import PrivateState
 from hetertrain.core.recipe import RECIPE

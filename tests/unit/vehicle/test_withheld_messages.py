@@ -16,8 +16,8 @@ from structlog.testing import CapturingLogger
 from torch.utils.data import DataLoader, Dataset
 
 from hetertrain import Node, Task, read_trips
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.description import ModelDescription
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.errors import LayoutError, NoDataError, TaskError, TrainError
 from hetertrain.task.redaction import WITHHELD, redacted_message
 from hetertrain.transport.pipe import TrainerReady, TrainFailed

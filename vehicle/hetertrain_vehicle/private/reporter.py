@@ -17,7 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from hetertrain.core.aggregation.update import Model
+from hetertrain.core.model import Model
 from hetertrain.core.private import STEPS_MAX, Call
 from hetertrain.errors import PrivacyError
 from hetertrain.privacy.learning import step_bound

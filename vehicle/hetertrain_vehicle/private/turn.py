@@ -10,10 +10,9 @@ from math import inf
 
 import numpy as np
 
-from hetertrain.codec.payload import Memory
-from hetertrain.core.aggregation.relay import plain_integers
+from hetertrain.codec.payload import Memory, array
 from hetertrain.core.layout import Vector
-from hetertrain.core.node.local_model import array
+from hetertrain.core.model import plain_integers
 from hetertrain.core.node.trainer_slot import Activity, Presence, TrainerSlot
 from hetertrain.core.private import TURN_SECONDS_MAX, PrivateCommand, turn_seconds
 from hetertrain.logging import Logger

@@ -9,9 +9,9 @@ from functools import partial
 
 import numpy as np
 
-from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain.core.model import plain_integers
 from hetertrain_vehicle.training.batch_norm.holding import holding
 from hetertrain_vehicle.training.repeating import repeating
 from hetertrain_vehicle.training.trainer import Trainer

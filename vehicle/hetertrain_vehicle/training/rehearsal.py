@@ -23,10 +23,10 @@ import torch
 
 from hetertrain import codec, skipped
 from hetertrain.acceptance import Finding, suspicion
-from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.description import differing
 from hetertrain.core.layout import Integers, Vector
 from hetertrain.core.messages import TrainCommand
+from hetertrain.core.model import plain_integers
 from hetertrain.core.results.evaluation import Result, check_direction, headline_name
 from hetertrain.errors import TaskError
 from hetertrain.export.check import InputsError

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import torch
 
-from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.frames import Message, pack
 from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain.core.model import plain_integers
 from hetertrain.errors import NoDataError, TaskError
 from hetertrain.logs import cache_files
 from hetertrain.ota.rehearsal import Stage

@@ -18,14 +18,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.core.aggregation.gate import accept, quarantine
-from hetertrain.core.aggregation.update import Checkpoint, Contribution
-from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.aggregation.new_version import NewVersion
+from hetertrain.core.aggregation.update import Contribution
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import Waiting
 from hetertrain.core.exclusions import LEFT_OUT, Exclusions
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, Content, NodeState, Outcome, Reason, Verdict
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.pacing.selection import Selection
 from hetertrain.core.private import Call, MaskedReport, PrivateState, ReportBundle
 from hetertrain.errors import FrameError, PrivacyError, SettingsError

@@ -16,10 +16,10 @@ from typing import Any
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import Message, Payload, message, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Count, Name
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.private import MaskedReport
 from hetertrain.errors import FrameError, StoreError
 from hetertrain.privacy.learning import PrivateStep

@@ -7,8 +7,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import JobConfig, SyncPolicy, WeightPolicy
 from hetertrain.core.private import PRIVATE
 from hetertrain.errors import SettingsError

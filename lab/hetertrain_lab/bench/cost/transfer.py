@@ -14,8 +14,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.messages import NodeState
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import HetertrainError

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.errors import SettingsError
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
 from hetertrain_lab.baselines.pooled import final_pooled_metrics

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.aggregation.new_version import NewVersion
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.errors import TrainError
 from hetertrain.task import Node

@@ -11,7 +11,7 @@ import torch
 from pydantic import BaseModel, ConfigDict, Field, PositiveInt, model_validator
 from torch import nn
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain.task import Node
 from hetertrain_cloud.forecast.schedule import DAYS_MAX, MONTH_DAYS

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import count
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.task import Node
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.evaluation.evaluator import Average

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Trip

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain_lab.bench.pretrained.workload import VEHICLES, Point, Run, Workload, first_at
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.errors import TrainError
 from hetertrain.wire.topics import CLOUD_CELL

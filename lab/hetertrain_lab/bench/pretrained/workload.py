@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.task import find_task, make_task
 from hetertrain_lab.bench.pretrained.resnet import NUM_VEHICLES
 from hetertrain_lab.sim.fleet_task import FleetTask

@@ -22,9 +22,9 @@ import numpy as np
 
 import hetertrain
 from hetertrain import codec
-from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Begin, Missing, NodeState, Update, Verdict
+from hetertrain.core.model import Model
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import HetertrainError
 from hetertrain.identity.security import Signer

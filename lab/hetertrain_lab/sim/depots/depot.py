@@ -14,9 +14,8 @@ from hetertrain.identity.check_in import CellJob, Instructions
 from hetertrain.wire import topics
 from hetertrain.wire.cell_status import HeldAssignments
 from hetertrain.wire.events import Outgoing
-from hetertrain_edge.cell.gateway_process import CHECK_IN
-from hetertrain_edge.cell.settings import INSTRUCTIONS_FILE
 from hetertrain_edge.relay.cell_presence import Shard
+from hetertrain_edge.shard_contract import CHECK_IN, INSTRUCTIONS_FILE
 from hetertrain_lab.sim.processes import JOB, GatewayProcess, between
 from hetertrain_lab.sim.releases.checks import require
 from hetertrain_lab.sim.releases.cloud import JOB as RELEASED_JOB

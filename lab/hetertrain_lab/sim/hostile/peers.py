@@ -21,10 +21,10 @@ import numpy as np
 import zstandard
 
 from hetertrain import codec
-from hetertrain.core.aggregation.update import model_digest
 from hetertrain.core.frames import PAYLOAD, Message, pack, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Begin, Content, ModelContent, NodeState
+from hetertrain.core.model import model_digest
 from hetertrain.core.private import PRIVATE, PRIVATE_NEED, Call
 from hetertrain.errors import FrameError
 from hetertrain.ota.packages import digest_of, name_publishers, public_bytes, publish, sign_release

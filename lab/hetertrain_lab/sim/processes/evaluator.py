@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_lab.sim.world import World
 

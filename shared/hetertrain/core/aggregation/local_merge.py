@@ -17,11 +17,12 @@ from hetertrain.core.aggregation.fleet_step import Apart
 from hetertrain.core.aggregation.momentum import TURNS, blocks_of
 from hetertrain.core.aggregation.server_step import AVERAGE_DECAY, ServerOptimizer
 from hetertrain.core.aggregation.statistics import FleetStatistics
-from hetertrain.core.aggregation.update import Contribution, Mass, Model, Partial, cut
+from hetertrain.core.aggregation.update import Contribution, Mass, Partial, cut
 from hetertrain.core.batch_norm.layers import layers_of
 from hetertrain.core.events import Attendance
 from hetertrain.core.layout import VARIANCE, ParameterLayout, Vector
 from hetertrain.core.messages import Update
+from hetertrain.core.model import Model
 from hetertrain.core.policy import Statistics
 from hetertrain.core.queue import LocalStep
 from hetertrain.core.recipe import RECIPE, Recipe

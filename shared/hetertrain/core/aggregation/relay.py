@@ -21,8 +21,9 @@ from hetertrain.core.aggregation.update import (
     slots_for,
 )
 from hetertrain.core.frames import unpack, unpack_as
-from hetertrain.core.layout import WHOLE, Integers, Range
+from hetertrain.core.layout import WHOLE, Range
 from hetertrain.core.messages import Bundle, PartialSums, Update
+from hetertrain.core.model import plain_integers
 from hetertrain.core.policy import VALUE_LIMIT_MAX, Statistics
 from hetertrain.errors import FrameError, PayloadError
 
@@ -194,8 +195,3 @@ def contributors(frame: bytes) -> tuple[tuple[str, int], ...]:
             return tuple((update.node, update.seq) for update in read_bundle(found))
         case _:
             raise FrameError("content", f"{type(found).__name__} has no updates")
-
-
-def plain_integers(integers: Integers | None) -> tuple[int, ...]:
-    """Return integer buffers as a message has them."""
-    return () if integers is None else tuple(integers.tolist())

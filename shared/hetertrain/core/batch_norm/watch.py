@@ -12,7 +12,6 @@ from math import inf
 from typing import Literal
 from zlib import crc32
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.evidence import (
     NODES_MIN,
     Sample,
@@ -29,6 +28,7 @@ from hetertrain.core.batch_norm.reports import (
     decode_report,
     mean_ratio,
 )
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.recipe import RECIPE, BatchNorm
 
 Mode = Literal["auto", "on", "off"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from hetertrain.core.aggregation.update import Model
 from hetertrain.core.messages import FleetClasses
+from hetertrain.core.model import Model
 
 
 @dataclass(slots=True)

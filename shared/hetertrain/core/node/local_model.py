@@ -21,14 +21,9 @@ from math import inf, sqrt
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.codec.payload import RUN_VALUES, Memory
+from hetertrain.codec.payload import RUN_VALUES, Memory, array
 from hetertrain.core.layout import WHOLE, Range, Vector
 from hetertrain.core.node.large_values import Clamp
-
-
-def array(size: int) -> Memory:
-    """Return memory of this process, all zeros."""
-    return np.zeros(size, np.float32)
 
 
 class LocalModel:

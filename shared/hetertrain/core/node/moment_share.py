@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hetertrain.core.aggregation.update import Model
 from hetertrain.core.messages import FleetClasses, FleetMoments
+from hetertrain.core.model import Model
 from hetertrain.core.moments import AGE_VERSIONS
 
 BYTES_SHARE = 0.05

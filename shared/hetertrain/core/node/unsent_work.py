@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.core.aggregation.update import Model
 from hetertrain.core.batch_norm.layers import merge_integers
 from hetertrain.core.layout import Integers, Range, Vector
 from hetertrain.core.messages import Trained, Update
+from hetertrain.core.model import Model
 from hetertrain.core.node.local_model import LocalModel
 from hetertrain.core.policy import WeightPolicy
 from hetertrain.core.recipe import RECIPE, Sending

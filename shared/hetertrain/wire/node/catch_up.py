@@ -14,8 +14,8 @@ import numpy as np
 
 from hetertrain.codec.payload import FLOAT_BYTES, Memory, is_finite
 from hetertrain.codec.planes import FLOATS
-from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.messages import ModelContent
+from hetertrain.core.model import Checkpoint, Model, model_digest
 from hetertrain.errors import FrameError
 from hetertrain.wire.node.reassembly import MODEL_BYTES_MAX
 from hetertrain.wire.planes import Fetch, Planes, replica_of

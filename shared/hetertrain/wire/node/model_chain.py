@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.messages import ModelContent
+from hetertrain.core.model import Checkpoint, Model, model_digest
 from hetertrain.errors import FrameError
 from hetertrain.wire.model_content import read_model
 from hetertrain.wire.node.catch_up import CatchUp

@@ -12,8 +12,8 @@ from types import FunctionType, ModuleType
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.new_version import NewVersion
 from hetertrain.core.aggregation.update import Contribution
-from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.frames import pack
 from hetertrain.identity import security
 from hetertrain.transport import mqtt

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.core.results.evaluation import Result
 from hetertrain.errors import SettingsError

@@ -11,8 +11,8 @@ from queue import SimpleQueue
 
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import pack
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError
 from hetertrain.logging import configure, get_logger

@@ -10,8 +10,9 @@ from hetertrain import codec
 from hetertrain.codec.payload import SCALED_VERSION
 from hetertrain.core.aggregation.fleet_step import Apart
 from hetertrain.core.aggregation.server_step import ServerOptimizer
-from hetertrain.core.aggregation.update import Checkpoint, Partial, cut
+from hetertrain.core.aggregation.update import Partial, cut
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain.core.strategies import AUTO, StrategyConfig
 from hetertrain.logging import silent_logger

@@ -13,9 +13,9 @@ import pytest
 
 from hetertrain import codec
 from hetertrain.codec import payload
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import HEAD, pack, unpack
 from hetertrain.core.messages import Chunk, Outcome
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.errors import StoreError
 from hetertrain.storage.inbox import LARGE_BYTES, Inbox
 from hetertrain.storage.store import Store

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 from safetensors.numpy import save_file
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
 from hetertrain.transport import mqtt
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings

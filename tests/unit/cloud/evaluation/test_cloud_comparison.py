@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.core.results.evaluation import Result
 from hetertrain.logging import silent_logger

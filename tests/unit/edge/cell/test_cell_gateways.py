@@ -14,10 +14,11 @@ from hetertrain.identity.check_in import CellJob, GatewayFigures, Instructions
 from hetertrain.logging import silent_logger
 from hetertrain.transport import mqtt
 from hetertrain.wire.cells import CellPresence
-from hetertrain_edge.cell.gateway_process import EMPTY_FILE, OWES_NEWS, GatewayProcess
+from hetertrain_edge.cell.gateway_process import GatewayProcess
 from hetertrain_edge.cell.gateways import IDLE_SECONDS, STARTING_SECONDS, Gateways
 from hetertrain_edge.cell.settings import CellSettings
 from hetertrain_edge.relay.cell_orders import CellOrders
+from hetertrain_edge.shard_contract import EMPTY_FILE, OWES_NEWS
 
 
 class Cell:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
-from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, Statistics
 from hetertrain.core.tiers import TIERS
 from hetertrain.wire.node.uplink import Uplink

@@ -7,13 +7,14 @@ import pytest
 
 from hetertrain import codec
 from hetertrain.core.aggregation.local_merge import LocalMerge
-from hetertrain.core.aggregation.update import Checkpoint, Model, Partial, cut
+from hetertrain.core.aggregation.update import Partial, cut
 from hetertrain.core.batch_norm.layers import FIXED, is_fixed, layers_of, settle
 from hetertrain.core.batch_norm.reports import NO_NEWS, Batches, decode_report, encode_report
 from hetertrain.core.batch_norm.watch import Watch
 from hetertrain.core.events import CutRecord
 from hetertrain.core.layout import VARIANCE, ParameterLayout
 from hetertrain.core.messages import Update
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import Statistics, WeightPolicy
 from hetertrain.core.queue import LocalStep
 from hetertrain_cloud.aggregator.journal import read_record, write_record

@@ -10,10 +10,11 @@ from hetertrain import codec
 from hetertrain.core.aggregation.bound import Start
 from hetertrain.core.aggregation.norm_budget import NormBudget
 from hetertrain.core.aggregation.relay import bundle_of, sums_of
-from hetertrain.core.aggregation.update import Checkpoint, Partial
+from hetertrain.core.aggregation.update import Partial
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Outcome
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain.core.strategies import AUTO, StrategyConfig
 from hetertrain.upgrade.old_recipes import RECIPES

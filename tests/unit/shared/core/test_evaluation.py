@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import pack
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import (
     Headline,
     Result,

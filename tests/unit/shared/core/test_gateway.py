@@ -9,11 +9,12 @@ import pytest
 
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.relay import sums_of
-from hetertrain.core.aggregation.update import Contribution, Group, Model, Partial
+from hetertrain.core.aggregation.update import Contribution, Group, Partial
 from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import CELL_SHARE, REFUSED_SECONDS, Batch, BatchPolicy, Gateway
 from hetertrain.core.messages import QUARANTINED_MAX, Flushed, Outcome, Pull, Sync, Update, Verdict
+from hetertrain.core.model import Model
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.queue import BATCH_UPDATES_MAX
 from tests.support.builders import (

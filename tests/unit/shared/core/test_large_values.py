@@ -8,11 +8,12 @@ import pytest
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.relay import bundle_of, sums_of
-from hetertrain.core.aggregation.update import Checkpoint, Partial
+from hetertrain.core.aggregation.update import Partial
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import Gateway
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Outcome, Reason, Verdict
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.policy import SYNC_PRESETS, VALUE_LIMIT_MAX, Statistics, WeightPolicy
 from hetertrain.core.queue import Queued

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from hetertrain.core import algorithm
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.events import Attendance, ConfigRecord, CutRecord
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.core.recipe import RECIPE
 from hetertrain.errors import FormatError

@@ -7,9 +7,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import Tick
 from hetertrain.core.messages import NO_UPDATE, Outcome, Receipt, Sync, Verdict
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.node.unmerged import UPDATES_MAX
 from hetertrain.core.node.worker import Ready, Worker
 from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy

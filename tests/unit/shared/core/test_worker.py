@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import Tick
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import Outcome, Pull, Reason, Receipt, Sync, Trained, Verdict
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.node.states import State
 from hetertrain.core.node.turn import Invited
 from hetertrain.core.node.unsent_work import Progress

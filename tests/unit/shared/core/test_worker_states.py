@@ -10,9 +10,9 @@ from itertools import product
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import Tick
 from hetertrain.core.messages import Outcome, Pull, Reason, Sync, Verdict
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.node import worker as worker_module
 from hetertrain.core.node.states import TRANSITIONS, Cause, Duty, State, after
 from hetertrain.core.node.trainer_slot import Activity, Presence, TrainerSlot

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from hetertrain.core.aggregation.gate import Seen
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import NodeGone
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import CELL_NODES_MAX, Begin, Flushed, Missing, NodeState
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.errors import FrameError, SettingsError
 from hetertrain.service import first_number, first_state
 from hetertrain.wire import topics

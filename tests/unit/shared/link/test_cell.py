@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from hetertrain.core.aggregation.relay import bundle_of
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Begin, Chunk, Sync, Verdict
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.node.worker import Event
 from hetertrain.link.cell import Cell
 from hetertrain.logging import Logger, configure, get_logger, silent_logger

@@ -7,8 +7,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.messages import STANDBY, Invitation, Mode, Need
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.pacing.turns import Turns
 from hetertrain.core.policy import RETURNS_PER_SECOND
 from hetertrain.core.recipe import RECIPE

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
 from hetertrain.logging import silent_logger
 from hetertrain.storage.model_cache import ModelCache

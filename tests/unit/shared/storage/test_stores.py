@@ -17,10 +17,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import unpack_as
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Update
+from hetertrain.core.model import Checkpoint
 from hetertrain.errors import LayoutError, StoreError
 from hetertrain.storage.database import own_directory, read_database
 from hetertrain.storage.inbox import Inbox, forget_before, records_since

@@ -18,10 +18,10 @@ from torch import nn
 
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.layout import WHOLE
 from hetertrain.core.messages import Update
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.errors import LayoutError, TaskError, TrainError
 from hetertrain.logging import silent_logger

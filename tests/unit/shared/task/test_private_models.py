@@ -6,7 +6,7 @@ from unittest.mock import Mock, patch
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.errors import TaskError
 from hetertrain.key_holder.noise import simulated_noise
 from hetertrain.task import Node, build_model, layout_of

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from hetertrain.core.aggregation.local_merge import LocalMerge
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.layout import ParameterLayout, Vector
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.node.local_model import LocalModel
 from hetertrain.core.queue import LocalStep
 from hetertrain.task import read_tensors, write_tensors

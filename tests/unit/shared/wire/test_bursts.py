@@ -8,8 +8,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import NodeGone
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.tiers import TIERS
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.server.downlink import Downlink

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from hetertrain.codec.planes import FLOATS, MODEL_VALUES_MIN
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Begin, Chunk
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.tiers import TIERS
 from hetertrain.wire import topics
 from hetertrain.wire.evaluation import Blob, Candidate, EvaluationPlan

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import FleetMoments
+from hetertrain.core.model import Model
 from hetertrain.wire import topics
 from hetertrain.wire.events import FrameRefused
 from hetertrain.wire.server.downlink import Downlink

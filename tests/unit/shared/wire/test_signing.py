@@ -8,9 +8,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, Begin, JobOrder, Sync
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.private import MaskedReport
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics

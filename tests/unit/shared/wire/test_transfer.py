@@ -8,9 +8,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack, unpack, unpack_as
 from hetertrain.core.messages import Begin, Chunk, Missing, Outcome, Update, Verdict
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
 from hetertrain.wire.events import FrameRefused, TransferDeferred

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from hetertrain.core import tiers
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import NodeGone
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import (
@@ -21,6 +20,7 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.tiers import TIERS
 from hetertrain.transport.backoff import Backoff
 from hetertrain.wire import topics

@@ -6,8 +6,8 @@ from random import Random
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.messages import Assignment, Update, WantedJob
+from hetertrain.core.model import Checkpoint, Model
 from hetertrain.core.node.worker import Dismissed
 from hetertrain.logging import silent_logger
 from hetertrain.ota.file_server import FileServer

@@ -9,11 +9,11 @@ import torch
 from torch import nn
 
 from hetertrain import Node, Task
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.batch_norm.layers import FIXED, layers_of
 from hetertrain.core.batch_norm.reports import WHILE_FIXED, decode_report
 from hetertrain.core.batch_norm.watch import Watch
 from hetertrain.core.messages import TrainCommand
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.recipe import RECIPE
 from hetertrain_vehicle.training.inspection import inspect_optimizer, inspect_steps
 from hetertrain_vehicle.training.orders import train_order

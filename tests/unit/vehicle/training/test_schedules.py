@@ -13,8 +13,8 @@ from torch import nn
 from torch.optim import lr_scheduler as lr
 
 from hetertrain import Node, Task
+from hetertrain.codec.payload import array
 from hetertrain.core.messages import TrainCommand
-from hetertrain.core.node.local_model import array
 from hetertrain.errors import TaskError
 from hetertrain.transport.pipe import AgentEnd
 from hetertrain_lab.baselines.pooled import PooledTrainer, RelayedTrainer

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
+from hetertrain.codec.payload import array
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.node.local_model import array
 from hetertrain.task import Batch, Node
 from hetertrain.transport.pipe import AgentEnd, TrainerReady, TrainFailed
 from hetertrain_vehicle.training.trainer_loop import serve

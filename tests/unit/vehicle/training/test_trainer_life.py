@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from hetertrain import Node, Task
+from hetertrain.codec.payload import array
 from hetertrain.core.messages import TrainCommand
-from hetertrain.core.node.local_model import array
 from hetertrain.task import write_tensors
 from hetertrain.transport.pipe import AgentEnd, DataChanged
 from hetertrain_vehicle.training import data_watch, trainer_state

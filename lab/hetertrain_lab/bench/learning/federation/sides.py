@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import torch
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.recipe import RECIPE
 from hetertrain.errors import TrainError
 from hetertrain.task import Node

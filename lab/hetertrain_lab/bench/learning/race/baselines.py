@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Vector
+from hetertrain.core.model import Checkpoint
 from hetertrain.task import Node
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.export.check import open_session
 from hetertrain.ota import file_figures
 from hetertrain.ota.sandbox import weaknesses

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from hetertrain.cli import main
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Result
 from hetertrain.ota.field_error import Window
 from hetertrain_cloud.console.screens import compare, job, jobs, nodes, overview, releases, versions

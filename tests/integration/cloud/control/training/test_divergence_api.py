@@ -16,7 +16,7 @@ import pytest
 
 from hetertrain import metrics
 from hetertrain.cli import main
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Headline, Result, summarise
 from hetertrain.core.results.metrics import check_metrics
 from hetertrain.core.results.sample import Sample

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.exclusions import Exclusions
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.sample import place_of
 from hetertrain.errors import StoreError
 from hetertrain_cloud.control.db.tables import Job

@@ -7,8 +7,8 @@ from safetensors.numpy import load, save
 
 from hetertrain.arrays import load_initial, save_initial
 from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Role
+from hetertrain.core.model import Checkpoint
 from hetertrain.ota.packages import archive, digest_of, publish
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain_cloud.aggregator.initial_model import from_file

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from hetertrain.arrays import HEADLINE_KEY, write_initial
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Assignment, JobOrder
+from hetertrain.core.model import Checkpoint
 from hetertrain.ota.built_model import ORIGIN_KEY, origin_mark
 from hetertrain.ota.packages import digest_of
 from hetertrain.task.private import origin_of

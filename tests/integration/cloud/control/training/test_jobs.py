@@ -14,9 +14,9 @@ import pytest
 from safetensors.numpy import load
 from sqlalchemy import select
 
-from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Assignment, NodeState
+from hetertrain.core.model import Checkpoint
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.jobs import order_to_nodes, wanted_jobs

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from torch import nn
 
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
 from hetertrain.task.private import examine
 from hetertrain_cloud.privacy_options import PrivacyOptions

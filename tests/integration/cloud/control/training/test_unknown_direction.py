@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from hetertrain.cli import main
-from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.model import Checkpoint
 from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.outliers import AGREEMENT
 from hetertrain_cloud.control.db.tables import Job
