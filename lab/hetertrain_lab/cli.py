@@ -39,7 +39,7 @@ BENCH_DAYS_MAX = 60
 _BENCH_FOLDERS = {
     "cost": "agent car codec data large tables transfer wire",
     "learning": (
-        "faults federation fidelity grow models month niid parts poison privacy private-fleets "
+        "faults federation fidelity grow models month niid poison privacy private-fleets "
         "rivals speedup stability strategies"
     ),
     "scale": "aggregate console control edge sessions",

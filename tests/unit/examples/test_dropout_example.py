@@ -1,6 +1,7 @@
 """Federated dropout, as the manual has it, computes a narrower network."""
 
 import re
+import runpy
 
 import pytest
 import torch
@@ -8,11 +9,10 @@ from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from hetertrain import Node, Task
-from hetertrain_lab.bench.learning import narrow
-from hetertrain_lab.dropout import narrow_forward
 from hetertrain_vehicle.training.trainer import Trainer
 from tests.support.paths import ROOT
 
+narrow_forward = runpy.run_path(str(ROOT / "examples/dropout/dropout.py"))["narrow_forward"]
 PIXELS, LABELS = (
     torch.randn(8, 2, 6, 6, generator=torch.Generator().manual_seed(0)),
     torch.arange(8),
@@ -91,13 +91,3 @@ def test_the_manuals_step_trains_other_units_in_each_version_and_only_on_weak_ve
     assert sum(trained(0)) == 16
     assert sum(trained(0, width="0.5")) == 8
     assert trained(1, width="0.5") == trained(1, width="0.5") != trained(2, width="0.5")
-
-
-def test_the_benchmarks_micro_batches_give_the_whole_batchs_gradients():
-    whole, parts = network(), network()
-
-    losses = [narrow.backward("whole", whole, PIXELS, LABELS, 0)]
-    losses += [narrow.backward("micro_batches", parts, PIXELS, LABELS, 0)]
-
-    assert losses[0] == pytest.approx(losses[1])
-    torch.testing.assert_close(parts[0].weight.grad, whole[0].weight.grad)
